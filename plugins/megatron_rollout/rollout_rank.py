@@ -16,9 +16,8 @@ from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.engine.model import build_model, randomize, transformer_config
 from megatron_rollout.engine.weights import WeightMap, load_hf
-from megatron_rollout.refit.adapter import Adapter
 from megatron_rollout.refit.order import WeightUpdates
-from megatron_rollout.refit.tensors import HFLoader, ModelPart
+from megatron_rollout.refit.tensors import Adapter, HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
 from megatron_rollout.refit.wire import WireUpdates
 from megatron_rollout.types import RolloutSpec

@@ -6,7 +6,7 @@ With megatron-core's functions as they are, every test process would start torch
 
 import gc
 
-from megatron_rollout.engine.cpu_runtime import import_uncompiled
+from megatron_rollout.device import import_uncompiled
 
 import_uncompiled()
 

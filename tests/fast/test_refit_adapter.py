@@ -119,7 +119,7 @@ def test_merged_weights_are_the_model_with_its_adapter(
 def _shared_by_experts(rank: int, world: int) -> list[bool]:
     import torch
 
-    from megatron_rollout.refit.adapter import pairs
+    from megatron_rollout.refit.tensors import adapter_pairs
 
     at = "model.layers.1.mlp.experts."
     expected = {f"{at}{i}.up_proj.weight": (6, 5) for i in range(3)}
@@ -127,7 +127,7 @@ def _shared_by_experts(rank: int, world: int) -> list[bool]:
     shared, own = torch.randn(1, 4, 5), [torch.randn(6, 4) for _ in range(3)]
     sent = [(f"{at}up_proj.lora_A.weight", shared)]
     sent += [(f"{at}{i}.up_proj.lora_B.weight", matrix) for i, matrix in enumerate(own)]
-    found = pairs(sent, expected)
+    found = adapter_pairs(sent, expected)
     assert list(found) == list(expected)[:3]
     return [
         torch.equal(a, shared[0]) and torch.equal(b, mine) for (a, b), mine in zip(found.values(), own, strict=True)

@@ -1,1 +1,1 @@
-"""One rank's engine: model, attention, checkpoint, CPU runtime, sampling, requests."""
+"""One rank's engine: model, attention, checkpoint, sampling, requests."""

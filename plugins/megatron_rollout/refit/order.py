@@ -27,8 +27,7 @@ from torch.autograd.graph import increment_version
 from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.engine.parallel import together
 from megatron_rollout.process import fault_point
-from megatron_rollout.refit.adapter import Adapter
-from megatron_rollout.refit.tensors import listed
+from megatron_rollout.refit.tensors import Adapter, listed
 from megatron_rollout.types import check_version
 
 

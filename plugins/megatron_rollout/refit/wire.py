@@ -21,14 +21,16 @@ from megatron_rollout.cross_world import CrossWorldGroup, TransferTimeout, in_th
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.engine.parallel import together
 from megatron_rollout.process import fault_point
-from megatron_rollout.refit.adapter import Adapter, pairs, scale
 from megatron_rollout.refit.order import WeightUpdates, any_rank
 from megatron_rollout.refit.payload import dtype_of, named_tensors
 from megatron_rollout.refit.tensors import (
+    Adapter,
     BadWeights,
     Entry,
     HFLoader,
     Named,
+    adapter_pairs,
+    adapter_scale,
     dequantised_all,
     hf_checksums,
     listed,
@@ -233,7 +235,7 @@ class WireUpdates:
                 raise ValueError("an adapter cannot be merged into weights that are the trainer's own")
             if self.updates.lacking and self.updates.missing != set():
                 raise ValueError(f"there are no weights that the adapter could be merged into: {self.updates.lacking}")
-            return pairs(tensors, self.loader.expected), scale(config)
+            return adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
 
         found = self._received(receive, checked)
         with self.updates.writing(f"adapter {name} is not merged completely"):
