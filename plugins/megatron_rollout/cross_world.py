@@ -223,11 +223,6 @@ class CrossWorldGroup:
         with self._explained("posting a broadcast"):
             return _posted(dist.broadcast(tensor, src=root, group=self._group, async_op=True), tensor)
 
-    def post_sum(self, tensor: torch.Tensor) -> Posted:
-        """Likewise, of its sum over all ranks."""
-        with self._explained("posting a sum"):
-            return _posted(dist.all_reduce(tensor, group=self._group, async_op=True), tensor)
-
     def post(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> list[Posted]:

@@ -17,7 +17,7 @@ from trainer_hooks.trainer import report
 
 def profile(output: Path) -> report.Profile:
     options = dict(profile=True, profile_step_start=2, profile_step_end=3, rollout_backend="megatron")
-    return report.Profile(argparse.Namespace(**options, output_dir=str(output)))
+    return report.Profile(argparse.Namespace(**options, colocate=False, output_dir=str(output)))
 
 
 def test_who_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,9 +32,8 @@ def test_who_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(report, "get", get)
     answers = [ActorDiedError(), TimeoutError(), [Span("main", "train", 1.0, 2.0, {})]]
     cells = [SimpleNamespace(index=i, actors=[actor(answer)]) for i, answer in enumerate(answers)]
-    group, generation = SimpleNamespace(live=cells), SimpleNamespace(cells={})
-    runtime: Any = SimpleNamespace(args=SimpleNamespace(colocate=False), groups={"actor": group}, generation=generation)
-    profile(tmp_path).reached(runtime, 3)
+    group: Any = SimpleNamespace(live=cells)
+    profile(tmp_path).reached(3, {"actor": group}, {})
     events = json.loads((tmp_path / "timeline.json").read_text())["traceEvents"]
     names = [event["args"]["name"] for event in events if event["name"] == "process_name"]
     assert names == ["driver", "trainer cell 2, rank 0"]
@@ -43,6 +42,6 @@ def test_who_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.Mon
 def test_a_run_resumed_after_the_profiled_rollouts_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     late = profile(tmp_path)
     late.resumed(3)
-    late.reached(None, 3)  # type: ignore[arg-type]  # asks nobody
+    late.reached(3, None, None)  # type: ignore[arg-type]  # asks nobody
     assert "the run goes on with rollout 3, --profile-step-end is 3" in caplog.text
     assert not late.path.exists()

@@ -16,15 +16,14 @@ from contextlib import suppress
 from copy import deepcopy
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from trainer_hooks.cells.health import death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.state import CheckpointDamaged
+from trainer_hooks.log import EventLog
 from trainer_hooks.trainer.data import PromptData, Sample
-
-if TYPE_CHECKING:
-    from trainer_hooks.trainer.runtime import Runtime
+from trainer_hooks.training.group import ModelGroup
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +37,21 @@ class RunLost(RuntimeError):
     """The run cannot go on by itself; the message ends with the command that does."""
 
 
+class Run(Protocol):
+    """What is saved and restored of a run, see `runtime.Runtime`."""
+
+    run: str
+    group: ModelGroup
+    groups: dict[str, ModelGroup]
+    log: EventLog
+    spill: Spill
+
+    @property
+    def steps(self) -> dict[str, tuple[int, int] | None]: ...
+
+    def restore(self, checkpoint: str, state: dict[str, Any]) -> None: ...
+
+
 class Checkpoints:
     """Saves and restores the state of each role (of one cell; all hold the same), data position and weight version.
 
@@ -45,7 +59,7 @@ class Checkpoints:
     one that fails is made up for after the next rollout.
     """
 
-    def __init__(self, args: argparse.Namespace, runtime: Runtime, prompts: PromptData) -> None:
+    def __init__(self, args: argparse.Namespace, runtime: Run, prompts: PromptData) -> None:
         self.args = args
         self.runtime = runtime
         self.prompts = prompts

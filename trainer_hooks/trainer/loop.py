@@ -79,7 +79,7 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
 
     if args.save_hf:
         runtime.group.save_hf(args.save_hf)
-    runtime.profile.reached(runtime, args.num_rollout)
+    runtime.profile.reached(args.num_rollout, runtime.groups, runtime.generation.cells)
     runtime.log.append("run_finished", rollouts=args.num_rollout)
 
 

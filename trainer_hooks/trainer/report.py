@@ -18,14 +18,14 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from megatron_rollout.cell import get
+from megatron_rollout.cell import RolloutCell, get
 from megatron_rollout.directories import set_aside
 from megatron_rollout.process import Span, span, take_spans
 from trainer_hooks.cells.health import first_line
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.data import Sample
-    from trainer_hooks.trainer.runtime import Runtime
+    from trainer_hooks.training.group import ModelGroup
 
 _OF_A_CRITIC = ("train/critic-value_loss", "rollout/explained_variance")
 #: Rollouts whose samples stay in samples/, and characters of each: with many samples, long texts lose their middle.
@@ -241,6 +241,7 @@ class Profile:
     def __init__(self, args: argparse.Namespace) -> None:
         self._start, self._end = args.profile_step_start, args.profile_step_end
         self._wanted = args.profile
+        self._colocated = args.colocate
         self._megatron_rollouts = args.rollout_backend == "megatron"
         self.path = Path(args.output_dir) / "timeline.json"
 
@@ -255,23 +256,25 @@ class Profile:
                 self._end,
             )
 
-    def reached(self, runtime: Runtime, rollout_id: int) -> None:
-        """Rollout `rollout_id` is about to begin, or would be."""
+    def reached(self, rollout_id: int, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]) -> None:
+        """Rollout `rollout_id` is about to begin, or would be. groups: trainer cells by role."""
         if self._wanted and rollout_id == self._start:
-            self._collect(runtime)  # what was before is not asked for
+            self._collect(groups, rollouts)  # what was before is not asked for
         elif self._wanted and rollout_id == self._end:
-            self.path.write_text(json.dumps(chrome_trace(self._collect(runtime))))
+            self.path.write_text(json.dumps(chrome_trace(self._collect(groups, rollouts))))
 
-    def _collect(self, runtime: Runtime) -> list[tuple[str, list[Span]]]:
+    def _collect(
+        self, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]
+    ) -> list[tuple[str, list[Span]]]:
         """(name of the process, its spans) of every process that answers: one may be dead and not yet noticed."""
         from ray.exceptions import RayError
 
-        colocated, processes = runtime.args.colocate, []
-        for role, group in runtime.groups.items():
-            kind = "critic cell" if role == "critic" else "cell" if colocated else "trainer cell"
+        processes = []
+        for role, group in groups.items():
+            kind = "critic cell" if role == "critic" else "cell" if self._colocated else "trainer cell"
             processes += [(f"{kind} {c.index}, rank {r}", a) for c in group.live for r, a in enumerate(c.actors)]
-        if self._megatron_rollouts and not colocated:
-            cells = sorted(runtime.generation.cells.items())
+        if self._megatron_rollouts and not self._colocated:
+            cells = sorted(rollouts.items())
             processes += [(f"rollout cell {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
         answers = [(name, actor.take_timeline.remote()) for name, actor in processes]
         found, until = [("driver", take_spans())], time.monotonic() + _ANSWER_S

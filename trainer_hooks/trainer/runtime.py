@@ -277,7 +277,7 @@ class Runtime:
     def begin(self, rollout_id: int) -> None:
         """A rollout begins. Raises NoLiveCells."""
         self.rollout_id = rollout_id
-        self.profile.reached(self, rollout_id)
+        self.profile.reached(rollout_id, self.groups, self.generation.cells)
         self._await_replacements()
         self.faults.point("idle")
         self.maintain(wait=self.args.on_cell_failure == "wait")
