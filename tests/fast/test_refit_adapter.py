@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from dist_utils import RankPool
 
-MODULES = [f"self_attn.{x}_proj" for x in "qkvo"] + [f"mlp.{x}_proj" for x in ("gate", "up", "down")]
 CONFIG = {"peft_type": "LORA", "r": 4, "lora_alpha": 8, "target_modules": "all-linear", "bias": "none"}
 NAME = "miles_lora"
 
@@ -19,9 +18,9 @@ def _matrices(model: Any, seed: int) -> dict[str, Any]:
 
     generator = torch.Generator().manual_seed(seed)
     found = {}
-    for layer in range(len(model.model.layers)):
-        for name in (f"model.layers.{layer}.{module}" for module in MODULES):
-            rows, columns = model.get_submodule(name).weight.shape
+    for name, module in model.model.layers.named_modules(prefix="model.layers"):
+        if isinstance(module, torch.nn.Linear):
+            rows, columns = module.weight.shape
             found[name] = [torch.randn(*s, generator=generator) * 0.1 for s in ((4, columns), (rows, 4))]
     return found
 
@@ -84,10 +83,10 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
             load(NAME, config, [payload])
         return str(refused.value)
 
-    unknown = {"model.layers.0.mlp.gate": first["model.layers.0.mlp.up_proj"]}
+    unknown = {"model.layers.0.mlp.gate": first["model.layers.0.mlp.down_proj"]}
     result["refused"] = [
         said(CONFIG, _payload(unknown)),
-        said(CONFIG, _payload({"model.layers.0.mlp.up_proj": first["model.layers.0.mlp.down_proj"]})),
+        said(CONFIG, _payload({"model.layers.0.mlp.down_proj": first["model.layers.1.self_attn.o_proj"]})),
         said({**CONFIG, "use_dora": True, "modules_to_save": ["lm_head"]}, _payload(first)),
     ]
     result["still"] = off(second)
@@ -100,7 +99,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
-@pytest.mark.parametrize("family", ["qwen3", "llama"])
+@pytest.mark.parametrize("family", ["qwen3", "llama", "glm4", "qwen3_5_text"])  # the last two join projections
 def test_merged_weights_are_the_model_with_its_adapter(
     two_ranks: RankPool, checkpoints: dict[str, Path], family: str
 ) -> None:
@@ -110,7 +109,7 @@ def test_merged_weights_are_the_model_with_its_adapter(
         assert found["second"] == (pytest.approx(0, abs=1e-4), 7)
         unknown, shapes, more = found["refused"]
         assert "no weight for model.layers.0.mlp.gate.lora_A.weight, model.layers.0.mlp.gate.lora_B.weight" in unknown
-        assert "model.layers.0.mlp.up_proj.weight of shape [128, 64] has" in shapes
+        assert "model.layers.0.mlp.down_proj.weight of shape [64, 128] has" in shapes
         assert "use_dora=True; modules_to_save=['lm_head']" in more
         assert found["still"] < 1e-4
         assert found["taken out"] == found["new weights"] == (True, "")

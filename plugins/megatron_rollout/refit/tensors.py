@@ -145,15 +145,14 @@ class HFLoader:
         tied = name == "lm_head.weight" and "lm_head.weight" not in self.expected
         return tied or "mtp" in name or name.startswith(self._others)
 
-    def own(self, names: Iterable[str]) -> Iterator[Named]:
-        """This rank's slices of those of these tensors that it has a part of."""
-        return ((n, piece.view.reshape(piece.own_shape)) for n in names for piece in self._slices.get(n, ()))
+    def own(self, names: Iterable[str]) -> Iterator[Slice]:
+        """This rank's slices of these tensors: of one that joins several projections, one for each."""
+        return (piece for name in names for piece in self._slices.get(name, ()))
 
     def load(self, names: Iterable[str], read: ReadSlice) -> None:
         """Overwrite this rank's slices of these tensors, converted to the model's dtype. Names must have been checked."""
-        for name in names:
-            for piece in self._slices.get(name, ()):
-                piece.read(read)
+        for piece in self.own(names):
+            piece.read(read)
 
     def load_tensors(self, tensors: Iterable[Named]) -> None:
         """The same from whole tensors."""
@@ -164,7 +163,9 @@ class HFLoader:
 # -- a LoRA adapter into a part ---------------------------------------------------------------------------------------
 
 #: As PEFT and the trainers name an adapter's matrices, with and without PEFT's own prefix.
-_MATRIX = re.compile(r"(?:base_model\.(?:model\.(?=model\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight")
+_MATRIX = re.compile(
+    r"(?:base_model\.(?:model\.(?=(?:language_)?model\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight"
+)
 #: The number of an expert in a name. A matrix that the experts of a layer share is named without it.
 _EXPERT = re.compile(r"(?<=\.experts\.)\d+\.")
 #: What a PEFT config may ask for beyond W + alpha / r · B·A, and what means no.
@@ -226,12 +227,12 @@ class Adapter:
     Trainers send an adapter alone, whole, again and again; W stays as it came. So a rank keeps its slices of W on the host
     while an adapter is in them. Whoever writes weights takes the adapter out first (`WeightUpdates.writing`).
 
-    name: of the adapter, "" without one. base: {Hugging Face name: this rank's slice of W}, empty without one.
+    name: of the adapter, "" without one. base: {(Hugging Face name, start): this rank's slice of W}, empty without one.
     """
 
     def __init__(self, loader: HFLoader) -> None:
         self.name = ""
-        self.base: dict[str, torch.Tensor] = {}
+        self.base: dict[tuple[str, int], torch.Tensor] = {}
         self._loader = loader
 
     def merge(self, name: str, pairs: Pairs, scale: float) -> None:
@@ -240,16 +241,19 @@ class Adapter:
         def merged(weight: str, dim: int, start: int, stop: int) -> torch.Tensor:
             a, b = (matrix.to(device(), torch.float32) for matrix in pairs[weight])
             a, b = (a, b[start:stop]) if dim == 0 else (a[:, start:stop], b)
-            return self.base[weight].to(device(), torch.float32) + scale * (b @ a)
+            return self.base[weight, start].to(device(), torch.float32) + scale * (b @ a)
 
-        self.base = {weight: piece.to("cpu", copy=True) for weight, piece in self._loader.own(pairs)}
-        self._loader.load(self.base, merged)
+        self.base = {
+            (piece.name, piece.start): piece.view.reshape(piece.own_shape).to("cpu", copy=True)
+            for piece in self._loader.own(pairs)
+        }
+        self._loader.load(pairs, merged)
         self.name = name
 
     def take_out(self) -> None:
         """Give the weights back as they came."""
         base, self.base, self.name = self.base, {}, ""
-        self._loader.load(base, lambda weight, dim, start, stop: base[weight])
+        self._loader.load({weight for weight, _ in base}, lambda weight, dim, start, stop: base[weight, start])
 
 
 # -- buckets ------------------------------------------------------------------------------------------------------------
