@@ -34,6 +34,15 @@ def _fp8(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
     return {name: fp8, f"{name}_scale_inv": scale}, dequantised(fp8, scale)
 
 
+def _fp8_whole(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
+    """The same with one scale, of no dimension."""
+    import torch
+
+    scale = weight.abs().max() / 448
+    fp8 = (weight / scale).to(torch.float8_e4m3fn)
+    return {name: fp8, f"{name}_scale": scale}, fp8.float() * scale
+
+
 def _int4(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
     """The same, packed as compressed-tensors does it."""
     import torch
@@ -48,6 +57,7 @@ def _int4(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
 
 QUANTISED: dict[str, tuple[Any, dict[str, Any]]] = {
     "fp8": (_fp8, {"quant_method": "fp8", "weight_block_size": [128, 128]}),
+    "fp8-whole": (_fp8_whole, {"quant_method": "fp8"}),
     "int4": (
         _int4,
         {
@@ -119,6 +129,15 @@ def _quantised(rank: int, world: int, checkpoint: str, directory: str, kind: str
     result["sent"] = checksums(rollout) == _checksums(rounded), rollout.engine.version
     bare = [(name, tensor) for name, tensor in sent.items() if "_scale" not in name]
     result["refused"] = _said(rollout.do_update_weights_from_tensor, [_payload(bare)], weight_version=2)
+    rollout.do_begin_weight_update()
+    rollout.do_update_weights_from_tensor([_payload(bare)])
+    result["incomplete"] = _said(rollout.do_end_weight_update)
+    rollout.do_check_weights("reset_tensors")
+    rollout.do_begin_weight_update()
+    for one in sent.items():
+        rollout.do_update_weights_from_tensor([_payload([one])])
+    rollout.do_end_weight_update()
+    result["one by one"] = checksums(rollout) == _checksums(rounded)
     return result
 
 
@@ -129,3 +148,5 @@ def test_quantised_weights_become_numbers(
     for found in two_ranks.run(_quantised, str(checkpoints["qwen3"]), str(tmp_path / kind), kind):
         assert found["loaded"] and found["saved"] and found["sent"] == (True, 1)
         assert "quantised without scales that are numbers: model.layers.0" in found["refused"]
+        assert "without 14 of 25 tensors: model.layers.0" in found["incomplete"]
+        assert found["one by one"]

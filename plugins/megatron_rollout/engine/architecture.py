@@ -444,7 +444,8 @@ def _refusals(config: Mapping[str, Any], family: str) -> list[str]:
     if (quantised := config.get("quantization_config")) and not _is_read(quantised):
         problems.append(
             f"quantization_config: such weights by {quantised.get('quant_method')} are not supported, but FP8 in blocks of "
-            f"128 and symmetric INT4 in groups by compressed-tensors; use the checkpoint in bfloat16"
+            f"128 and symmetric INT4 in groups by compressed-tensors (slime's converter: --is-symmetric); use the "
+            f"checkpoint in bfloat16"
         )
     if config.get("hidden_act", "silu") != "silu":
         problems.append(f"hidden_act {config['hidden_act']!r} is not supported, only 'silu'")
@@ -474,7 +475,8 @@ def _is_read(quantised: Mapping[str, Any]) -> bool:
     return quantised.get("format") == "pack-quantized" and all(
         (weights.get("type"), weights.get("num_bits"), weights.get("symmetric")) == ("int", 4, True)
         and weights.get("group_size")
-        and weights.get("actorder") != "group"  # it shuffles the columns
+        and weights.get("actorder") in (None, False, "weight", "static")  # the others shuffle the columns
+        and not quantised.get("transform_config")
         for weights in groups
     )
 

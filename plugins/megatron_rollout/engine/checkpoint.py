@@ -105,7 +105,7 @@ class HFReader:
         piece = tensor[start:stop] if dim == 0 else tensor[:, start:stop]
         for end in SCALES:
             if f"{name}{end}" in self._stored:
-                return dequantised(piece, self._slice(f"{name}{end}")[:], dim, start)
+                return dequantised(piece, self._slice(f"{name}{end}")[...], dim, start)
         return piece
 
     def shape(self, name: str) -> tuple[int, ...]:

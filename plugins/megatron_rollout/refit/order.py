@@ -76,7 +76,8 @@ class WeightUpdates:
         self._expected = frozenset(expected)
         #: what the update that is open has not brought yet; None: none is
         self.missing: set[str] | None = None
-        self._has_end = False
+        #: whether it is one between `start` and `end`
+        self.has_end = False
         self._version: int | None = None
 
     @property
@@ -148,7 +149,7 @@ class WeightUpdates:
         self._engine.drop_prefix_cache()
         fault_point("refit_stamp")
         self._engine.set_version(self._engine.version if version is None else version)
-        self._lacking, self.missing, self._has_end = "", None, False
+        self._lacking, self.missing, self.has_end = "", None, False
         fault_point("refit_resume")
         self._resume()
 
@@ -166,12 +167,12 @@ class WeightUpdates:
 
     def start(self, version: int | None = None, *, has_end: bool = True) -> None:
         """An update begins; one that was open (its trainer may be dead) is given up."""
-        self.missing, self._has_end, self._version = set(self._expected), has_end, version
+        self.missing, self.has_end, self._version = set(self._expected), has_end, version
 
     def start_over(self) -> None:
         """Whoever sends next sends every tensor, unless `start` has said what belongs together: a pusher may have died in
         the middle, and another one repeats its version."""
-        if self.missing is not None and not self._has_end:
+        if self.missing is not None and not self.has_end:
             self.missing = set(self._expected)
 
     def arrived(self, names: Iterable[str], version: int | None) -> None:
@@ -179,20 +180,20 @@ class WeightUpdates:
         if self.missing is None and version is None:
             self.complete()
             return
-        if self.missing is None or (not self._has_end and version not in (None, self._version)):
+        if self.missing is None or (not self.has_end and version not in (None, self._version)):
             self.start(version, has_end=False)
         assert self.missing is not None
         self.missing.difference_update(names)
         if version is not None:
             self._version = version
-        if not (self._has_end or self.missing):
+        if not (self.has_end or self.missing):
             self.complete(version)
 
     def end(self) -> None:
         """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
-        if self.missing is None or not self._has_end:
+        if self.missing is None or not self.has_end:
             raise ValueError("end of a weight update that was not begun")
-        self._has_end = False
+        self.has_end = False
         if self.missing:
             raise ValueError(f"the weight update ended{self._without()}")
         self.complete(self._version)

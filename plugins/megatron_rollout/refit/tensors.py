@@ -33,6 +33,7 @@ Named = tuple[str, torch.Tensor]
 
 BUCKET_BYTES = 64 << 20
 _LISTED = 20
+_PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES))})$")
 
 
 class BadWeights(ValueError):
@@ -69,6 +70,22 @@ def entries(part: ModelPart) -> list[Entry]:
         tensors = {piece.name: piece.shape for ranks in places for piece in ranks}
         found += [Entry(hf_name, parameter.dtype, shape) for hf_name, shape in tensors.items()]
     return found
+
+
+def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]]:
+    """(what can be read, quantised weights without their scales and scales without their weights). What only says the
+    shape of a weight is left out."""
+    parts: dict[str, list[Named]] = {}
+    for name, tensor in tensors:
+        if not name.endswith(".weight_shape"):
+            parts.setdefault(_PART_OF_WEIGHT.sub("", name), []).append((name, tensor))
+    complete: list[Named] = []
+    incomplete: list[Named] = []
+    for weight, found in parts.items():
+        name, tensor = found[0]
+        plain = name == weight and tensor.dtype.itemsize > 1
+        (complete if plain or len(found) > 1 else incomplete).extend(found)
+    return complete, incomplete
 
 
 def dequantised_all(tensors: Sequence[Named]) -> list[Named]:

@@ -34,6 +34,7 @@ from megatron_rollout.refit.tensors import (
     dequantised_all,
     hf_checksums,
     listed,
+    split_incomplete,
     unflatten,
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
@@ -60,6 +61,7 @@ class WireUpdates:
 
     def _start_wire(self) -> None:
         self._wire = WireGroups()
+        self._incomplete: list[Named] = []
         self._snapshot: dict[str, str] | None = None
 
     # -- groups -------------------------------------------------------------------------------------------------
@@ -94,6 +96,7 @@ class WireUpdates:
             raise ValueError(f"selector must be 'all' or 'target' (there is no draft model here), got {selector!r}")
         self.updates.begin()
         self.updates.start()
+        self._incomplete = []
 
     def do_end_weight_update(self) -> None:
         """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
@@ -190,6 +193,9 @@ class WireUpdates:
         """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
 
         def checked(tensors: list[Named]) -> list[Named]:
+            if self.updates.has_end:  # a bucket of Miles' may end between a weight and its scale
+                tensors, rest = split_incomplete([*self._incomplete, *tensors])
+                self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # the memory may be the sender's
             plain = dequantised_all(tensors)
             self.loader.check([(name, tensor.shape) for name, tensor in plain])
             return plain
