@@ -24,7 +24,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any
 
 from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
-from megatron_rollout.engine.architecture import read_architecture
+from megatron_rollout.engine.architecture import Architecture, read_architecture
 from megatron_rollout.http.ports import TOKEN_VARIABLE, FrontendSettings, HeldPort, is_loopback
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.process import arm_fault
@@ -123,7 +123,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     if problems:
         raise ConfigError(problems)
     asked = args.tp_size, args.pp_size
-    args.tp_size, args.pp_size = found = read_architecture(args.model_path).layout(*asked)
+    args.tp_size, args.pp_size = found = layout(read_architecture(args.model_path), *asked)
     if asked != found:
         logger.warning("TP %d x PP %d does not divide this model: the cell has TP %d x PP %d", *asked, *found)
     return args
@@ -143,11 +143,36 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
     return found
 
 
+def layout(architecture: Architecture, tp: int, pp: int) -> tuple[int, int]:
+    """TP and PP of a cell of tp x pp ranks: these, or more PP where TP does not divide the model.
+
+    Raises ValueError if nothing fits, with the next smaller number of ranks that does.
+    """
+    for ranks in range(tp * pp, 0, -1):
+        for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
+            if _fits(architecture, ranks // stages, stages):
+                if ranks < tp * pp:
+                    raise ValueError(f"{tp * pp} GPUs a cell do not divide this model; {ranks} would")
+                return ranks // stages, stages
+    raise ValueError(
+        f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention"
+    )
+
+
+def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
+    try:
+        architecture.over(tp).check_parallel(tp=tp, pp=pp)
+    except ValueError:
+        return False
+    delta = architecture.delta  # megatron-core's engine needs a layer with a KV cache in every stage
+    return delta is None or not any(delta.layers.issuperset(stage) for stage in architecture.stages(pp))
+
+
 def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None) -> list[str]:
     """Why a cell of TP x PP ranks cannot generate with this model, a line each. Reads its config.json."""
     try:
         architecture = read_architecture(checkpoint)
-        architecture.layout(tp, pp)
+        layout(architecture, tp, pp)
         architecture.check_context("--context-length", context_length)
     except (ValueError, OSError) as error:
         return [str(error)]
@@ -161,7 +186,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     architecture = read_architecture(args.model_path)
     kv_cache_gb = args.rollout_kv_cache_gb
     if args.mem_fraction_static and not kv_cache_gb and device.on_gpu():
-        kv_cache_gb = _kv_cache_gb(args, device.total_memory())
+        kv_cache_gb = _kv_cache_gb(args, architecture, device.total_memory())
     engine = EngineConfig.for_device(
         "cuda" if device.on_gpu() else "cpu",
         max_sequence_length=args.context_length or architecture.max_positions,
@@ -184,13 +209,14 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     )
 
 
-def _kv_cache_gb(args: argparse.Namespace, total: int) -> float:
-    """What --mem-fraction-static leaves for the KV cache of one rank on a GPU of `total` bytes, in GB."""
+def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: int) -> float:
+    """What --mem-fraction-static leaves for the KV cache of one rank on a GPU of `total` bytes, in megatron-core's GB
+    of 2^30 bytes."""
     from megatron_rollout.engine.weights import hf_shapes
 
-    shapes = hf_shapes(read_architecture(args.model_path)).values()
-    weights = _BYTES * sum(map(math.prod, shapes)) / (args.tp_size * args.pp_size)
-    left = (args.mem_fraction_static * total - weights) / 1e9
+    share = max(map(len, architecture.stages(args.pp_size))) / architecture.num_layers / args.tp_size
+    weights = _BYTES * sum(map(math.prod, hf_shapes(architecture).values())) * share
+    left = (args.mem_fraction_static * total - weights) / 2**30
     if left <= 0:
         raise ConfigError(
             [

@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from argparse import Namespace
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from megatron_rollout import serve
 from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, Timeouts
-from megatron_rollout.engine.architecture import architecture_from_config, read_architecture
+from megatron_rollout.engine.architecture import Delta, architecture_from_config, read_architecture
 
 TP, PP, CP = "tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size"
 TRAIN = LayoutConfig()
@@ -50,9 +52,37 @@ def test_kimi_k2_is_built_as_deepseek_v3() -> None:
         | dict(model_type="kimi_k2", vocab_size=163840, n_group=1, topk_group=1, first_k_dense_replace=1)
         | dict(rope_scaling=yarn | dict(mscale=1.0, mscale_all_dim=1.0), quantization_config=dict(quant_method="fp8"))
     )
-    assert kimi.layout(tp=16, pp=1) == (16, 1)
-    assert replace(kimi, num_heads=20, num_kv_heads=20).layout(tp=8, pp=1) == (4, 2), "of 61 layers"
+    assert serve.layout(kimi, tp=16, pp=1) == (16, 1)
+    assert serve.layout(replace(kimi, num_heads=20, num_kv_heads=20), tp=8, pp=1) == (4, 2), "of 61 layers"
     assert kimi.experts is not None and len(kimi.experts.layers) == 60
+
+
+QWEN3_4B = architecture_from_config(
+    dict(model_type="qwen3", num_hidden_layers=36, hidden_size=2560, intermediate_size=9728, vocab_size=151936)
+    | dict(num_attention_heads=32, num_key_value_heads=8, head_dim=128, tie_word_embeddings=True)
+)
+
+
+def test_every_layer_is_in_one_stage():
+    for pp in range(1, 37):
+        stages = QWEN3_4B.stages(pp)
+        assert [layer for stage in stages for layer in stage] == list(range(36))
+        assert len(stages) == pp and all(stages) and len({len(stage) for stage in stages[1:-1]}) <= 1
+
+
+def test_every_stage_of_a_server_has_attention():
+    layers = frozenset(layer for layer in range(24) if layer % 4 != 3)
+    delta = Delta(layers=layers, key_heads=16, value_heads=16, key=128, value=128, window=4)
+    assert serve.layout(replace(QWEN3_4B, num_layers=24), tp=7, pp=1) == (1, 7)
+    with pytest.raises(ValueError, match="7 GPUs a cell do not divide this model; 6 would"):
+        serve.layout(replace(QWEN3_4B, num_layers=24, delta=delta), tp=7, pp=1)
+
+
+@pytest.mark.parametrize(("pp", "share"), [(1, 1), (8, 5 / 36)])
+def test_weights_and_kv_cache_take_the_static_fraction(pp, share):
+    args = Namespace(mem_fraction_static=0.9, tp_size=1, pp_size=pp)
+    cache = serve._kv_cache_gb(args, QWEN3_4B, 150 * 10**9) * 2**30
+    assert cache + share * 2 * 4.022e9 == pytest.approx(135e9, rel=1e-4)
 
 
 # -- layout and engine ----------------------------------------------------------------------------------------

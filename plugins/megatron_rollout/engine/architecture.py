@@ -9,6 +9,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -248,25 +249,15 @@ class Architecture:
         if problems:
             raise ValueError("; ".join(problems))
 
-    def layout(self, tp: int, pp: int) -> tuple[int, int]:
-        """TP and PP of a cell of tp x pp ranks: these, or more PP where TP does not divide the model.
-
-        Raises ValueError if nothing fits, with the next smaller number of ranks that does.
-        """
-        for ranks in range(tp * pp, 0, -1):
-            for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
-                if self._fits(ranks // stages, stages):
-                    if ranks < tp * pp:
-                        raise ValueError(f"{tp * pp} GPUs a cell do not divide this model; {ranks} would")
-                    return ranks // stages, stages
-        raise ValueError(f"{pp} pipeline stages are more than this model's {self.num_layers} layers")
-
-    def _fits(self, tp: int, pp: int) -> bool:
-        try:
-            self.over(tp).check_parallel(tp=tp, pp=pp)
-        except ValueError:
-            return False
-        return True
+    def stages(self, pp: int) -> list[range]:
+        """The layers of each pipeline stage. As megatron-core has it, those in the middle have equally many, the first and
+        the last what is left, at least one each."""
+        sizes = [self.num_layers // pp] * pp
+        if self.num_layers % pp:
+            middle = min(sizes[0] + 1, (self.num_layers - 2) // max(1, pp - 2))
+            ends = self.num_layers - middle * (pp - 2)
+            sizes = [ends - ends // 2, *[middle] * (pp - 2), ends // 2]
+        return [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
     def check_context(self, option: str, length: int | None) -> None:
         """Raise ValueError if `length`, which `option` asks for, is none that the model has positions for."""

@@ -96,19 +96,11 @@ def transformer_config(
         apply_rope_fusion=False,
         attention_softmax_in_fp32=True,
     )
-    fields |= _unequal_stages(a.num_layers, pp)
+    if a.num_layers % pp:
+        first, *_, last = map(len, a.stages(pp))
+        fields.update(num_layers_in_first_pipeline_stage=first, num_layers_in_last_pipeline_stage=last)
     fields.update(overrides)
     return TransformerConfig(**fields)
-
-
-def _unequal_stages(layers: int, pp: int) -> dict[str, int]:
-    """How megatron-core deals out layers that `pp` does not divide: the stages in the middle have equally many, the first
-    and the last what is left, at least one each."""
-    if layers % pp == 0:
-        return {}
-    middle = min(-(-layers // pp), (layers - 2) // max(1, pp - 2))
-    ends = layers - middle * (pp - 2)
-    return {"num_layers_in_first_pipeline_stage": ends - ends // 2, "num_layers_in_last_pipeline_stage": ends // 2}
 
 
 def build_model(
