@@ -67,12 +67,12 @@ class ExternalEngine:
         pass
 
     def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
-        """Wait until the server answers. Raises TimeoutError."""
+        """Wait until the server generates: one whose engine hangs still answers all else. Raises TimeoutError."""
         self._wants_experts = spec.engine.return_routed_experts
         deadline = time.monotonic() + timeout_s
         while True:
             try:
-                answer = self._client.get("/model_info", timeout=10.0)
+                answer = self._client.get("/health_generate", timeout=_HEALTH_S)
                 if answer.status_code == 200:
                     return
                 found = f"{answer.status_code}: {answer.text[:200]}"
@@ -175,7 +175,7 @@ class ExternalEngine:
         answer = self._client.post(path, json=body)
         if answer.is_error:
             raise ServerRefused(f"{path} on {self.url}: {answer.status_code}: {answer.text[:500]}")
-        return answer.json()
+        return answer.json() if answer.content else {}  # SGLang answers an abort with nothing
 
 
 def external_engine(address: str) -> Any:

@@ -20,10 +20,11 @@ import pytest
 from dist_utils import wait_for
 
 from megatron_rollout import external
+from megatron_rollout.config import EngineConfig
 from megatron_rollout.external import output_of, payload
 from megatron_rollout.http.ports import TOKEN_VARIABLE
 from megatron_rollout.serve import _WATCH_S
-from megatron_rollout.types import CellFailed, GenerationRequest, SamplingParams
+from megatron_rollout.types import CellFailed, GenerationRequest, RolloutSpec, SamplingParams
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 START_S = 300.0
@@ -162,15 +163,19 @@ def test_samples_on_the_sglang_wire_and_back():
 def test_an_external_server_that_hangs_is_told_as_a_death(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its connections stay open. One that is slow but well goes on."""
     monkeypatch.setattr(external, "_QUIET_S", 0.0)
-    monkeypatch.setattr(external, "_HEALTH_S", 1.0)
     hangs, over = threading.Event(), threading.Event()
+    aborted = []
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            over.wait()
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            if self.path == "/generate":
+                over.wait()
+            aborted.append(body["rid"])
+            self.do_GET()
 
         def do_GET(self) -> None:
-            if hangs.is_set():
+            if hangs.is_set() and self.path == "/health_generate":
                 over.wait()
             self.send_response(200)
             self.end_headers()
@@ -181,8 +186,13 @@ def test_an_external_server_that_hangs_is_told_as_a_death(monkeypatch: pytest.Mo
         engine.submit([GenerationRequest("r", (1,), SamplingParams())])
         try:
             assert engine.collect(0.1) == []
+            engine.abort(["a", "b"])
+            assert aborted == ["a", "b"]
+            monkeypatch.setattr(external, "_HEALTH_S", 1.0)
             hangs.set()
             (failed,) = engine.collect(0.1)
+            with pytest.raises(TimeoutError):  # it is no replacement of itself
+                engine.start_rollout(RolloutSpec("", EngineConfig()), cell=0, timeout_s=0.1)
         finally:
             over.set()
             server.shutdown()
