@@ -176,18 +176,21 @@ def test_g06_when_no_cell_is_left_everything_fails_with_the_first_cause(start: S
 
 
 def test_late_answers_of_a_cell_that_was_declared_dead_are_ignored(start: Start) -> None:
-    cells = [FakeCell(0, 0.01), FakeCell(1, None)]
+    cells = [FakeCell(0, None), FakeCell(1, None)]
     outcome = Outcome(4)
     dispatcher = start(cells)
     ask(dispatcher, requests(4), outcome)
     dispatcher.cell_down(1, "declared dead, though it lives")
-    outputs = outcome.wait()
     assert cells[1].got
-    for request in requests(4):
-        if request.request_id in cells[1].got:
-            cells[1]._done.put(answer(request))
+    for request in requests(4):  # before those that count
+        cells[1]._done.put(answer(request))
     wait_for(cells[1]._done.empty)
     time.sleep(0.1)
+    by_id = {request.request_id: request for request in requests(4)}
+    for place in range(4):
+        wait_for(lambda place=place: len(cells[0].got) > place)
+        cells[0]._done.put(answer(by_id[cells[0].got[place]]))
+    outputs = outcome.wait()
     assert len(outputs) == 4
     assert all(o.cell == 0 for o in outputs)
 

@@ -225,10 +225,12 @@ def test_g08_aborted_samples_go_on_with_what_they_have(generation: MegatronGener
     data = batch(random_prompts(18), max_new_tokens=[100] * 18)
     whole = generation.generate(data)
     data["seeds"] = whole["seeds"]
-    rows: list[int] = []
-    while not rows:  # the last one may have ended just before
+    for _ in range(5):  # the last one may have ended just before
         part = interrupted(generation, data, generation.abort_generation, lambda: None)
         rows, rest = aborted_rows(data, part)
+        if rows:
+            break
+    assert rows
     generation.call_all("set_weight_version", version=1)
     for cell in generation.cells.values():
         generation.refitted(cell, 1)
