@@ -16,6 +16,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     import torch
     from megatron_ranks import build_rank, drain
     from safetensors.torch import load_file, save_file
+    from test_refit_wire import _payload
 
     from megatron_rollout.engine.checkpoint import HFReader
     from megatron_rollout.engine.weights import save_hf
@@ -26,6 +27,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
         return tuple(drain(rollout.engine)["a"].output_ids)
 
     text = load_file(f"{checkpoint}/model.safetensors")
+    apart = dict(text)
     config = json.loads((Path(checkpoint) / "config.json").read_text())
     for layer in range(2 if "num_experts" in config else 0):  # such a model has the experts of a layer in one tensor
         at = f"model.layers.{layer}.mlp.experts"
@@ -33,12 +35,16 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
         text[f"{at}.gate_up_proj"] = torch.stack([torch.cat(expert[:2]) for expert in experts])
         text[f"{at}.down_proj"] = torch.stack([expert[2] for expert in experts])
     kind = config["model_type"].removesuffix("_text")
-    if kind == "deepseek_v3":
-        kind, tensors = "kimi_k25", {f"language_model.{name}": tensor for name, tensor in text.items()}
-        tensors["vision_tower.patch_embed.weight"] = torch.ones(3, 2)
-    else:
-        tensors = {name.replace("model.", "model.language_model.", 1): tensor for name, tensor in text.items()}
-        tensors["model.visual.patch_embed.weight"] = torch.ones(3, 2)
+    kind = {"deepseek_v3": "kimi_k25"}.get(kind, kind)
+
+    def seeing(text: dict[str, Any]) -> dict[str, Any]:
+        if kind == "kimi_k25":
+            named = {f"language_model.{name}": tensor for name, tensor in text.items()}
+            return named | {"vision_tower.patch_embed.weight": torch.ones(3, 2)}
+        named = {name.replace("model.", "model.language_model.", 1): tensor for name, tensor in text.items()}
+        return named | {"model.visual.patch_embed.weight": torch.ones(3, 2)}
+
+    tensors, apart = seeing(text), seeing(apart)
     whole, saved = Path(directory) / "whole", Path(directory) / "saved"
     whole.mkdir()
     save_file(tensors, whole / "model.safetensors")
@@ -47,9 +53,16 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     alone, rollout = answer(build_rank(checkpoint)), build_rank(str(whole))
     save_hf(rollout, saved, source=whole)
     read = HFReader(saved)
-    changed = [n for n, t in tensors.items() if n not in read or not torch.equal(read(n, 0, 0, len(t)), t)]
-    rollout.loader.check([(name, tensor.shape) for name, tensor in tensors.items()])  # as a trainer sends all of it
-    return {"same": answer(rollout) == alone, "changed": changed}
+    changed = [n for n, t in apart.items() if n not in read or not torch.equal(read(n, 0, 0, len(t)), t)]
+    answers = {answer(rollout)}
+    for version, sent in enumerate((tensors, apart, None), 1):  # the hosts send one tensor an expert, their bridges all
+        rollout.do_check_weights("reset_tensors")
+        if sent is None:
+            rollout.do_update_weights_from_disk(str(whole), weight_version=version)
+        else:
+            rollout.do_update_weights_from_tensor([_payload(list(sent.items()))], weight_version=version)
+        answers.add(answer(rollout))
+    return {"same": answers == {alone}, "changed": changed}
 
 
 @pytest.mark.parametrize("family", ["qwen3_5_text", "qwen3_5_moe_text", "deepseek_v3"])

@@ -55,7 +55,8 @@ WORDS = {
 MODEL_TYPES = {
     "DeepSeek-V4": "deepseek_v4",
     r"DeepSeek-V3\.2": "deepseek_v32",
-    "DeepSeek|Moonlight|JoyAI": "deepseek_v3",
+    "DeepSeek|Moonlight": "deepseek_v3",
+    "JoyAI": "joyai_llm_flash",
     "GLM-5": "glm_moe_dsa",
     r"GLM-4\.7-Flash": "glm4_moe_lite",
     r"GLM-4\.": "glm4_moe",

@@ -18,8 +18,8 @@ from typing import Any
 class ExpertNames:
     """Hugging Face names of a sparse layer's tensors, below `model.layers.N.`
 
-    parts: gate, up and down projection of one expert; or two, the first ones joined, of all experts together. shared: the
-    expert that every token goes through, and what weighs its part; "" where there is none.
+    parts: gate, up and down projection of one expert. shared: the expert that every token goes through, and what weighs
+    its part; "" where there is none.
     """
 
     router: str = "mlp.gate"
@@ -88,15 +88,14 @@ FAMILIES = {
     ),
     "glm4_moe_lite": _LATENT,
     "deepseek_v3": _LATENT,
+    "joyai_llm_flash": _LATENT,
     "kimi_k2": _LATENT,
     "kimi_k25": replace(_LATENT, prefix="language_model.model.", head="language_model.lm_head.weight"),
     "qwen3_next": Family(qk_norm=True, experts=_WEIGHED, normalized=True, delta=("in_proj_qkvz", "in_proj_ba")),
     "qwen3_5_text": _QWEN3_5,
     "qwen3_5": replace(_QWEN3_5, prefix=_SEES),
     "qwen3_5_moe_text": replace(_QWEN3_5, experts=_WEIGHED, normalized=True),
-    "qwen3_5_moe": replace(
-        _QWEN3_5, experts=replace(_WEIGHED, parts=("gate_up_proj", "down_proj")), normalized=True, prefix=_SEES
-    ),
+    "qwen3_5_moe": replace(_QWEN3_5, experts=_WEIGHED, normalized=True, prefix=_SEES),
 }
 #: Kinds of rotary scaling, and what they cannot do without.
 _ROPE_SCALINGS = {

@@ -3,12 +3,14 @@
 FP8: beside the tensor NAME there is NAME_scale_inv, a scale for each block of 128 x 128, or NAME_scale, one for all. INT4,
 as the package compressed-tensors packs it: NAME_packed has eight numbers of a row in each int32, and NAME_scale a scale for
 each group of a row's numbers. NAME_shape comes with it and says nothing new.
+
+Each expert has tensors of its own here, also where a checkpoint or a trainer has those of a layer fused.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from safetensors import SafetensorError, safe_open
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
 _FP8_BLOCK = 128
+_FUSED = (".experts.gate_up_proj", ".experts.down_proj")
 PACKED, SCALES = "_packed", ("_scale_inv", "_scale")
 
 
@@ -26,6 +29,20 @@ def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
     names = list(names)
     others = {name.removesuffix(PACKED) + end for name in names for end in (*SCALES, "_shape")}
     return [(name.removesuffix(PACKED), name) for name in names if name not in others]
+
+
+def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice]]:
+    """{name of one expert's weight: its index} in a tensor of all of them, [experts, rows, columns]; empty for any other."""
+    if not name.endswith(_FUSED) or len(shape) != 3:
+        return {}
+    experts, _, fused = name.rpartition(".")
+    parts = fused.removesuffix("_proj").split("_")
+    rows = shape[1] // len(parts)
+    return {
+        f"{experts}.{expert}.{part}_proj.weight": (expert, slice(place * rows, (place + 1) * rows))
+        for expert in range(shape[0])
+        for place, part in enumerate(parts)
+    }
 
 
 def dequantised(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: int = 0) -> torch.Tensor:
@@ -87,6 +104,13 @@ class HFReader:
             raise FileNotFoundError(f"{self.directory}: neither {SINGLE} nor {INDEX} is there")
         self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
+        self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}  # {weight: the tensor that it is in, and where}
+        for stored in [name for name in self.files if name.endswith(_FUSED)]:
+            if any(f"{stored}{end}" in self._stored for end in SCALES):
+                raise ValueError(f"{self.directory}: {stored}: quantised experts need tensors of their own")
+            file = self.files.pop(stored)
+            for name, index in fused_experts(stored, self.shape(stored)).items():
+                self.files[name], self._fused[name] = file, (stored, index)
         after = self.directory.stat()
         if (before.st_dev, before.st_ino) != (after.st_dev, after.st_ino):
             raise FileNotFoundError(f"{self.directory}: it was replaced by another version")
@@ -101,7 +125,8 @@ class HFReader:
             rows = slice(start, stop) if dim == 0 else slice(None)
             piece = unpacked(self._slice(f"{name}{PACKED}")[rows], self._slice(f"{name}_scale")[rows])
             return piece if dim == 0 else piece[:, start:stop]
-        tensor = self._slice(name)
+        stored, index = self._fused.get(name, (name, None))
+        tensor = self._slice(stored) if index is None else self._slice(stored)[index]
         piece = tensor[start:stop] if dim == 0 else tensor[:, start:stop]
         for end in SCALES:
             if f"{name}{end}" in self._stored:
@@ -112,6 +137,9 @@ class HFReader:
         if f"{name}{PACKED}" in self._stored:
             rows, columns = self._slice(f"{name}{PACKED}").get_shape()
             return rows, 8 * columns
+        if name in self._fused:
+            stored, (_, part) = self._fused[name]
+            return part.stop - part.start, self.shape(stored)[-1]
         return tuple(self._slice(name).get_shape())
 
     def _slice(self, name: str) -> Any:

@@ -182,9 +182,6 @@ def _sparse(experts: Experts, hidden: int, at: str) -> dict[str, Mapping]:
         "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, hidden) for e in each for part in first}, whole=True),
         "mlp.fc2": Mapping({f"{e}.{down}.weight": (hidden, size) for e in each}, whole=True),
     }
-    if len(first) == 1:
-        table["mlp.fc1"] = Mapping({f"{at}{names.experts}.{first[0]}": (experts.count, 2 * size, hidden)}, 0)
-        table["mlp.fc2"] = Mapping({f"{at}{names.experts}.{down}": (experts.count, hidden, size)}, 0)
     if experts.sigmoid:
         table["mlp.router.bias"] = Mapping({f"{at}{names.router}.e_score_correction_bias": (experts.count,)})
     if names.shared:

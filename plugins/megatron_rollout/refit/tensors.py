@@ -19,7 +19,15 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.device import device
-from megatron_rollout.engine.checkpoint import PACKED, SCALES, HFReader, dequantised, unpacked, weights_among
+from megatron_rollout.engine.checkpoint import (
+    PACKED,
+    SCALES,
+    HFReader,
+    dequantised,
+    fused_experts,
+    unpacked,
+    weights_among,
+)
 from megatron_rollout.engine.weights import (
     ModelPart,
     ReadSlice,
@@ -105,6 +113,15 @@ def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
     if lacking:
         raise BadWeights(f"quantised without scales that are numbers: {listed(lacking)}")
     return numbers
+
+
+def unfused(tensors: Iterable[Named]) -> Iterator[Named]:
+    """Tensors of all experts of a layer as views, those of each expert."""
+    for name, tensor in tensors:
+        if experts := fused_experts(name, tensor.shape):
+            yield from ((weight, tensor[index]) for weight, index in experts.items())
+        else:
+            yield name, tensor
 
 
 # -- into a part --------------------------------------------------------------------------------------------------------

@@ -36,6 +36,7 @@ from megatron_rollout.refit.tensors import (
     listed,
     split_incomplete,
     unflatten,
+    unfused,
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
 
@@ -196,7 +197,7 @@ class WireUpdates:
             if self.updates.has_end:  # a bucket of Miles' may end between a weight and its scale
                 tensors, rest = split_incomplete([*self._incomplete, *tensors])
                 self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # the memory may be the sender's
-            plain = dequantised_all(tensors)
+            plain = list(unfused(dequantised_all(tensors)))
             self.loader.check([(name, tensor.shape) for name, tensor in plain])
             return plain
 
