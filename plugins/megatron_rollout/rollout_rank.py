@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,10 @@ class RolloutRank(WireUpdates):
         self.cell_group: dist.ProcessGroup = cell_group or dist.group.WORLD
         self.cell_rank = self.cell_group.rank()
         self.architecture: Architecture = read_architecture(spec.hf_checkpoint).over(spec.tp)
+        tokenizer = _tokenizer(spec)
+        if (eos := getattr(tokenizer, "eos_token_id", None)) is not None:  # a chat model's configs may lack it
+            ends = tuple(dict.fromkeys((*self.architecture.eos_token_ids, eos)))
+            self.architecture = replace(self.architecture, eos_token_ids=ends)
         self.paused = False
         self.shares_model = model is not None
         if spec.engine.return_routed_experts and self.architecture.experts is None:
@@ -82,7 +87,7 @@ class RolloutRank(WireUpdates):
             self.architecture,
             spec.engine,
             groups=self.groups,
-            tokenizer=_tokenizer(spec),
+            tokenizer=tokenizer,
             deferred=not has_weights,
         )
         self.updates = WeightUpdates(
