@@ -87,7 +87,7 @@ def parser() -> argparse.ArgumentParser:
     )
     add("--tool-call-parser", choices=TOOL_CALL_PARSERS, help="no need: a response tells its own format")
     add("--reasoning-parser", choices=REASONING_PARSERS, help="chats have thoughts in `reasoning_content`")
-    add("--random-seed", "--seed", type=int, default=1)
+    add("--random-seed", "--seed", type=int, default=1, help="not of samples: to repeat, a request brings its seed")
     add("--base-gpu-id", type=int, help="the first GPU of this node's ranks (default: all that are visible)")
     add("--nnodes", type=int, default=1, help="machines that the cell is spread over")
     add("--node-rank", type=int, default=0, help="which of them this is")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
 import openai
@@ -9,6 +10,7 @@ import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
 from megatron_rollout import serve
+from megatron_rollout.http.openai import ChatRequest, render_chat
 from megatron_rollout.http.tools import MessageReader
 
 pytestmark = pytest.mark.timeout(180)
@@ -61,6 +63,8 @@ CALL = {
     "</arg_value></tool_call>",
     "deepseekv3": f"<｜tool▁call▁begin｜>function<｜tool▁sep｜>weather\n```json\n{WRITTEN}\n```<｜tool▁call▁end｜>",
     "deepseekv31": f"<｜tool▁call▁begin｜>weather<｜tool▁sep｜>{WRITTEN}<｜tool▁call▁end｜>",
+    "kimi_k2": "<|tool_calls_section_begin|><|tool_call_begin|>functions.weather:0<|tool_call_argument_begin|>"
+    f"{WRITTEN}<|tool_call_end|><|tool_calls_section_end|>",
 }
 
 
@@ -124,6 +128,8 @@ def test_arguments_without_quotes_have_the_types_of_their_schemas():
     assert value("hours", "[1, 2]") == [1, 2]
     TOOLS["weather"]["odd"] = {"type": {"a": 1}, "anyOf": 3}
     assert value("odd", "[1]") == [1]
+    TOOLS["weather"]["level"] = {"enum": ["1", "2"]}
+    assert value("level", "1") == "1"
     assert value("unknown", "True") is True and value("unknown", "x") == "x"
     assert read("<tool_call>now</tool_call>")[2] == [("now", {})]
 
@@ -140,6 +146,36 @@ def test_thoughts_are_told_from_the_answer(size):
     assert split("Tags like <think> are text.", False) == ("Tags like <think> are text.", None, [])
     assert split(f"Hm.</think>\n\n{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])
     assert split(f"Hm.{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])  # some forget to end a thought
+    for thought in ("I need <tool_call> tags.", f"So: {CALL['hermes']}?"):
+        assert split(f"{thought}</think>{CALL['hermes']}", True) == ("", thought, [("weather", SOUGHT)])
+        assert split(f"{thought}</think>42", True, {}) == ("42", thought, [])
+
+
+@pytest.mark.parametrize("model", ["qwen3_coder", "glm47"])
+@pytest.mark.parametrize("text", ['# Page\n```json\n{"a": 1}\n```', "<function>f</function> and more"])
+def test_an_argument_may_look_like_a_call(model, text):
+    assert read(CALL[model].replace("Łódź", text))[2] == [("weather", SOUGHT | {"city": text})]
+
+
+def test_kimi_gets_its_own_id_back():
+    (call,) = MessageReader(TOOLS, thinking=None).read(CALL["kimi_k2"], end=True)["tool_calls"]
+    assert call["id"] == "functions.weather:0"
+
+
+def rendered(template: str, **body) -> str:
+    tokenizer = byte_level_tokenizer()
+    tokenizer.chat_template = template
+    message = {"role": "assistant", "tool_calls": [{"function": {"name": "weather", "arguments": WRITTEN}}]}
+    return asyncio.run(render_chat(tokenizer, ChatRequest(messages=[message], **body)))
+
+
+def test_a_template_may_want_arguments_as_text():
+    assert rendered("{{ '>' + messages[0].tool_calls[0].function.arguments }}") == f">{WRITTEN}"
+
+
+def test_no_reasoning_effort_is_no_thinking():
+    template = "{{ reasoning_effort }} {{ enable_thinking }}"
+    assert [rendered(template, reasoning_effort=effort) for effort in ("none", "low")] == ["none False", "low "]
 
 
 TEMPLATE = (

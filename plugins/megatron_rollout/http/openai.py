@@ -95,6 +95,7 @@ class ChatRequest(_Body, Experts):
     top_logprobs: int = Field(0, ge=0)
     tools: list[dict[str, Any]] | None = None
     tool_choice: Any = None
+    reasoning_effort: str | None = None
     add_generation_prompt: bool = True
     continue_final_message: bool = False
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
@@ -338,14 +339,24 @@ async def render_chat(tokenizer: Any, body: ChatRequest) -> str:
     except ValueError as error:
         raise RequestError(400, str(error), str(error).partition(":")[0]) from None
 
+    variables: dict[str, Any] = {"reasoning_effort": body.reasoning_effort} if body.reasoning_effort else {}
+    if body.reasoning_effort == "none":  # templates have two names for it
+        variables.update(enable_thinking=False, thinking=False)
+
     def render() -> str:
+        try:
+            return apply(plain)
+        except TypeError:  # DeepSeek's templates want the arguments of calls as the text that they came as
+            return apply([sent | {"content": made["content"]} for sent, made in zip(body.messages, plain, strict=True)])
+
+    def apply(messages: list[dict[str, Any]]) -> str:
         return tokenizer.apply_chat_template(
-            plain,
+            messages,
             tools=None if body.tool_choice == "none" else body.tools,
             add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
             continue_final_message=body.continue_final_message,
             tokenize=False,
-            **body.chat_template_kwargs,
+            **variables | body.chat_template_kwargs,
         )
 
     try:
