@@ -575,7 +575,7 @@ def test_a_rank_that_cannot_write_the_checkpoint_says_so_to_all(
     assert first[2] == second[2] == "saved" and (tmp_path / "saved" / "model.safetensors.index.json").is_file()
 
 
-def _ends(rank: int, world: int, directory: str) -> tuple[int, set[int | str | None]]:
+def _ends(rank: int, world: int, directory: str) -> set[int | str | None]:
     import json
 
     from megatron_ranks import build_rank, drain
@@ -589,9 +589,8 @@ def _ends(rank: int, world: int, directory: str) -> tuple[int, set[int | str | N
     engine = build_rank(directory, max_sequence_length=48).engine
     for seed in range(16):
         engine.add(GenerationRequest(str(seed), (3, 4), SamplingParams(max_new_tokens=40, seed=seed)))
-    return engine.tokenizer.eos_token_id, {output.matched_stop for output in drain(engine).values()}
+    return {output.matched_stop for output in drain(engine).values()}
 
 
 def test_the_tokenizers_eos_ends_a_response_beside_that_of_the_config(one_rank: RankPool, tmp_path: Path) -> None:
-    ((eos, ends),) = one_rank.run(_ends, str(tmp_path))
-    assert eos != 7 and ends == {eos, 7}
+    assert one_rank.run(_ends, str(tmp_path)) == [{1, 7}]
