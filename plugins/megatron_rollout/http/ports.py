@@ -68,13 +68,16 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
         if reserved and _answers(address):  # the kernel would let two servers share the port
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reserved)
-        # During the bind, because a restarted server must get its port back while old connections are in TIME_WAIT; not
-        # after it, because two sockets that both carry the flag may be bound to one port as long as neither listens.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, port != 0)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        sock.bind(address)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        try:
+            sock.bind(address)
+        except OSError:
+            # A restarted server must get its port back while old connections are in TIME_WAIT. Only then: two sockets with
+            # this flag may share a port as long as neither listens, and some kernels remember that the first one had it.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind(address)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
     except OSError as error:
         sock.close()
         where = base_url(host, port).removeprefix("http://")
