@@ -21,6 +21,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from multiprocessing.connection import Connection, Pipe, wait
+from pathlib import Path
 from typing import Any
 
 from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
@@ -48,6 +49,7 @@ HARMLESS = (
     "load-balance-method", "moe-", "disable-piecewise-cuda-graph", "enable-nan-detection",
     "speculative-", "enable-dp-lm-head", "deepep-mode", "nsa-", "mamba-", "disable-shared-experts-fusion",
     "fp8-gemm-backend", "model-loader-extra-config", "enable-lora", "max-lora", "lora-backend", "lora-target-modules",
+    "experts-shared-outer-loras", "attn-dp-size", "attn-cp-size", "no-enable-decoder-swa-bounded-replay",
     "kt-", "lora-use-virtual-experts",  # trainers name these two at their defaults
 )  # fmt: skip
 
@@ -85,6 +87,7 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="answers may say which experts each token went through",
     )
+    add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
     add("--tool-call-parser", choices=TOOL_CALL_PARSERS, help="no need: a response tells its own format")
     add("--reasoning-parser", choices=REASONING_PARSERS, help="chats have thoughts in `reasoning_content`")
     add("--random-seed", "--seed", type=int, default=1)
@@ -140,6 +143,8 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
             found.append(f"{name}: a rollout cell has no such setting; leave it out")
         elif ours.choices and value is not None and value not in ours.choices:
             found.append(f"{name} {value}: a rollout cell has {', '.join(ours.choices)}; leave it out")
+        elif name == "chat-template" and value is not None and not (value.endswith(".jinja") and Path(value).is_file()):
+            found.append(f"{name} {value}: a rollout cell has none of SGLang's own templates; give a .jinja file")
     return found
 
 
@@ -207,6 +212,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         token=args.api_key or None,
         admin_token=args.admin_api_key,
         separate_reasoning=args.reasoning_parser is not None,
+        chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )
 
 

@@ -225,6 +225,13 @@ def test_text_gets_no_bos_unless_asked_for():
         assert chat.choices[0].prompt_token_ids.count(begin[1]) == 2  # what the template writes
 
 
+def test_a_server_may_have_another_template_than_the_model():
+    settings = {"chat_template": "the {{ messages[0].content }}"}
+    with served(FakeEngine(TOKENIZER), settings=settings) as handle, client_of(handle) as client:
+        out = client.chat.completions.create(model="m", messages=[{"role": "user", "content": "cat"}], max_tokens=1)
+    assert TOKENIZER.decode(out.choices[0].prompt_token_ids) == "the cat"
+
+
 def test_arguments_of_tool_calls_reach_the_template_as_objects():
     tokenizer = byte_level_tokenizer()
     tokenizer.chat_template = (

@@ -405,6 +405,8 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(own_cell):
     adapter = {"lora_name": "a", "config_dict": {"r": 4}, **update}
     sent = {**adapter, "pinned": False, "upsert": False}
     assert post("/load_lora_adapter_from_distributed", **sent) == ("load_lora_adapter_from_distributed", adapter)
+    adapter = {"lora_name": "a", "config_dict": {"r": 4}}
+    assert post("/register_lora_adapter", **adapter, pinned=True) == ("register_lora_adapter", adapter)
     assert post("/unload_lora_adapter", lora_name="a") == ("unload_lora_adapter", {"lora_name": "a"})
     assert post("/end_weight_update")[0] == "end_weight_update"
     assert client.get("/get_weight_version").json() == {"weight_version": "6"}

@@ -50,8 +50,11 @@ def _expected(model: Any, prompt: list[int], matrices: dict[str, Any]) -> list[f
 
 
 def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
+    from multiprocessing.reduction import ForkingPickler
+
     from megatron_ranks import drain
     from refit_ranks import Layout, checksums, rollout_of
+    from safetensors.torch import load_file
     from tiny_models import load_reference, random_prompts
 
     from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -97,6 +100,19 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     load(NAME, CONFIG, [_payload(first)])
     rollout.do_update_weights_from_disk(checkpoint, weight_version=8)
     result["new weights"] = checksums(rollout) == before, rollout.adapter.name
+
+    # from Miles 0.2.0 on: in buckets of an update, alone or after the weights
+    rollout.do_register_lora_adapter(NAME, CONFIG)
+    weights = bytes(ForkingPickler.dumps(load_file(f"{checkpoint}/model.safetensors")))
+    result["in buckets"] = []
+    for base, matrices in (([], first), ([], second), ([weights], first)):
+        rollout.do_begin_weight_update()
+        rollout.do_update_weights_from_tensor([_payload(unknown, f"{NAME}:")])  # of a trainer that dies
+        rollout.do_begin_weight_update()
+        for bucket in (*base, *(_payload({name: both}, f"{NAME}:") for name, both in matrices.items())):
+            rollout.do_update_weights_from_tensor([bucket])
+        rollout.do_end_weight_update()
+        result["in buckets"].append((off(matrices), rollout.adapter.name))
     return result
 
 
@@ -112,6 +128,7 @@ def test_merged_weights_are_the_model_with_its_adapter(
         assert "no weight for model.layers.0.mlp.gate.lora_A.weight, model.layers.0.mlp.gate.lora_B.weight" in unknown
         assert "model.layers.0.mlp.up_proj.weight of shape [128, 64] has" in shapes
         assert "use_dora=True; modules_to_save=['lm_head']" in more
+        assert found["in buckets"] == [(pytest.approx(0, abs=1e-4), NAME)] * 3
         assert found["still"] < 1e-4
         assert found["taken out"] == found["new weights"] == (True, "")
 

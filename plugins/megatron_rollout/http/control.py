@@ -332,6 +332,7 @@ ROUTES: tuple[tuple[str, str, Handler], ...] = (
     ("POST", "/stop_profile", command("stop_profile")),
     ("POST", "/load_lora_adapter_from_tensors", command("load_lora_adapter_from_tensors", NewAdapter, Payloads)),
     ("POST", "/load_lora_adapter_from_distributed", command("load_lora_adapter_from_distributed", NewAdapter, Bucket)),
+    ("POST", "/register_lora_adapter", command("register_lora_adapter", NewAdapter)),
     ("POST", "/unload_lora_adapter", command("unload_lora_adapter", AdapterName)),
     ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", refuse),
     ("GET", "/get_remote_instance_transfer_engine_info", refuse),

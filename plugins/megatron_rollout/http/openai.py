@@ -145,7 +145,7 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
         raise bad_field("tool_choice", "only auto and none are supported: output is not constrained")
     if body.input_ids is not None and not is_token_ids(body.input_ids):
         raise bad_field("input_ids", "must be a non-empty list of token ids")
-    prompt = body.input_ids or await render_chat(frontend.tokens.tokenizer, body)
+    prompt = body.input_ids or await render_chat(frontend.tokens.tokenizer, body, frontend.settings.chat_template)
     limit = body.max_completion_tokens if body.max_completion_tokens is not None else body.max_tokens
     return await _answer(frontend, request, body, {"messages": prompt}, limit, body.top_logprobs)
 
@@ -323,11 +323,11 @@ def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
 # -- conversations -------------------------------------------------------------------------------------------------
 
 
-async def render_chat(tokenizer: Any, body: ChatRequest) -> str:
-    """A conversation as text by the tokenizer's chat template. RequestError 400 with the template's complaint."""
+async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = None) -> str:
+    """A conversation as text by `template`, or by the tokenizer's. RequestError 400 with the template's complaint."""
     if not body.messages:
         raise bad_field("messages", "is required")
-    if getattr(tokenizer, "chat_template", None) is None:
+    if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
     # What the method takes itself is not the template's: padding alone could fill the memory.
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
@@ -341,6 +341,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest) -> str:
     def render() -> str:
         return tokenizer.apply_chat_template(
             plain,
+            chat_template=template,
             tools=None if body.tool_choice == "none" else body.tools,
             add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
             continue_final_message=body.continue_final_message,

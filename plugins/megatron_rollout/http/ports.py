@@ -21,12 +21,14 @@ TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
 class FrontendSettings:
     """host: the address that a server is bound to. token: what calls must present as a bearer token; whoever sets a host has
     to see to it. admin_token: where given, what calls that change the cell must present instead. separate_reasoning: chat
-    answers have the model's thoughts in `reasoning_content`, beside the content. Raises ValueError."""
+    answers have the model's thoughts in `reasoning_content`, beside the content. chat_template: instead of the tokenizer's.
+    Raises ValueError."""
 
     host: str = "127.0.0.1"
     token: str | None = field(default=None, repr=False)
     admin_token: str | None = field(default=None, repr=False)
     separate_reasoning: bool = False
+    chat_template: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("token", "admin_token"):

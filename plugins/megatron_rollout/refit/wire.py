@@ -59,6 +59,9 @@ class WireUpdates:
     def _start_wire(self) -> None:
         self._wire = WireGroups()
         self._snapshot: dict[str, str] | None = None
+        #: name and config of the adapter that updates may bring, and what the open one has brought of it
+        self._registered: tuple[str, Mapping[str, Any]] = "", {}
+        self._matrices: list[Named] = []
 
     # -- groups -------------------------------------------------------------------------------------------------
 
@@ -92,9 +95,13 @@ class WireUpdates:
             raise ValueError(f"selector must be 'all' or 'target' (there is no draft model here), got {selector!r}")
         self.updates.begin()
         self.updates.start()
+        self._matrices = []
 
     def do_end_weight_update(self) -> None:
         """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
+        matrices, self._matrices = self._matrices, []
+        if any_rank(self.cell_group, bool(matrices)):
+            self._merge(*self._registered, lambda: matrices)
         self.updates.end()
 
     def do_set_weight_version(self, version: int) -> None:
@@ -188,7 +195,7 @@ class WireUpdates:
         """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
 
         def checked(tensors: list[Named]) -> list[Named]:
-            plain = dequantised_all(tensors)
+            plain = dequantised_all(self._without_matrices(tensors))
             self.loader.check([(name, tensor.shape) for name, tensor in plain])
             return plain
 
@@ -218,6 +225,19 @@ class WireUpdates:
     ) -> None:
         """The same from a payload for each rank."""
         self._merge(lora_name, config_dict, self._payload(serialized_named_tensors))
+
+    def do_register_lora_adapter(self, lora_name: str, config_dict: Mapping[str, Any]) -> None:
+        """Updates may bring this adapter's matrices among their tensors, as `lora_name:NAME`; it is merged at their end."""
+        scale(config_dict)
+        self._registered = lora_name, config_dict
+
+    def _without_matrices(self, tensors: list[Named]) -> list[Named]:
+        """Those of the registered adapter are copied: their memory is the sender's."""
+        if self.updates.missing is None:  # no end will come
+            return tensors
+        mark = f"{self._registered[0]}:"
+        self._matrices += [(n.removeprefix(mark), t.to("cpu", copy=True)) for n, t in tensors if n.startswith(mark)]
+        return [(name, tensor) for name, tensor in tensors if not name.startswith(mark)]
 
     def do_unload_lora_adapter(self, lora_name: str) -> None:
         """Generate without an adapter again. One that is not there (this cell may be a replacement) is no error."""
