@@ -7,86 +7,63 @@ from __future__ import annotations
 
 import functools
 import importlib
+import logging
+import shlex
 import sys
 from typing import Any
+from unittest.mock import patch
 
-from megatron_rollout.config import ConfigError
-from megatron_rollout.engine.architecture import read_architecture
-from trainer_hooks.hosts.args import common_problems
 from trainer_hooks.hosts.launch import Host, launch
-from trainer_hooks.hosts.server import replace_sglang, server_command
+from trainer_hooks.hosts.miles_options import engine_command, is_typed, problems, read
+from trainer_hooks.hosts.server import server_command
+
+logger = logging.getLogger(__name__)
 
 #: radixark/miles, 2026-08-22
 TESTED = "14aca060a193"
 
 
 def use_servers(args: Any) -> None:
-    """The command lines that Miles starts its engines by are ours. Raises ConfigError where Miles has no such place."""
-    inference: Any = importlib.import_module("miles.ray.specs.inference")
+    """The command lines that Miles starts its engines by are ours. Raises ImportError for a Miles that is neither as
+    `TESTED` nor as 0.2.0."""
     command = server_command(args)
-    if hasattr(inference, "InferenceEngineSpec"):  # 0.2.0
-        from trainer_hooks.hosts.miles_engine import with_command
+    if is_typed():
+        from trainer_hooks.hosts.miles_engine import use_command
 
-        inference.InferenceEngineSpec.create = with_command(inference.InferenceEngineSpec.create, command)
-    elif hasattr(inference, "compute_engine_launch_cmd"):
-        inference.compute_engine_launch_cmd = functools.partial(
-            replace_sglang, inference.compute_engine_launch_cmd, command
-        )
-        inference.INFERENCE_CONTROLLER_WORKER_CLASS = "trainer_hooks.hosts.miles_controller.Controller"
-        train: Any = importlib.import_module("miles.ray.specs.train")
-        train._TRAINER_ACTOR_CLASSES["megatron"] = "trainer_hooks.hosts.miles_weights.Actor"
-    else:
-        raise ConfigError(
-            [f"--rollout-backend megatron: this Miles starts its engines otherwise than {TESTED} and 0.2.0"]
-        )
+        logger.warning("Miles 0.2.0 or later: whole runs are tested with commit %s only; see docs/miles.md", TESTED)
+        use_command(command)
+        return
+    # what Miles' workers would miss much later
+    importlib.import_module("miles.backends.megatron_utils.update_weight.update_weight_from_distributed")
+    from miles.ray.placement_group import _RetryableWeightUpdateError  # noqa: F401
+    from miles.ray.specs import inference, train
 
-
-def problems(args: Any) -> list[str]:
-    """What of these options Megatron cells do not do, a line each."""
-    found = common_problems(args)
-    if args.update_weight_transfer_mode != "broadcast" and not args.colocate:
-        found.append(f"--update-weight-transfer-mode {args.update_weight_transfer_mode}: use broadcast")
-    if getattr(args, "rollout_external", False):
-        found.append("--rollout-external-engine-addrs: these addresses would replace the cells")
-    for option, hint in (
-        ("multi_lora", "one adapter is merged into a cell's weights; train one at a time"),
-        ("lora_adapter_path", "a cell takes adapters from the trainer alone; merge this one into --hf-checkpoint"),
-        ("check_lora_weight_equal", "an adapter is merged into the weights; leave it out"),
-        (
-            "experts_shared_outer_loras",
-            "this model's experts are one tensor, which takes no adapter; train without theirs",
-        ),
-    ):
-        fits = option == "experts_shared_outer_loras" and not _joins_experts(args.hf_checkpoint)
-        if getattr(args, option, None) and not fits and not getattr(args, "lora_train_only", False):
-            found.append(f"--{option.replace('_', '-')}: {hint}")
-    return found
-
-
-def _joins_experts(checkpoint: str) -> bool:
-    try:
-        experts = read_architecture(checkpoint).experts
-    except (ValueError, OSError):
-        return False  # `common_problems` has said so
-    return experts is not None and len(experts.names.parts) == 2
+    inference.compute_engine_launch_cmd = functools.partial(
+        engine_command, inference.compute_engine_launch_cmd, command
+    )
+    inference.INFERENCE_CONTROLLER_WORKER_CLASS = "trainer_hooks.hosts.miles_controller.Controller"
+    train._TRAINER_ACTOR_CLASSES["megatron"] = "trainer_hooks.hosts.miles_weights.Actor"
 
 
 def submit(options: str) -> None:
     """Miles' starters submit this launcher. On Kubernetes, where they name a script alone, Miles refuses our options."""
     from miles.utils.external_utils.command_utils.base_backend import BaseCommandBackend
-    from miles.utils.external_utils.command_utils.ray_backend.backend import RayCommandBackend
+    from miles.utils.external_utils.command_utils.ray_backend import backend as on_ray
 
-    execute, execute_on_ray = BaseCommandBackend.execute_train, RayCommandBackend._execute_train_inner
+    execute, execute_on_ray = BaseCommandBackend.execute_train, on_ray.RayCommandBackend._execute_train_inner
 
     def execute_train(backend: Any, train_args: str, *given: Any, **named: Any) -> None:
         execute(backend, f"{train_args} {options}", *given, **named)
 
-    def submit_launcher(backend: Any, *, request: Any, config: Any) -> None:
-        script = f"-m trainer_hooks.miles {request.train_script}"
-        execute_on_ray(backend, request=request.model_copy(update={"train_script": script}), config=config)
+    def submit_launcher(backend: Any, *, request: Any, **named: Any) -> None:
+        """Miles submits `python3 SCRIPT MODEL_OPTIONS OPTIONS`, in which SCRIPT is one word."""
+        model = on_ray.shell_safe_model_args
+        script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
+        with patch.object(on_ray, "shell_safe_model_args", lambda kind: f"{script} {model(kind)}"):
+            execute_on_ray(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
 
     BaseCommandBackend.execute_train = execute_train
-    RayCommandBackend._execute_train_inner = submit_launcher
+    on_ray.RayCommandBackend._execute_train_inner = submit_launcher
 
 
 HOST = Host(
@@ -97,6 +74,7 @@ HOST = Host(
     submit=submit,
     cells="trainer_hooks.hosts.miles_trainer",
     tested=TESTED,
+    read=read,
 )
 
 if __name__ == "__main__":

@@ -40,6 +40,15 @@ def test_scripts_for_mixtures_of_experts_are_taken(checkpoints):
     assert list(miles.problems(args)) == []
 
 
+def test_what_only_a_later_miles_asks_of_servers(checkpoints):
+    later = dict(
+        rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
+    )
+    assert miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
+    found = miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
+    assert [line.split(":")[0] for line in found] == ["--use-output-store", "--rollout-top-p, --rollout-top-k"]
+
+
 def started(checkpoint, *given: str, sglang: str) -> Namespace:
     """What our server understands where a host starts SGLang with the options `sglang`."""
     words = replace_sglang(

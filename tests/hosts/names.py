@@ -51,12 +51,14 @@ RELIED_ON = {
         "miles/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "update_weights_from_distributed "
         "UpdateWeightFromTensor.connect_rollout_engines UpdateWeightFromTensor._send_base_params",
         "miles/backends/sglang_utils/sglang_api_client.py": "SGLangApiClient.*",
+        "miles/backends/sglang_utils/sglang_config.py": "resolve_sglang_config",
+        "miles/backends/sglang_utils/sglang_engine.py": "compute_engine_launch_cmd",
         "miles/backends/training_utils/log_utils.py": "MultiPGUtil gather_log_data",
         "miles/ray/placement_group.py": "_RetryableWeightUpdateError",
         "miles/ray/rollout/inference_controller.py": "UpdatableEngines InferenceController._reconcile "
         "InferenceController.end_update_weights InferenceController.is_initialized InferenceController.offload "
         "InferenceController.onload_kv InferenceController.onload_weights InferenceController.start_update_weights "
-        "InferenceController.wait_expected_num_cells",
+        "InferenceController.abort_update_weights InferenceController.wait_expected_num_cells",
         "miles/ray/rollout/server_cell.py": "ServerCell.is_pending_weights_or_serving ServerCell.server_url",
         "miles/ray/rollout/train_data_conversion.py": "ROLLOUT_DATA_VALUE_SPEC build_dp_schedule "
         "split_train_data_by_dp_scheduled_raw",
@@ -65,11 +67,12 @@ RELIED_ON = {
         "compute_trainer_num_cells compute_trainer_pool_id",
         "miles/ray/train/group.py": "TrainerController.*",
         "miles/ray/train_actor.py": "TrainRayActor.configure_master_addr_and_port",
-        "miles/utils/arguments.py": "parse_args",
+        "miles/utils/arguments.py": "miles_validate_args parse_args sglang_validate_args",
         "miles/utils/async_utils.py": "run wait_futures",
         "miles/utils/distributed_utils.py": "GeneralPGUtil",
         "miles/utils/external_utils/command_utils/base_backend.py": "BaseCommandBackend.execute_train",
-        "miles/utils/external_utils/command_utils/ray_backend/backend.py": "RayCommandBackend._execute_train_inner",
+        "miles/utils/external_utils/command_utils/ray_backend/backend.py": "shell_safe_model_args "
+        "RayCommandBackend._execute_train_inner",
         "miles/utils/ft_utils/indep_dp.py": "IndepDPInfo.create_trivial",
         "miles/utils/object_store.py": "get_instance init_instance",
         "miles/utils/replay_base.py": "all_replay_managers BaseReplayManager.clear_all",

@@ -30,15 +30,24 @@ def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
 @pytest.mark.only("miles")
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize(
-    ("job", "moment", "more"),
-    [("dense", "before_vote", []), ("experts", "after_step", ["--use-routing-replay"])],
+    ("job", "asked", "moment", "more"),
+    [
+        (
+            "dense",
+            "--trainer-cell-size 2 --use-fault-tolerance --ft-components train",
+            "before_vote",
+            [],
+        ),  # 2 GPUs in all
+        ("experts", "--num-trainer-cells 2", "after_step", ["--use-routing-replay"]),
+    ],
+    ids=["dense", "experts"],
 )
 def test_cells_of_which_one_dies_take_the_steps_of_one_rank(
-    job: str, moment: str, more: list[str], tmp_path: Path, request: pytest.FixtureRequest
+    job: str, asked: str, moment: str, more: list[str], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     directory = request.getfixturevalue(job)
     kill = ["--inject-fault", f"{moment}:SIGKILL:trainer:1@1", "--output-dir", f"{tmp_path}/events"]
-    cells = train(directory, tmp_path / "cells", "--num-trainer-cells", "2", *kill, *more)
+    cells = train(directory, tmp_path / "cells", *asked.split(), *kill, *more)
     report = audit(read_events(tmp_path / "events" / "events.jsonl"))
     assert report.problems == []
     assert report.counts["cell_dead"] == 1

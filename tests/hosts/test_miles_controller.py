@@ -48,7 +48,7 @@ class Servers:
         self.happened: list[str] = []
         self.cells: dict[str, Any] = {
             str(i): SimpleNamespace(
-                server_url=url, is_pending_weights_or_serving=True, meta=SimpleNamespace(workers_hash="")
+                server_url=url, api_key=None, is_pending_weights_or_serving=True, meta=SimpleNamespace(workers_hash="")
             )
             for i, url in enumerate(urls)
         }
@@ -65,8 +65,15 @@ class Servers:
         async def offload(_: Any, tags: list[str] | None) -> None:
             self.happened += [f"{cell} offloaded" for cell in self.cells]
 
+        async def abort(_: Any, cells: dict[str, str]) -> None:
+            self.happened.append("aborted")
+
         replaced = dict(
-            start_update_weights=start, end_update_weights=end, wait_expected_num_cells=wait, offload=offload
+            abort_update_weights=abort,
+            start_update_weights=start,
+            end_update_weights=end,
+            wait_expected_num_cells=wait,
+            offload=offload,
         )
         for name, function in replaced.items():
             monkeypatch.setattr(InferenceController, name, function)
@@ -192,6 +199,7 @@ def test_an_adapter_is_not_sent_without_a_group(lives: str, monkeypatch: pytest.
 
 
 def test_an_engine_that_is_not_ours_ends_the_run(server: Any, lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    server.backend = "sglang"
+    server.backend, servers = "sglang", Servers(monkeypatch, [lives])
     with pytest.raises(RuntimeError, match="is sglang: this host is not supported"):
-        Servers(monkeypatch, [lives]).start()
+        servers.start()
+    assert servers.happened == ["aborted"]

@@ -39,7 +39,7 @@ class Host:
     parsers that the host reads its command line with, if it ignores what none of them knows; None if it refuses unknown
     options itself. cells: module that puts trainer cells into the host's trainer. submit(options): lets the host's
     `execute_train`, which starters call, submit this launcher with these options besides. tested: the commit that all this
-    was tested with.
+    was tested with. read(parse): (all options in one namespace, what the script gets) of the host's `parse`.
     """
 
     name: str
@@ -50,6 +50,7 @@ class Host:
     parsers: Callable[[], Iterable[argparse.ArgumentParser]] | None = None
     cells: str | None = None
     tested: str = ""
+    read: Callable[[Callable[[], Any]], tuple[Any, Any]] = lambda parse: (args := parse(), args)
 
 
 def launch(host: Host, argv: Sequence[str]) -> None:
@@ -74,7 +75,7 @@ def install(host: Host) -> None:
     module: Any = importlib.import_module(host.arguments)
     original = module.parse_args
 
-    def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None) -> Any:
+    def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None, **more: Any) -> Any:
         seen: list[argparse.ArgumentParser] = []
 
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -82,16 +83,17 @@ def install(host: Host) -> None:
             seen.append(parser)
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
-        args = original(add)
+        args, parsed = host.read(lambda: original(add, **more))
         if host.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
-        if wants_megatron(args) and not getattr(args, "debug_train_only", False):  # else there are no engines
+        has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
+        if wants_megatron(args) and has_engines:
             raise_if(host.problems(args))
             with _explained(host):
                 host.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(host, args)
-        return args
+        return parsed
 
     module.parse_args = parse_args
 

@@ -1,8 +1,4 @@
-"""Miles' controller of its rollout servers, which looks who lives around each weight update. Miles starts it by its name.
-
-Miles itself looks every ten seconds whether a server has died, and its trainer ends with the first that does not answer.
-Tested against the commit in `trainer_hooks/miles.py`; version 0.2.0 goes on without such a server by itself.
-"""
+"""Miles' controller of its rollout servers, which looks at them around each weight update. Miles starts it by its name."""
 
 from __future__ import annotations
 
@@ -11,31 +7,51 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import httpx
-from miles.ray.placement_group import _RetryableWeightUpdateError
+from miles.ray import placement_group
 from miles.ray.rollout.inference_controller import InferenceController
 
 from trainer_hooks.hosts.server import check_backend, listens, one_ends
 
 
-class Controller(InferenceController):
+class CheckingController(InferenceController):
+    """All that Miles gets from 0.2.0 on."""
+
     _known_as_ours = False
 
-    async def start_update_weights(self, model_id: str | None = None) -> Any:
-        """Raises RuntimeError if the servers are not ours, or if all have died and Miles starts no new ones."""
-        await self._remove_dead()
-        engines = await super().start_update_weights(model_id)
-        if not self._known_as_ours:
-            for client in engines.rollout_engines:
-                await asyncio.to_thread(check_backend, client.server_url)
-            self._known_as_ours = True
+    async def start_update_weights(self, *given: Any, **named: Any) -> Any:
+        """Raises RuntimeError if the servers are not ours."""
+        engines = await super().start_update_weights(*given, **named)
+        try:
+            for client in () if self._known_as_ours else engines.rollout_engines:
+                await asyncio.to_thread(check_backend, client.server_url, client.api_key)
+        except Exception:  # whatever it is, Miles needs the update's lock to end the run
+            await self._give_up()
+            raise
+        self._known_as_ours = True
         return engines
+
+    async def _give_up(self) -> None:
+        await self.abort_update_weights()
+
+
+class Controller(CheckingController):
+    """For the commit in `trainer_hooks/miles.py`, which looks every ten seconds whether a server has died, and whose trainer
+    ends with the first that does not answer."""
+
+    async def start_update_weights(self, model_id: str | None = None) -> Any:
+        """Raises RuntimeError also if all servers have died and Miles starts no new ones."""
+        await self._remove_dead()
+        return await super().start_update_weights(model_id)
+
+    async def _give_up(self) -> None:
+        await self.abort_update_weights({})
 
     async def end_update_weights(self, snapshot_cell_id_to_hashes: dict[str, str]) -> None:
         """Raises what lets Miles begin again if a server has died meanwhile: others may have got a part of the weights."""
         died, _ = await self._dead()
         await super().end_update_weights({} if died else snapshot_cell_id_to_hashes)
         if died:
-            raise _RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
+            raise placement_group._RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
 
     async def wait_expected_num_cells(self, **options: Any) -> None:
         """When the run starts; afterwards it goes on with the servers that live."""

@@ -162,8 +162,8 @@ def use_trainer_cells(args: Any) -> None:
         for name, fine in _REFUSED.items()
         if (value := getattr(args, name, None)) not in (None, *fine)
     ]
-    if "train" in args.ft_components:
-        problems.append("--ft-components train: these are Miles' own trainer cells; leave it out")
+    if args.indep_dp:
+        problems.append("--indep-dp: these are Miles' own trainer cells; leave it out")
     if args.offload_train and not args.colocate:
         problems.append("--offload-train without --colocate: weights that are offloaded cannot be broadcast")
     raise_if(problems, "--num-trainer-cells")

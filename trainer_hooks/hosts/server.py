@@ -53,9 +53,11 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
 
-def check_backend(url: str) -> None:
+def check_backend(url: str, api_key: str | None = None) -> None:
     """Raises RuntimeError if the engine at `url` is not ours: a host must never run SGLang in silence."""
-    backend = httpx.get(f"{url}/server_info", timeout=30.0, trust_env=False).json().get("backend", "sglang")
+    headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
+    answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
+    backend = answer.json().get("backend", "sglang")
     if backend != "megatron":
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this host is not supported"
