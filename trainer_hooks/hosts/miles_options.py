@@ -11,6 +11,7 @@ import copy
 import importlib
 import inspect
 import logging
+import os
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -147,7 +148,8 @@ def _group_problems(args: Any) -> Iterator[str]:
             kind, own = getattr(group.worker_type, "value", group.worker_type), group.overrides
             if kind == "regular":
                 yield from (f"engines of {model.name}: {line}" for line in _setting_problems(own))
-                yield from model_problems(own["model_path"], group.num_gpus_per_engine, 1, own.get("context_length"))
+                if os.path.isdir(path := own["model_path"]):  # it may be on the engines' nodes alone
+                    yield from model_problems(path, group.num_gpus_per_engine, 1, own.get("context_length"))
             elif kind != "placeholder":
                 yield f"engines of {model.name}: worker_type {kind}: cells prefill and decode in one engine; use regular"
 
