@@ -190,6 +190,21 @@ def say_what_is_given_back(module: Any) -> None:
             setattr(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)))
 
 
+@wrapt.when_imported("miles.utils.http_utils")
+def say_what_is_asked(_: Any) -> None:
+    """To the file $REQUEST_LOG: port, path and status of each request that Miles makes."""
+    import httpx
+
+    async def logged(client: Any, request: Any, **options: Any) -> Any:
+        answer = await send(client, request, **options)
+        with open(path, "a") as log:
+            print(request.url.port, request.url.path, answer.status_code, file=log)
+        return answer
+
+    if path := os.environ.get("REQUEST_LOG"):
+        send, httpx.AsyncClient.send = httpx.AsyncClient.send, logged
+
+
 @wrapt.when_imported("miles.utils.replay_base")
 def replay_as_slime_does(replay_base: Any) -> None:
     """megatron-core is patched for the routing replay of Miles; slime has a patch that says the same of its own."""

@@ -1,0 +1,89 @@
+"""What Miles asks of a server: each call of its client, and all that a run makes."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import httpx
+import pytest
+import torch
+from host_runs import LIMIT_S, running
+from job import make_job
+from no_gpu import host_module
+from test_rollouts import PYTHON
+from train_host import servers
+
+pytestmark = pytest.mark.only("miles")
+
+#: What a server says to the calls below that it does not do. The first two it never does; the others lack a sender.
+REFUSED = {
+    "pull_weights": "not supported",
+    "get_remote_instance_transfer_engine_info": "not supported",
+    "init_weights_update_group": "rank_offset: 1 is not below",
+    "update_weights_from_distributed": "was not joined",
+    "load_lora_adapter_from_distributed": "was not joined",
+    "update_weights_from_tensor": "0 payloads",
+    "load_lora_adapter_from_tensors": "0 payloads",
+    "end_weight_update": "the weight update ended, without",
+}
+
+
+@pytest.mark.timeout(600)
+def test_each_call_of_miles_client_is_answered_or_refused(dense: Path) -> None:
+    values = dict(
+        rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
+        names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
+        world_size=1, master_address="127.0.0.1", master_port=9, target_version=1, local_checkpoint_dir="", source_dir="",
+    )  # fmt: skip
+
+    async def refusals(url: str) -> dict[str, str]:
+        client, said = host_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url), {}
+        for name, call in vars(type(client)).items():
+            if inspect.iscoroutinefunction(call) and not name.startswith("_"):
+                try:
+                    await call(
+                        client, **{key: values[key] for key in values.keys() & inspect.signature(call).parameters}
+                    )
+                except httpx.HTTPStatusError as error:
+                    assert error.response.status_code == httpx.codes.BAD_REQUEST, name
+                    said[name] = error.response.text
+        return said
+
+    with servers(PYTHON, dense / "hf") as urls:
+        said = asyncio.run(refusals(urls[0]))
+    assert said.keys() == REFUSED.keys(), said
+    assert all(REFUSED[name] in said[name] for name in said), said
+
+
+UPDATE = (
+    "pause_generation flush_cache begin_weight_update (update_weights_from_distributed )+"
+    "update_weight_version end_weight_update continue_generation "
+)
+#: They change nothing, and come when they are due.
+LOOKS = ("health_generate", "server_info", "model_info")
+
+
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With Miles' own assertions (--ci-test) on experts, logprobs and versions, and with its requests in their order."""
+    monkeypatch.setenv("REQUEST_LOG", str(requests := tmp_path / "requests"))
+    monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # share of tokens that may have other experts
+    # the trainer starts from other weights than the servers do
+    options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
+        --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained"""
+    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    for rollout in range(2):
+        data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]
+        assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max() < 1e-4
+    asked: dict[str, str] = defaultdict(str)
+    for port, path, status in map(str.split, requests.read_text().splitlines()):
+        if path[1:] not in LOOKS:
+            asked[port] += f"{path[1:]} " if status.startswith("2") else f"{path[1:]}:{status} "
+    order = f"destroy_weights_update_group:400 init_weights_update_group {UPDATE}(abort_request {UPDATE}){{2}}"
+    assert sum(bool(re.fullmatch(order, calls)) for calls in asked.values()) == 2, asked
+    assert sum(calls.split().count("generate") for calls in asked.values()) == 2 * 16
