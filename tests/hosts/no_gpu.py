@@ -68,9 +68,10 @@ def train_in_float32(arguments: Any) -> None:
     parse = arguments.parse_args
 
     def parse_args(*given: Any, **options: Any) -> Any:
-        args = parse(*given, **options)
+        parsed = parse(*given, **options)
+        args = parsed[0] if isinstance(parsed, tuple) else parsed
         args.bf16, args.params_dtype = False, torch.float32
-        return args
+        return parsed
 
     arguments.parse_args = parse_args
 

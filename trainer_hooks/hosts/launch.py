@@ -74,7 +74,7 @@ def install(host: Host) -> None:
     module: Any = importlib.import_module(host.arguments)
     original = module.parse_args
 
-    def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None) -> Any:
+    def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None, **named: Any) -> Any:
         seen: list[argparse.ArgumentParser] = []
 
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -82,7 +82,8 @@ def install(host: Host) -> None:
             seen.append(parser)
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
-        args = original(add)
+        parsed = original(add, **named)
+        args = parsed[0] if isinstance(parsed, tuple) else parsed  # slime 0.4.0 adds where a run is restored from
         if host.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
         if wants_megatron(args) and not getattr(args, "debug_train_only", False):  # else there are no engines
@@ -91,7 +92,7 @@ def install(host: Host) -> None:
                 host.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(host, args)
-        return args
+        return parsed
 
     module.parse_args = parse_args
 
