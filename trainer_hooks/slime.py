@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from megatron_rollout.config import ConfigError
 from megatron_rollout.serve import option_problems
 from trainer_hooks.hosts.args import common_problems
 from trainer_hooks.hosts.launch import Host, derive_actor, launch
@@ -21,12 +22,17 @@ from trainer_hooks.hosts.launch import Host, derive_actor, launch
 TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
 
 
+def keeps_engines() -> bool:
+    """Whether slime is 0.4.0 or later: its engines have an owner of their own, and outlive a run that fails."""
+    return importlib.util.find_spec("slime.ray.serving") is not None
+
+
 def use_servers(args: Any) -> None:
     """The actor that owns slime's engines takes `slime_engine.MegatronEngine` for slime's own class."""
-    newer = importlib.util.find_spec("slime.ray.serving")  # 0.4.0: engines outlive the rollout manager
-    derive_actor(
-        *(("slime.ray.serving", "ServingCluster") if newer else ("slime.ray.rollout", "RolloutManager")), _prepared
-    )
+    if keeps_engines() and not args.rollout_external:
+        derive_actor("slime.ray.serving", "ServingCluster", _prepared)
+    else:
+        derive_actor("slime.ray.rollout", "RolloutManager", _prepared)
 
 
 def _prepared(owner: Any) -> Any:
@@ -55,6 +61,10 @@ def problems(args: Any) -> list[str]:
         )
     if getattr(args, "rollout_top_p", 1.0) != 1.0:
         found.append(f"--rollout-top-p {args.rollout_top_p}: slime wants the nucleus of each token then; use 1.0")
+    if getattr(args, "use_score_centering", False):
+        found.append("--use-score-centering: cells do not send the likeliest tokens in slime's format; leave it out")
+    if getattr(args, "update_weight_transport", None) == "p2p":
+        found.append("--update-weight-transport p2p: it writes into SGLang's memory; use nccl")
     if getattr(args, "sglang_config", None):
         found += [f"--sglang-config: {line}" for line in _group_problems(args.sglang_config)]
     return found
@@ -76,13 +86,17 @@ def submit(options: str) -> None:
     """slime's starters submit this launcher."""
     from slime.utils.external_utils import command_utils
 
-    execute = command_utils.execute_train
+    run = command_utils.exec_command
 
-    def execute_train(train_args: str, *given: Any, train_script: str = "train.py", **named: Any) -> None:
-        script = f"-m trainer_hooks.slime {train_script}"
-        execute(f"{train_args} {options}", *given, train_script=script, **named)
+    def exec_command(command: str, *given: Any, **named: Any) -> Any:
+        if "ray job submit" in command:
+            job, python, script = command.partition(" -- python3 ")
+            if not python:
+                raise ConfigError([f"this slime is not the tested commit {TESTED}: its job is no `python3 SCRIPT`"])
+            command = f"{job}{python}-m trainer_hooks.slime {script} {options}"
+        return run(command, *given, **named)
 
-    command_utils.execute_train = execute_train
+    command_utils.exec_command = exec_command
 
 
 def _parsers() -> Iterable[argparse.ArgumentParser]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 from typing import Any
 
@@ -25,10 +24,12 @@ class MegatronEngine(upstream.SGLangEngine):
         return super().init(*given, **named)
 
     def _start(self, options: Any) -> Server:
+        defaults = _Options(model_path="")
+        names = getattr(options, "__struct_fields__", None) or vars(options)  # SGLang 0.5.21 has no dataclass
         asked = {
-            field.name: value
-            for field in dataclasses.fields(options)
-            if (value := getattr(options, field.name)) not in (None, False, [], field.default)
+            name: value
+            for name in names
+            if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
         }
         asked["host"] = str(options.host).strip("[]")
         server = Server(server_command(self.args), asked)
