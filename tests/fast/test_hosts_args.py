@@ -106,9 +106,11 @@ def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints):
     ]  # fmt: skip
     assert miles.problems(host_args(checkpoints["qwen3"])) == []
     wrong = dict(update_weight_mode="delta", rollout_top_p=0.9, update_weight_local_checkpoint_dir="/nvme")
+    wrong |= dict(use_score_centering=True, update_weight_transport="p2p")
     found = slime.problems(host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
-        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--rollout-top-p",
+        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--rollout-top-p", "--use-score-centering",
+        "--update-weight-transport",
     ]  # fmt: skip
     assert slime.problems(host_args(checkpoints["qwen3"])) == []
 
@@ -143,6 +145,9 @@ def problems_in_cells(**others) -> list[str]:
         (dict(release_train=True), "--release-train: trainer cells keep their processes"),
         (dict(update_weight_mode="delta"), "--update-weight-mode delta: .* use full"),
         (dict(rollout_data_transport="nixl"), "--rollout-data-transport nixl: .* use object-store"),
+        (dict(rollout_data_transport="straw"), "--rollout-data-transport straw: .* use object-store"),
+        (dict(update_weight_transport="p2p"), "--update-weight-transport p2p: .* use nccl"),
+        (dict(moe_router_load_balancing_type=["quantile_balancing"]), "quantile_balancing: .* use aux_loss"),
         (dict(overlap_param_gather=True), "--overlap-param-gather: .* leave it out"),
         (dict(use_opd=True, opd_type="megatron"), "--opd-type megatron: a teacher"),
         (dict(moe_router_load_balancing_type="global_aux_loss"), "global_aux_loss: .* use aux_loss"),
@@ -199,6 +204,28 @@ def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypat
     args = fake_host.parse_args(lambda parser: parser.add_argument("--own", default=3) and parser)
     assert (args.rollout_backend, args.own) == ("megatron", 3)
     assert upstream.__ray_actor_class__ in fake_host.Manager.__ray_actor_class__.__mro__
+
+
+def test_a_host_may_return_more_than_its_options(fake_host, monkeypatch):
+    """As slime 0.4.0 does."""
+    parse, upstream = fake_host.parse_args, fake_host.Manager
+    fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
+    install(make_host())
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
+    args, plan = fake_host.parse_args(return_restore_plan=True)
+    assert (args.rollout_backend, plan) == ("megatron", "plan") and fake_host.Manager is not upstream
+
+
+@pytest.mark.parametrize(
+    ("newer", "external", "owner"),
+    [(False, False, "RolloutManager"), (True, False, "ServingCluster"), (True, True, "RolloutManager")],
+)
+def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, monkeypatch):
+    derived = []
+    monkeypatch.setattr(slime, "keeps_engines", lambda: newer)
+    monkeypatch.setattr(slime, "derive_actor", lambda module, name, derive: derived.append(name))
+    slime.use_servers(Namespace(rollout_external=external))
+    assert derived == [owner]
 
 
 def test_a_host_that_is_not_as_the_tested_one_is_named(fake_host, monkeypatch):

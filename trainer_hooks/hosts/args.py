@@ -81,6 +81,8 @@ def trainer_cell_problems(args: Any) -> list[str]:
         ("release_train", True, "trainer cells keep their processes; leave it out"),
         ("update_weight_mode", "delta", "any cell may have to push; use full"),
         ("rollout_data_transport", "nixl", "the driver splits batches; use object-store"),
+        ("rollout_data_transport", "straw", "the driver splits batches; use object-store"),
+        ("update_weight_transport", "p2p", "any cell may have to push to any engine; use nccl"),
         ("overlap_param_gather", True, "a step that is redone cannot wait for weights on their way; leave it out"),
     ):
         if getattr(args, name, None) == refused:
@@ -100,6 +102,8 @@ def trainer_cell_problems(args: Any) -> list[str]:
         problems.append(
             "--moe-router-load-balancing-type global_aux_loss: it reduces inside the forward pass; use aux_loss"
         )
+    if "quantile_balancing" in str(getattr(args, "moe_router_load_balancing_type", "")):
+        problems.append("--moe-router-load-balancing-type quantile_balancing: cells would drift apart; use aux_loss")
     return problems
 
 

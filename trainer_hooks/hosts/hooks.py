@@ -29,7 +29,8 @@ def _gradients(rank: HostRank, model: Any) -> None:
 
     # the package's attribute of this name is the function
     finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
-    finalize, updated_bias = model.finalize_model_grads, finalizing.get_updated_expert_bias
+    name = "finalize_model_grads" if hasattr(model, "finalize_model_grads") else "megatron_finalize_model_grads"
+    finalize, updated_bias = getattr(model, name), finalizing.get_updated_expert_bias
     new_bias: list[torch.Tensor] = []  # of the step that is being taken
 
     def finalize_over_cells(chunks: Any, num_tokens: torch.Tensor | None = None, **options: Any) -> None:
@@ -41,15 +42,15 @@ def _gradients(rank: HostRank, model: Any) -> None:
         if new_bias:
             finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
 
-    def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float) -> torch.Tensor:
+    def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float, **group: Any) -> torch.Tensor:
         """Asked again after the vote, this gives what the counts of all cells made of the biases."""
         if new_bias:
             return new_bias[0]
         rank.sum_over_cells([counts])
-        new_bias.append(updated_bias(counts, bias, rate))
+        new_bias.append(updated_bias(counts, bias, rate, **group))
         return bias
 
-    model.finalize_model_grads = finalize_over_cells
+    setattr(model, name, finalize_over_cells)
     finalizing.get_updated_expert_bias = bias_over_cells
 
 
