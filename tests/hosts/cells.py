@@ -18,7 +18,7 @@ import torch
 from job import ROLLOUTS
 from megatron.core.transformer.moe import moe_utils
 from no_gpu import HOST, host_module
-from worlds import Host, TrainActor, Weights
+from worlds import Host, TrainActor, Weights, bare_manager
 
 from trainer_hooks.audit import audit
 from trainer_hooks.hosts.args import add_host_arguments
@@ -68,7 +68,7 @@ class Manager:
             raise AttributeError(name)
         handles, counts, offsets = map(list, zip(*self.engines, strict=True))
         found = (handles, None, len(handles), counts, offsets, [{}] * len(handles))
-        answer = found if name == "get_updatable_engines_and_lock" else None
+        answer = found if name == "get_updatable_engines_and_lock" else {}
         return SimpleNamespace(remote=lambda *_, **__: answer)
 
 
@@ -158,9 +158,7 @@ def cells_of(
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
     """What the host's rollout manager makes of a rollout, before it is split. host: whoever has its `args`."""
-    manager: Any = object.__new__(host_module("ray.rollout").RolloutManager.__ray_actor_class__)
-    manager.args = host.args
-    manager.custom_reward_post_process_func = manager.custom_convert_samples_to_train_data_func = None
+    manager = bare_manager(host_module("ray.rollout").RolloutManager.__ray_actor_class__, host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)
         batch: dict[str, Any] = manager._convert_samples_to_train_data(samples)

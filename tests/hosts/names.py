@@ -16,25 +16,35 @@ TABLE = Path(__file__).with_suffix(".json")
 #: {file: what of it}. Class.* stands for all of a class's public methods: those that speak to a server, or that a class of
 #: ours has to have, too.
 RELIED_ON = {
-    "slime": {
+    "slime": {  # with those that only 0.4.0 has, which the table therefore lacks
         "slime/backends/megatron_utils/actor.py": "forward_only MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
+        "MegatronTrainRayActor._switch_model MegatronTrainRayActor.compute_log_prob "
         "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
-        "slime/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function train_one_step",
+        "slime/backends/megatron_utils/model.py": "finalize_model_grads get_args loss_function train_one_step "
+        "megatron_finalize_model_grads",
         "slime/backends/megatron_utils/update_weight/common.py": "named_params_and_buffers",
+        "slime/backends/megatron_utils/update_weight/update_weight_from_distributed.py": "UpdateWeightFromDistributed."
+        "_update_bucket_weights_from_distributed",
+        "slime/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor."
+        "_send_hf_params",
         "slime/backends/sglang_utils/arguments.py": "add_sglang_arguments",
         "slime/backends/sglang_utils/sglang_config.py": "SglangConfig.from_yaml",
         "slime/backends/sglang_utils/sglang_engine.py": "ServerArgs launch_server_process SGLangEngine.*",
+        "slime/data/batch_builder.py": "BatchBuilder.split_by_dp build_dp_schedule",
         "slime/observability/logging_utils.py": "log",
         "slime/observability/train_metric_utils.py": "dist gather_and_reduce_log_dict rollout_log_metric_contribution",
         "slime/ray/actor_group.py": "ray RayTrainGroup.* RayTrainGroup._allocate_gpus_for_actor",
-        "slime/ray/placement_group.py": "RayTrainGroup",
+        "slime/ray/placement_group.py": "RayTrainGroup RolloutStartup.close",
         "slime/ray/rollout.py": "SGLangEngine build_dp_schedule RolloutManager.clear_updatable_num_new_engines "
         "RolloutManager.get_updatable_engines_and_lock RolloutManager.health_monitoring_pause "
+        "RolloutManager.recover_updatable_engines RolloutManager.register_training_actors "
         "RolloutManager._get_updatable_server RolloutManager._split_train_data_by_dp",
+        "slime/ray/serving.py": "ServingCluster.finish_rollout",
         "slime/ray/utils.py": "Lock",
         "slime/utils/arguments.py": "parse_args",
         "slime/utils/distributed_utils.py": "dist",
-        "slime/utils/external_utils/command_utils.py": "execute_train",
+        "slime/utils/external_utils/command_utils.py": "exec_command execute_train",
+        "slime/utils/health_monitor.py": "RolloutHealthMonitor._check_engine_health",
         "slime/utils/misc.py": "Box",
         "slime/utils/routing_replay.py": "RoutingReplay.clear_all",
         "slime/utils/tensor_backper.py": "TensorBackuper.create",

@@ -276,7 +276,7 @@ def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     with ThreadPoolExecutor(2) as pool:
         trainer, engine = pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, limit), range(2))
         waits = pool.submit(lambda: engine.broadcast(torch.zeros(1), 0).wait())
-        updater = SimpleNamespace(_on_chunk=None, _model_update_groups=trainer)
+        updater = SimpleNamespace(_update_bucket_weights_from_distributed=None, _model_update_groups=trainer)
         with pytest.raises(ConnectionError), object.__new__(SlimeRank)._watched(updater, {}):
             raise ConnectionError("the other engine died")
         with pytest.raises(RuntimeError):

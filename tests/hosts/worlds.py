@@ -200,6 +200,18 @@ def manager_class() -> Any:
     return host_module("ray.rollout").RolloutManager.__ray_metadata__.modified_class
 
 
+def bare_manager(kind: Any, args: Any) -> Any:
+    """A rollout manager of the host's that only makes batches."""
+    manager = object.__new__(kind)
+    manager.args = args
+    manager.custom_reward_post_process_func = manager.custom_convert_samples_to_train_data_func = None
+    if builder := getattr(host_module("ray.rollout"), "BatchBuilder", None):  # slime 0.4.0
+        manager.batch_builder = builder(args)
+        manager._convert_samples_to_train_data = manager.batch_builder.convert
+        manager._split_train_data_by_dp = manager.batch_builder.split_by_dp
+    return manager
+
+
 class Host:
     """The host with the job in `directory` (see `job.py`) and further options. Ends its worlds when it is left.
 
@@ -240,9 +252,7 @@ class Host:
 
     def batch(self, rollout: int, dp_size: int) -> Any:
         """What the host's own rollout manager makes of a rollout for a world with so many data-parallel ranks."""
-        manager = object.__new__(self.manager)
-        manager.args = self.args
-        manager.custom_reward_post_process_func = manager.custom_convert_samples_to_train_data_func = None
+        manager = bare_manager(self.manager, self.args)
         manager.set_train_parallel_config(
             {"dp_size": dp_size, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}
         )

@@ -1,10 +1,12 @@
 """slime's own trainer in cells: its hooks, its micro-batches, and its weight updates, each cell to its own engines.
 
-Tested against the commit in `slime.py`.
+For the commit in `slime.py`, and for 0.4.0.
 """
 
 from __future__ import annotations
 
+import copy
+import functools
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -13,9 +15,8 @@ from typing import Any
 
 import ray
 import torch
-from slime.ray import actor_group, placement_group, rollout
+from slime.ray import actor_group, placement_group
 from slime.ray.utils import Lock
-from slime.utils.misc import Box
 from slime.utils.routing_replay import RoutingReplay
 from slime.utils.tensor_backper import TensorBackuper
 
@@ -23,13 +24,17 @@ from megatron_rollout.cross_world import end_waits
 from megatron_rollout.process import fault_point
 from megatron_rollout.refit.tensors import combined, tensor_checksum
 from trainer_hooks.cells.health import first_line
-from trainer_hooks.hosts import hooks, schedule
+from trainer_hooks.hosts import hooks, schedule, slime_manager
 from trainer_hooks.hosts.group import HostCells, RayWithThreads
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.rank import CellData, HostRank, OverCells, cell_actor
+from trainer_hooks.slime import keeps_engines
 
-#: of the rollout manager before `keep_batches_whole`
-_split_train_data_by_dp = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
+#: slime 0.4.0 lets a run take up the engines and batches of one that failed only if it finds its options unchanged. It does
+#: not see these: the first is new each time, the others may be why the run failed.
+_WITHHELD = (
+    "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
+)  # fmt: skip
 
 
 def install(rank: HostRank) -> None:
@@ -74,15 +79,31 @@ class SlimeRank(HostRank):
     _holds = ()  # the engines that this cell's updater is connected with
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
+        vars(args).setdefault("keep_old_actor", False)  # see `compute_log_prob`
         start = super().init(args, role, **options)
         if role == "critic":  # slime makes backups for policies only
             from slime.backends.megatron_utils.update_weight.common import named_params_and_buffers
 
-            def weights() -> Any:
-                return named_params_and_buffers(self.args, self.model, convert_to_global_name=True)
-
-            self.weights_backuper = TensorBackuper.create(source_getter=weights, single_tag=None)
+            weights = functools.partial(named_params_and_buffers, self.args, self.model)
+            create = getattr(TensorBackuper, "create", None)
+            self.weights_backuper = create(weights, single_tag=None) if create else TensorBackuper(weights)
+        if not hasattr(self.weights_backuper, "copy"):
+            self.weights_backuper.copy = self._copy_backup
         return start
+
+    def _copy_backup(self, *, src_tag: str, dst_tag: str) -> None:
+        for name, tensor in self.weights_backuper.get(src_tag).items():
+            self.weights_backuper.get(dst_tag)[name].copy_(tensor)
+
+    def compute_log_prob(self, *arguments: Any, **options: Any) -> Any:
+        """0.4.0 has no --keep-old-actor, by which `_first_policy` has old log-probs computed with the weights of then."""
+        switches = self.args.keep_old_actor and self._active_model_tag == "actor"
+        if switches:
+            self._switch_model("old_actor")
+        found = super().compute_log_prob(*arguments, **options)  # type: ignore[misc]
+        if switches:
+            self._switch_model("actor")
+        return found
 
     def set_rollout_manager(self, rollout_manager: Any) -> None:
         """slime also tells it the layout, which `keep_batches_whole` does not need, and for which a replacement would wait
@@ -151,16 +172,16 @@ class SlimeRank(HostRank):
     def _watched(self, updater: Any, checksums: dict[str, str]) -> Iterator[None]:
         """Each bucket is progress. After a failure, which may be of one engine, the others do not wait for the rest; over
         NCCL they do, until their own time-out."""
-        # over the network, or to colocated engines
-        name = "_on_chunk" if hasattr(updater, "_on_chunk") else "_send_hf_params"
+        # to colocated engines, or over the network
+        name = "_send_hf_params" if hasattr(updater, "_send_hf_params") else "_update_bucket_weights_from_distributed"
         inner = getattr(updater, name)
 
-        def watched(chunk: Any) -> Any:
+        def watched(chunk: Any, *arguments: Any, **options: Any) -> Any:
             self.moved()
             fault_point("refit")
             if self.args.check_weights:
                 checksums.update({name: tensor_checksum(tensor) for name, tensor in chunk})
-            return inner(chunk)
+            return inner(chunk, *arguments, **options)
 
         setattr(updater, name, watched)
         try:
@@ -192,10 +213,16 @@ class _Engines:
 class SlimeCells(HostCells):
     """In the place of slime's `RayTrainGroup`."""
 
-    def __init__(self, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
+    #: the values of `_WITHHELD`; the groups that have cells
+    withheld: dict[str, Any] = {}
+    created: list[SlimeCells] = []
+
+    def __init__(self, args: Any, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
-        super().__init__(*arguments, **options)
+        args = copy.copy(args)
+        vars(args).update(self.withheld)
+        super().__init__(args, *arguments, **options)
         self.actor_class = cell_actor(SlimeRank, actor_cls or MegatronTrainRayActor)
         self.groups: dict[int, Any] = {}
         self._version = getattr(self.args, "update_weight_start_version", 0)
@@ -204,7 +231,12 @@ class SlimeCells(HostCells):
         self._replaced: Counter[int] = Counter()
 
     def create(self, rollout_manager: Any = None) -> list[Any]:
+        if keeps_engines() and rollout_manager is not None:
+            # the checkpoint that this role goes on from. slime gets no actors to end: they come and go
+            registered = rollout_manager.register_training_actors.remote(self.role, [], self.args)
+            vars(self.args).update(ray.get(registered))
         starts = super().create(rollout_manager)
+        self.created.append(self)
         if self.role == "actor":
             self.run.engines = lambda: self._engines()[0]
         return starts
@@ -217,7 +249,8 @@ class SlimeCells(HostCells):
 
         group = Group(args, 1, self.size, places, **self._options, actor_cls=self.actor_class)
         self.groups[index] = group
-        starts: list[Any] = group.create(self._manager)
+        starts: list[Any] = group.create()  # with the manager, 0.4.0 waits for it while it generates
+        group.set_rollout_manager(self._manager)
         return starts
 
     def cut(
@@ -227,8 +260,13 @@ class SlimeCells(HostCells):
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        host = SimpleNamespace(args=self.args, train_parallel_config=self._config)
-        return schedule.cut(rollout, lambda: _split_train_data_by_dp(host, batch), steps, global_batch_sizes, filler)
+        split = functools.partial(slime_manager.split, self.args, self._config, batch)
+        return schedule.cut(slime_manager.splitting, split, steps, global_batch_sizes, filler)
+
+    def _end(self) -> None:
+        if self in self.created:
+            self.created.remove(self)
+        super()._end()
 
     # -- weights --------------------------------------------------------------------------------------------------------
 
@@ -241,7 +279,7 @@ class SlimeCells(HostCells):
             return
         error: Exception | None = None
         for _ in range(2 + len(self.cells.cells)):
-            if self.args.use_fault_tolerance:
+            if slime_manager.replaces_engines(self.args):
                 self._replace_engines()
             error = self._push()
             if error is None:
@@ -320,7 +358,7 @@ class SlimeCells(HostCells):
             self._held[cell] = ["?"]
             self._locks[cell] = Lock.options(num_cpus=0).remote()
         for cell, error in failed.items():
-            if self.cells.cells[cell].alive and not self.args.use_fault_tolerance:  # nobody replaces the engine
+            if self.cells.cells[cell].alive and not slime_manager.replaces_engines(self.args):
                 raise error
         if failed:
             return next(iter(failed.values()))
@@ -372,30 +410,25 @@ class SlimeCells(HostCells):
             return
 
 
-def keep_batches_whole(manager: Any) -> Any:
-    """The class of slime's rollout manager, which hands over whole batches: only the driver knows who is alive."""
+def _end_cells_first() -> None:
+    """0.4.0 gives the trainer's GPUs back before its script ends: cells would die of it, and be replaced."""
+    close = placement_group.RolloutStartup.close
 
-    class Whole(manager):
-        def _split_train_data_by_dp(self, data: Any) -> Any:
-            return [Box(ray.put(data))]
+    def close_after_cells(startup: Any, **options: Any) -> None:
+        try:
+            for group in SlimeCells.created[::-1]:
+                group._end()
+        finally:
+            close(startup, **options)
 
-        def find_dead_engines(self) -> list[int]:
-            """Their numbers. Asks each engine, but those that are offloaded: slime itself asks only while it generates."""
-            self.health_monitoring_pause()
-            for monitor in self._health_monitors:
-                group = monitor._server_group
-                for number, engine in enumerate([] if group.needs_offload else group.engines):
-                    monitor._check_engine_health(number, engine)
-            return [number for number, engine in enumerate(self._get_updatable_server().engines) if engine is None]
-
-        def replace_dead_engines(self) -> None:
-            self._get_updatable_server().recover()
-
-    return Whole
+    placement_group.RolloutStartup.close = close_after_cells
 
 
-def use_trainer_cells(_: Any) -> None:
+def use_trainer_cells(args: Any) -> None:
     """In the driver: slime's scripts make cells from now on."""
-    derive_actor("slime.ray.rollout", "RolloutManager", keep_batches_whole)
+    derive_actor("slime.ray.rollout", "RolloutManager", slime_manager.keep_batches_whole)
     actor_group.ray = RayWithThreads()
     placement_group.RayTrainGroup = SlimeCells
+    if keeps_engines():
+        SlimeCells.withheld = {name: vars(args).pop(name) for name in _WITHHELD}
+        _end_cells_first()
