@@ -84,6 +84,8 @@ def install(host: Host) -> None:
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
         args, parsed = host.read(lambda: original(add, **more))
+        if isinstance(args, tuple):  # slime 0.4.0 adds where a run is restored from
+            args = args[0]
         if host.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
         has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
