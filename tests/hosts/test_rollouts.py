@@ -214,12 +214,15 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
     for rollout in range(ROLLOUTS):
         samples = torch.load(tmp_path / "generated" / f"{rollout}.pt", weights_only=False)["samples"]
         assert set.union(*map(versions, samples)) == {str(max(rollout, 1))}, "weights from before the last rollout"
-    apart: list[list[float]] = [[], []]  # logprobs of the first rollout, by whether the experts are others
+    apart: list[list[torch.Tensor]] = [[], []]  # logprobs of the first rollout, by whether the experts are others
     for cell in range(2):
         for sample in torch.load(tmp_path / "trained" / f"0-cell{cell}.pt", weights_only=False)["samples"]:
-            difference = (sample["log_probs"] - sample["rollout_log_probs"]).abs().max()
-            apart[sample["rollout_position"] % 2].append(float(difference))
-    assert max(apart[0]) < 1e-4 < 1e-2 < fmean(apart[1]), apart
+            difference = (sample["log_probs"] - sample["rollout_log_probs"]).abs()
+            apart[sample["rollout_position"] % 2].append(difference)
+    same = torch.cat(apart[0])
+    print(f"logprobs of {len(same)} tokens apart by {same.mean():.2g}, at most {same.max():.2g}")
+    assert same.mean() <= 1e-6
+    assert same.max() < 1e-4 < 1e-2 < fmean(float(other.max()) for other in apart[1]), apart
 
 
 async def reward_of_reference(args: Any, sample: Any) -> int:
