@@ -60,7 +60,7 @@ class GroupedLinear(torch.nn.Module):
 class Experts(MegatronModule):
     """TEGroupedMLP with SwiGLU, without biases and tensor parallelism."""
 
-    def __init__(self, num_local_experts: int, config: Any, submodules: Any = None, pg_collection: Any = None) -> None:
+    def __init__(self, num_local_experts: int, config: Any, **_: Any) -> None:
         super().__init__(config)
         size = config.moe_ffn_hidden_size
         self.linear_fc1 = GroupedLinear(num_local_experts, 2 * size, config.hidden_size, config)
@@ -82,6 +82,11 @@ class Experts(MegatronModule):
     def backward_dw(self) -> None: ...
 
 
+def _submodules(mlp: Any) -> Any:
+    """Of a spec, or of the partial call that megatron-core 0.19 has in its place."""
+    return mlp.submodules if isinstance(mlp, ModuleSpec) else mlp.keywords["submodules"]
+
+
 def spec(args: Any, config: Any, vp_stage: int | None) -> TransformerBlockSubmodules:
     layer = layer_spec(qk_layernorm=args.qk_layernorm)
     parts = layer.submodules
@@ -90,8 +95,8 @@ def spec(args: Any, config: Any, vp_stage: int | None) -> TransformerBlockSubmod
     if args.num_experts:
         parts.pre_mlp_layernorm = RMSNorm
         parts.mlp = get_moe_module_spec(use_te=False, num_experts=args.num_experts)
-        parts.mlp.submodules.experts = ModuleSpec(module=Experts)
+        _submodules(parts.mlp).experts = ModuleSpec(module=Experts)
     else:
-        parts.mlp.submodules.linear_fc1 = NormedLinear
+        _submodules(parts.mlp).linear_fc1 = NormedLinear
     layers = get_num_layers_to_build(config, vp_stage=vp_stage)
     return TransformerBlockSubmodules(layer_specs=[layer] * layers, layer_norm=RMSNorm)
