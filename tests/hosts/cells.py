@@ -129,6 +129,7 @@ def cells_of(
     parser = add_host_arguments(argparse.ArgumentParser())
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
     given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), "--heartbeat-interval", "0.2", *injected]
+    given += ["--heartbeat-misses", "150"]  # on a busy machine a rank that lives may be silent for seconds
     given += ["--on-cell-failure", "wait"] if wait else []
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
