@@ -46,7 +46,7 @@ CELLS = 3
 #: Rollouts in which one cell dies, another one, and all.
 REDONE, HEALED, RESTARTED, ROLLOUTS = 2, 4, 7, 8
 #: 12 bytes of state a parameter: weights and two moments in fp32
-LARGE = dict(layers=6, hidden=512, heads=8, kv_heads=8, head_dim=64, ffn=2048)
+LARGE: dict[str, Any] = dict(layers=6, hidden=512, heads=8, kv_heads=8, head_dim=64, ffn=2048)
 DEADLINE_S = 1500.0
 #: What a process takes of a GPU that all of them share, the bare actor included.
 GPU_SHARE = 1 / (CELLS + 1)

@@ -186,7 +186,7 @@ def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: in
         destination=destination,
         timeout_s=DEADLINE_S,
     )
-    group.join()
+    group.link.join()
     link = group.link
     posted = [0]
     post = link.post

@@ -96,7 +96,7 @@ def write_checkpoint(name: str, directory: Path) -> Path:
 
     path = write_config(name, directory, tokenizer=True)
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    weights = {}
+    weights: dict[str, torch.Tensor] = {}
     for key, shape in hf_shapes(read_architecture(path)).items():
         drawn = torch.empty(shape, dtype=torch.bfloat16, device=device)
         if drawn.ndim > 1:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from engine_support import finish, prompts
 
-from megatron_rollout.types import GenerationRequest, SamplingParams
+from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
 
 TEMPERATURES = (1.0, 0.7, 1.3)
 
@@ -34,7 +34,8 @@ def test_ten_thousand_tokens_without_a_difference(world: None, tmp_path: Path) -
         "cuda", max_sequence_length=1024, max_requests=64, buffer_size_gb=4.0, num_cuda_graphs=4, true_on_policy=True
     )
     rank = RolloutRank(RolloutSpec(checkpoint, config), model=trainer.model)
-    texts, outputs, sent = prompts(96, rank.architecture.vocab_size, longest=400), {}, 0
+    texts, sent = prompts(96, rank.architecture.vocab_size, longest=400), 0
+    outputs: dict[str, GenerationOutput] = {}
     began = time.monotonic()
     for wave in (1, 40, 7, 48):
         for text in texts[sent : sent + wave]:
