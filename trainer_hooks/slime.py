@@ -14,8 +14,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.serve import option_problems
-from trainer_hooks.hosts.args import common_problems
+from trainer_hooks.hosts.args import common_problems, group_problems
 from trainer_hooks.hosts.launch import Host, derive_actor, launch
 
 #: THUDM/slime, 2026-08-21
@@ -29,6 +28,9 @@ def keeps_engines() -> bool:
 
 def use_servers(args: Any) -> None:
     """The actor that owns slime's engines takes `slime_engine.MegatronEngine` for slime's own class."""
+    args.sglang_ep_size = 1  # else a colocated trainer sends each rank only the experts that it would have in SGLang
+    if args.deterministic:  # only then do slime's requests have seeds
+        args.sglang_enable_deterministic_inference = True
     if keeps_engines() and not args.rollout_external:
         derive_actor("slime.ray.serving", "ServingCluster", _prepared)
     else:
@@ -66,20 +68,20 @@ def problems(args: Any) -> list[str]:
     if getattr(args, "update_weight_transport", None) == "p2p":
         found.append("--update-weight-transport p2p: it writes into SGLang's memory; use nccl")
     if getattr(args, "sglang_config", None):
-        found += [f"--sglang-config: {line}" for line in _group_problems(args.sglang_config)]
+        found += [f"--sglang-config: {line}" for line in _group_problems(args)]
     return found
 
 
-def _group_problems(path: str) -> Iterable[str]:
-    """Why cells cannot be the servers that this file asks for, a line each."""
+def _group_problems(args: Any) -> Iterable[str]:
+    """Why cells cannot be the servers that --sglang-config asks for, a line each."""
     from slime.backends.sglang_utils.sglang_config import SglangConfig
 
-    for model in SglangConfig.from_yaml(path).models:
+    for model in SglangConfig.from_yaml(args.sglang_config).models:
+        model.resolve(args)
         for group in model.server_groups:
-            if group.worker_type not in ("regular", "placeholder"):
-                yield f"{model.name}: worker_type {group.worker_type}: cells prefill and decode in one engine; use regular"
-            overrides = {name.replace("_", "-"): value for name, value in group.overrides.items()}
-            yield from (f"{model.name}: {line}" for line in option_problems(overrides))
+            yield from (f"{model.name}: {line}" for line in group_problems(args, group))
+            if args.colocate and (size := group.overrides.get("ep_size", 1)) > 1:
+                yield f"{model.name}: ep_size {size}: each rank would get some experts only; leave it out"
 
 
 def submit(options: str) -> None:

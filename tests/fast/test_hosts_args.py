@@ -233,8 +233,9 @@ def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, mo
     derived = []
     monkeypatch.setattr(slime, "keeps_engines", lambda: newer)
     monkeypatch.setattr(slime, "derive_actor", lambda module, name, derive: derived.append(name))
-    slime.use_servers(Namespace(rollout_external=external))
+    slime.use_servers(args := Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8))
     assert derived == [owner]
+    assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
 
 
 def test_a_host_that_is_not_as_the_tested_one_is_named(fake_host, monkeypatch):

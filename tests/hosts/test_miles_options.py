@@ -86,13 +86,16 @@ def test_what_would_end_a_server_is_refused_in_one_error(dense: Path, tmp_path: 
     (config := tmp_path / "config.yaml").write_text("""
         sglang:
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}]}
-          - {name: judge, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8}}]}
+          - {name: judge, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8, dp_size: 2, pp_size: 2}}]}
     """)
     more = f"--sglang-config {config} --sglang-pp-size 2 --true-on-policy-mode --recompute-logprobs-via-prefill"
     said = alone(refusal, parsed, dense, f"{more} --worker-comm-backend rpc")
     for part in (
         "actor: worker_type prefill",
         "judge: quantization",
+        "judge: dp_size 2",
+        "judge: pp_size",
+        "--recompute-logprobs-via-prefill",
         "--sglang-pp-size",
         "--true-on-policy-mode",
         "--worker-comm-backend rpc",
@@ -106,7 +109,8 @@ def cells(job: Path, more: str) -> tuple[int | None, list[str], bool]:
     return args.num_trainer_cells, args.ft_components, args.indep_dp
 
 
-def test_miles_own_option_for_trainer_cells_makes_ours(dense: Path) -> None:
+def test_miles_own_option_for_trainer_cells_makes_ours(dense: Path, experts: Path) -> None:
+    assert alone(cells, experts, "--ft-components train --expert-model-parallel-size 2") == (2, [], False)
     assert alone(cells, dense, "") == (None, ["rollout"], False)
     assert alone(cells, dense, "--ft-components rollout train") == (4, ["rollout"], False)
     assert alone(cells, dense, "--ft-components train --num-trainer-cells 2") == (2, [], False)

@@ -180,6 +180,16 @@ def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.Mo
         assert min(gb for (call, *_), gb in zip(calls, freed, strict=True) if call.startswith("release")) > 3.9
 
 
+@pytest.mark.only("slime")
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_colocated_mixture_with_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
+    """As slime's scripts for large models have it."""
+    options = f"""--num-rollout 2 --rollout-python {PYTHON} --colocate --no-offload-train --trainer-cell-size 2
+        --expert-model-parallel-size 2 --rollout-num-gpus-per-engine 2 --sglang-ep-size 2 --check-weight-update-equal"""
+    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+
+
 async def reward_of_experts(args: Any, sample: Any) -> int:
     """From the third rollout on none before the trainer cell that died holds the run's state again. Every second sample is
     to be trained with other experts than those that generated it."""
@@ -261,12 +271,16 @@ def test_servers_that_cells_cannot_be_are_refused(dense: Path, tmp_path: Path) -
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}, {worker_type: decode, num_gpus: 1}]}
           - {name: judge, engine_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8}}]}
           - {name: reference, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {context_length: 64}}]}
+          - {name: wide, server_groups: [{worker_type: regular, num_gpus: 2, overrides: {dp_size: 2, ep_size: 2}}]}
     """)
     args = SimpleNamespace(hf_checkpoint=str(dense / "hf"), update_weight_mode="full", sglang_config=str(config))
+    args.colocate, args.rollout_num_gpus_per_engine = True, 1
     assert [line.split(": ")[1:3] for line in problems(args)] == [
         ["actor", "worker_type prefill"],
         ["actor", "worker_type decode"],
         ["judge", "quantization"],
+        ["wide", "dp_size 2"],
+        ["wide", "ep_size 2"],
     ]
 
 

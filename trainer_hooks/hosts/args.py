@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import os
 import sys
 from typing import Any
 
@@ -51,14 +52,18 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
     return parser
 
 
-def trainer_cell_problems(args: Any) -> list[str]:
-    """What of these options a host's trainer cannot do in `--num-trainer-cells` cells, one line each."""
-    cells = args.num_trainer_cells
+def smallest_cell(args: Any) -> int:
+    """Ranks that one replica of the trainer's model needs."""
     layout = {name: getattr(args, f"{name}_model_parallel_size", None) or 1 for name in ("tensor", "pipeline")}
     ranks = layout["tensor"] * layout["pipeline"] * (getattr(args, "context_parallel_size", None) or 1)
     experts = (getattr(args, "expert_model_parallel_size", None) or 1) * layout["pipeline"]
     experts *= getattr(args, "expert_tensor_parallel_size", None) or layout["tensor"]
-    ranks = math.lcm(ranks, experts)
+    return math.lcm(ranks, experts)
+
+
+def trainer_cell_problems(args: Any) -> list[str]:
+    """What of these options a host's trainer cannot do in `--num-trainer-cells` cells, one line each."""
+    cells, ranks = args.num_trainer_cells, smallest_cell(args)
     if problems := out_of_range(add_host_arguments(argparse.ArgumentParser()), args):
         return problems
     for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
@@ -144,6 +149,31 @@ def common_problems(args: Any) -> list[str]:
     return problems + model_problems(
         args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
     )
+
+
+def group_problems(args: Any, group: Any) -> list[str]:
+    """The same of a group of servers of --sglang-config, whose defaults the host has filled in."""
+    kind = getattr(group.worker_type, "value", group.worker_type)
+    if kind == "placeholder":
+        return []
+    if kind != "regular":
+        return [f"worker_type {kind}: cells prefill and decode in one engine; use regular"]
+
+    def setting(name: str) -> Any:
+        return group.overrides.get(name, getattr(args, f"sglang_{name}", None))
+
+    problems = setting_problems(group.overrides)
+    if (setting("dp_size") or 1) > 1 and not setting("enable_dp_attention"):
+        problems.append(f"dp_size {setting('dp_size')}: a rollout cell is one replica; more num_gpus make more cells")
+    if os.path.isdir(path := group.overrides["model_path"]):  # it may be on the engines' nodes alone
+        pp = setting("pp_size") or 1
+        problems += model_problems(path, max(1, group.num_gpus_per_engine // pp), pp, setting("context_length"))
+    return problems
+
+
+def setting_problems(settings: dict[str, Any]) -> list[str]:
+    """settings: by the names of SGLang's `ServerArgs`."""
+    return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
 
 
 def _flag(name: str) -> str:

@@ -11,15 +11,22 @@ import copy
 import importlib
 import inspect
 import logging
-import os
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
 
 from megatron_rollout.engine.architecture import FAMILIES, read_architecture
-from megatron_rollout.serve import model_problems, option_problems
-from trainer_hooks.hosts.args import add_host_arguments, common_problems, raise_if, wants_megatron
+from megatron_rollout.serve import option_problems
+from trainer_hooks.hosts.args import (
+    add_host_arguments,
+    common_problems,
+    group_problems,
+    raise_if,
+    setting_problems,
+    smallest_cell,
+    wants_megatron,
+)
 from trainer_hooks.hosts.server import replace_sglang
 
 logger = logging.getLogger(__name__)
@@ -29,6 +36,7 @@ _REFUSED = {
     "rollout_external": "--rollout-external-engine-addrs: these addresses would replace the cells",
     "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
     "use --deterministic for samples that repeat",
+    "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs kernels of SGLang's; leave it out",
     "rollout_top_logprobs_num": "--rollout-top-logprobs-num: not tested with what cells answer; leave it out",
     "use_output_store": "--use-output-store: cells put everything into their answers; leave it out",
     "rollout_routed_expert_format": "--rollout-routed-expert-format: cells keep experts in bfloat16; leave it out",
@@ -82,13 +90,11 @@ def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
 
 
 def _lead_to_our_cells(args: Any) -> None:
-    """`--ft-components train` makes our trainer cells; by default as many as Miles would make of its own."""
+    """`--ft-components train` makes our trainer cells; by default one for each replica of the model."""
     if args.use_fault_tolerance and "train" in (args.ft_components or ()):
         args.ft_components = [name for name in args.ft_components if name != "train"]
         if args.num_trainer_cells is None:
-            sizes = ("tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size")
-            tp, pp, cp = (getattr(args, name, 1) for name in sizes)
-            args.num_trainer_cells = args.actor_num_nodes * args.actor_num_gpus_per_node // (tp * pp * cp)
+            args.num_trainer_cells = args.actor_num_nodes * args.actor_num_gpus_per_node // smallest_cell(args)
 
 
 def _refuse_cells_that_die(args: Any) -> None:
@@ -127,16 +133,11 @@ def problems(args: Any) -> list[str]:
             found.append(f"--experts-shared-outer-loras: {hint}")
     if getattr(args, "sglang_pp_size", 1) > 1 and not _counts_stages():
         found.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
-    derived = _setting_problems(getattr(args, "derived_sglang_options", {}))
+    derived = setting_problems(getattr(args, "derived_sglang_options", {}))
     found += [f"one of the options lets Miles set --sglang-{line}" for line in derived]
     if getattr(args, "sglang_config", None) or getattr(args, "eval_num_gpus", 0):
         found += _group_problems(args)
     return list(dict.fromkeys(found))
-
-
-def _setting_problems(settings: dict[str, Any]) -> list[str]:
-    """settings: by the names of SGLang's `ServerArgs`."""
-    return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
 
 
 def _group_problems(args: Any) -> Iterator[str]:
@@ -145,13 +146,9 @@ def _group_problems(args: Any) -> Iterator[str]:
 
     for model in (args.sglang if is_typed() else sglang_config.resolve_sglang_config(args)).models:
         for group in model.server_groups:
-            kind, own = getattr(group.worker_type, "value", group.worker_type), group.overrides
-            if kind == "regular":
-                yield from (f"engines of {model.name}: {line}" for line in _setting_problems(own))
-                if os.path.isdir(path := own["model_path"]):  # it may be on the engines' nodes alone
-                    yield from model_problems(path, group.num_gpus_per_engine, 1, own.get("context_length"))
-            elif kind != "placeholder":
-                yield f"engines of {model.name}: worker_type {kind}: cells prefill and decode in one engine; use regular"
+            yield from (f"engines of {model.name}: {line}" for line in group_problems(args, group))
+            if group.overrides.get("pp_size", 1) > 1 and not _counts_stages():
+                yield f"engines of {model.name}: pp_size: this Miles gives an engine GPUs for one stage; leave it out"
 
 
 def _counts_stages() -> bool:
