@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import logging
 import shlex
 import sys
 from typing import Any
@@ -16,8 +15,6 @@ from unittest.mock import patch
 from trainer_hooks.hosts.launch import Host, launch
 from trainer_hooks.hosts.miles_options import engine_command, is_typed, problems, read
 from trainer_hooks.hosts.server import server_command
-
-logger = logging.getLogger(__name__)
 
 #: radixark/miles, 2026-08-22
 TESTED = "14aca060a193"
@@ -30,7 +27,6 @@ def use_servers(args: Any) -> None:
     if is_typed():
         from trainer_hooks.hosts.miles_engine import use_command
 
-        logger.warning("Miles 0.2.0 or later: whole runs are tested with commit %s only; see docs/miles.md", TESTED)
         use_command(command)
         return
     # what Miles' workers would miss much later

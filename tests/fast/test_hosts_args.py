@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import subprocess
 import sys
 import types
 from argparse import Namespace
@@ -244,6 +245,30 @@ def test_a_host_that_is_not_as_the_tested_one_is_named(fake_host, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
     with pytest.raises(ConfigError, match="this fake is not the tested commit 1234: .* no attribute 'Manager'"):
         fake_host.parse_args()
+
+
+def test_a_host_at_another_commit_is_named_also_if_it_works(fake_host, tmp_path, monkeypatch, caplog):
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=false"]
+    for words in ("init", "commit --allow-empty -m first", "rev-parse HEAD"):
+        commit = subprocess.check_output([*git, *words.split()], text=True).strip()
+    (tmp_path / "fake_host").mkdir()
+    fake_host.__path__ = [str(tmp_path / "fake_host")]
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    parse = fake_host.parse_args
+    for tested in (commit, "other"):
+        fake_host.parse_args = parse
+        install(make_host(name="fake_host", tested=tested))
+        fake_host.parse_args()
+    assert caplog.messages == [f"this is fake_host at {commit[:12]}; whole runs are tested with commit other only"]
+
+
+@pytest.mark.parametrize(("source", "words"), [("'ray job submit'", []), ("", ["--"])])
+def test_a_script_that_would_start_sglang_by_itself_is_refused(source, words, tmp_path, monkeypatch):
+    (script := tmp_path / "run.py").write_text(source)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "argv", [])
+    with pytest.raises(SystemExit, match="run.py does not call execute_train; .* -m trainer_hooks.fake train.py"):
+        launch(make_host(), [str(script), *words, "--rollout-backend", "megatron"])
 
 
 def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch):

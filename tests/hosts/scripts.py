@@ -133,7 +133,7 @@ def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
         words = next((words.split() for end, words in WORDS.items() if path.name.endswith(end)), [])
         if path.suffix == ".sh" and "ray job submit" in path.read_text():
             yield path, words
-        elif path.suffix == ".py" and "execute_train(" in (text := path.read_text()):
+        elif path.suffix == ".py" and re.search(r"(execute|launch)_train\(|ray job submit", text := path.read_text()):
             yield path, ["train", *words] if re.search(r"@app.command\(\)\n(@.*\n)*def train\(", text) else words
 
 
@@ -168,7 +168,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         why = subprocess.run(["bash", path, *words], capture_output=True, text=True, timeout=LIMIT_S).stderr[-300:]
     else:
         try:
-            launch(LAUNCHER.HOST, [str(path), *words])
+            launch(LAUNCHER.HOST, [str(path), *words, *([] if "--" in words else ["--"])])
         except SystemExit as end:
             why = end
     if not found.exists():

@@ -16,9 +16,11 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib.metadata
+import logging
 import os
 import runpy
 import shlex
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,6 +30,8 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.hosts.args import add_host_arguments, raise_if, trainer_cell_problems, wants_megatron
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -54,19 +58,26 @@ class Host:
 
 
 def launch(host: Host, argv: Sequence[str]) -> None:
-    """Run the script argv[0] with the rest as its options. Raises SystemExit for a call without a script."""
+    """Run the script argv[0] with the rest as its options. Raises SystemExit for a call without a script, and for
+    one that starts its run out of our reach."""
     if not argv or not argv[0].endswith(".py"):
         raise SystemExit(f"usage: python -m trainer_hooks.{host.name} TRAIN_SCRIPT.py [options of {host.name}]")
     if not os.path.isfile(argv[0]):
         raise SystemExit(f"{argv[0]}: no such file; give the path of {host.name}'s own training script")
     sys.argv = list(argv)
     sys.path.insert(0, os.path.dirname(os.path.abspath(argv[0])))
-    if "execute_train" in Path(argv[0]).read_text():
+    source = Path(argv[0]).read_text()
+    if "execute_train" in source:
         end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
-        host.submit(shlex.join(sys.argv[end + 1 :]))
+        with _explained(host):
+            host.submit(shlex.join(sys.argv[end + 1 :]))
         del sys.argv[end:]
+    elif "--" in argv or ("ray job submit" in source and host.arguments not in source):  # it would run SGLang
+        hint = f"where it starts train.py, write -m trainer_hooks.{host.name} train.py and our options"
+        raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
     else:
-        install(host)
+        with _explained(host):
+            install(host)
     runpy.run_path(argv[0], run_name="__main__")
 
 
@@ -83,18 +94,21 @@ def install(host: Host) -> None:
             seen.append(parser)
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
-        args, parsed = host.read(lambda: original(add, **more))
+        with _explained(host):
+            args, parsed = host.read(lambda: original(add, **more))
         if isinstance(args, tuple):  # slime 0.4.0 adds where a run is restored from
             args = args[0]
         if host.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
         has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
         if wants_megatron(args) and has_engines:
-            raise_if(host.problems(args))
             with _explained(host):
+                raise_if(host.problems(args))
                 host.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(host, args)
+        if host.tested[:12] not in (found := _version(host)):
+            logger.warning("this is %s; whole runs are tested with commit %s only", found, host.tested)
         return parsed
 
     module.parse_args = parse_args
@@ -130,11 +144,19 @@ def _explained(host: Host) -> Iterator[None]:
     except (AttributeError, ImportError) as error:
         if host.name not in str(error):  # a module that is not installed
             raise
-        try:
-            version = " " + importlib.metadata.version(host.name)
-        except importlib.metadata.PackageNotFoundError:
-            version = ""
-        raise ConfigError([f"this {host.name}{version} is not the tested commit {host.tested}: {error}"]) from error
+        raise ConfigError([f"this {_version(host)} is not the tested commit {host.tested}: {error}"]) from error
+
+
+def _version(host: Host) -> str:
+    """The host's name, with its version and the commit of its checkout as far as they are known."""
+    words = [host.name]
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        words.append(importlib.metadata.version(host.name))
+    for package in list(getattr(sys.modules.get(host.name), "__path__", ()))[:1]:
+        git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            words += ["at", subprocess.run(git, capture_output=True, text=True, check=True, timeout=10).stdout.strip()]
+    return " ".join(words)
 
 
 def derive_actor(module: str, name: str, derive: Callable[[Any], Any]) -> None:
