@@ -86,7 +86,8 @@ def test_what_would_end_a_server_is_refused_in_one_error(dense: Path, tmp_path: 
     (config := tmp_path / "config.yaml").write_text("""
         sglang:
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}]}
-          - {name: judge, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8, dp_size: 2, pp_size: 2}}]}
+          - name: judge
+            server_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8, dp_size: 2, pp_size: 2}}]
     """)
     more = f"--sglang-config {config} --sglang-pp-size 2 --true-on-policy-mode --recompute-logprobs-via-prefill"
     said = alone(refusal, parsed, dense, f"{more} --worker-comm-backend rpc")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import re
 from collections import defaultdict
@@ -11,11 +12,13 @@ from pathlib import Path
 import httpx
 import pytest
 import torch
+import torch.distributed as dist
 from host_runs import LIMIT_S, running
 from job import make_job
 from no_gpu import host_module
-from test_rollouts import PYTHON
+from test_rollouts import PYTHON, versions
 from train_host import servers
+from transformers import AutoModelForCausalLM
 
 pytestmark = pytest.mark.only("miles")
 
@@ -57,6 +60,54 @@ def test_each_call_of_miles_client_is_answered_or_refused(dense: Path) -> None:
         said = asyncio.run(refusals(urls[0]))
     assert said.keys() == REFUSED.keys(), said
     assert all(REFUSED[name] in said[name] for name in said), said
+
+
+@pytest.mark.timeout(600)
+def test_an_adapter_from_miles_own_sender_is_merged(dense: Path) -> None:
+    """Twice, so that the second takes the place of the first; against transformers with the same sum."""
+    sender = host_module("backends.megatron_utils.update_weight.update_weight_from_tensor")
+    model, name = (
+        AutoModelForCausalLM.from_pretrained(dense / "hf", dtype=torch.float32),
+        "model.layers.1.self_attn.v_proj",
+    )
+    weight, prompt = model.get_submodule(name).weight.detach(), [5, 6, 7, 8]
+    base = weight.clone()
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    with contextlib.ExitStack() as stack:
+        stack.callback(dist.destroy_process_group)
+        url, _ = stack.enter_context(servers(PYTHON, dense / "hf"))
+        for _ in range(2):
+            a, b = torch.randn(4, weight.shape[1]) / 4, torch.randn(len(weight), 4) / 4
+            sent, _kept = sender._send_to_colocated_engine(
+                [(f"{name}.lora_A.weight", a), (f"{name}.lora_B.weight", b)],
+                ipc_engine=host_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url),
+                ipc_gather_src=0,
+                ipc_gather_group=dist.group.WORLD,
+                lora_config={"peft_type": "LORA", "r": 4, "lora_alpha": 8},
+                lora_name=sender.LORA_ADAPTER_NAME,
+            )
+            sent[0].result(60)
+            asked = {"input_ids": prompt, "return_logprob": True, "lora_path": sender.LORA_ADAPTER_NAME}
+            asked["sampling_params"] = {"max_new_tokens": 1}
+            answer = httpx.post(f"{url}/generate", json=asked, timeout=60, trust_env=False).json()
+            [(logprob, token, _)] = answer["meta_info"]["output_token_logprobs"]
+            weight.copy_(base + 2 * b @ a)
+            expected = model(torch.tensor([prompt])).logits[0, -1].log_softmax(-1)[token]
+            assert logprob == pytest.approx(expected.item(), abs=1e-4)
+
+
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_fully_asynchronous_run_generates_through_its_updates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")
+    options = f"""--script train_async.py --fully-async --max-weight-staleness 1 --num-rollout 5
+        --rollout-python {PYTHON} --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
+    with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    samples = torch.load(tmp_path / "4.pt", weights_only=False)["samples"]
+    assert len(samples) == 16 and all(len(s["rollout_log_probs"]) == s["response_length"] for s in samples)
+    assert min(map(int, set.union(*map(versions, samples)))) > 1
 
 
 UPDATE = (

@@ -190,6 +190,20 @@ def test_a_colocated_mixture_with_expert_parallelism_on_both_sides(tmp_path: Pat
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
 
 
+@pytest.mark.only("slime")
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by_disk(tmp_path: Path) -> None:
+    options = f"""--num-rollout 3 --rollout-python {PYTHON} --num-trainer-cells 1 --output-dir {tmp_path}/run
+        --use-fault-tolerance --update-weight-transport disk --update-weight-disk-dir {tmp_path}/weights
+        --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
+    with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
+        wait_until((tmp_path / "0.pt").exists, run, log, time.monotonic() + LIMIT_S)
+        servers(run)[0].kill()
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    assert [e["side"] for e in read_events(tmp_path / "run/events.jsonl") if e.kind == "cell_restarted"] == ["rollout"]
+    assert set.union(*map(versions, torch.load(tmp_path / "2.pt", weights_only=False)["samples"])) == {"3"}
+
+
 async def reward_of_experts(args: Any, sample: Any) -> int:
     """From the third rollout on none before the trainer cell that died holds the run's state again. Every second sample is
     to be trained with other experts than those that generated it."""

@@ -396,6 +396,8 @@ class SlimeCells(HostCells):
         """By one cell, for all engines, as slime's own group does it."""
         while True:
             self.cells.gather(wait=False)  # with --colocate a replacement starts only when the trainers have their turn
+            if slime_manager.replaces_engines(self.args):
+                self._replace_engines()
             cell = self.cells.live[0]
             group = self.groups[cell.index]
             group._disk_weight_version = self._version
