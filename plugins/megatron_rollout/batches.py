@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, several
 
 _OVERRIDES = ("temperature", "top_p", "top_k", "max_new_tokens")
@@ -75,7 +76,7 @@ def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[li
     """The rows of `data` whose output was aborted, and the batch that finishes them: with the budget, the noise, the
     logprobs and the version spans that they have."""
     rows = [i for i, reason in enumerate(output["finish_reasons"]) if reason == "abort"]
-    batch = {name: _take(column, rows, len(data["input_lengths"])) for name, column in data.items()}
+    batch = take_rows(data, rows, of=len(data["input_lengths"]))
     ends = output["unpadded_sequence_lengths"].tolist()
     starts = [end - n for end, n in zip(ends, output["generation_lengths"].tolist(), strict=True)]
     batch["partial_ids"] = [output["output_ids"][r, starts[r] : ends[r]].tolist() for r in rows]
@@ -91,9 +92,8 @@ def batch_of(
     data: Mapping[str, Any],
     *,
     pad_token_id: int,
-    rows: Sequence[int] | None = None,
 ) -> dict[str, Any]:
-    """The batch of `outputs`, each the end of its request. rows: those of `data` that they belong to (default: all)."""
+    """The batch of `outputs`, each the end of its request, which is a row of `data`."""
     total = [len(o.prompt_ids) + len(o.output_ids) for o in outputs]
     width = max(total, default=0)
     ids = torch.full((len(outputs), width), pad_token_id, dtype=torch.long)
@@ -113,15 +113,5 @@ def batch_of(
         "seeds": [request.sampling.seed for request in requests],
         "gen_leader_worker_idx": [o.cell for o in outputs],
     }
-    for name, column in data.items():
-        if name not in ("input_ids", "input_lengths", *_PER_ROW, *batch):
-            batch[name] = column if rows is None else _take(column, rows, len(data["input_lengths"]))
-    return batch
-
-
-def _take(column: Any, rows: Sequence[int], size: int) -> Any:
-    if isinstance(column, torch.Tensor) and column.dim() and column.shape[0] == size:
-        return column[list(rows)]
-    if isinstance(column, list | tuple) and len(column) == size:
-        return [column[r] for r in rows]
-    return column
+    used = ("input_ids", "input_lengths", *_PER_ROW, *batch)
+    return batch | {name: column for name, column in data.items() if name not in used}

@@ -24,6 +24,7 @@ from megatron_rollout.cell import MakeActors, RolloutCell, get
 from megatron_rollout.config import RolloutConfig, raise_if
 from megatron_rollout.generation import Generation, GenerationFailed, describe_failure
 from megatron_rollout.placement import Cluster
+from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 
 logger = logging.getLogger(__name__)
@@ -159,8 +160,8 @@ class MegatronGeneration(Generation):
                 failed += output.finish_reason == "error"
                 if failed > self.config.max_failed_fraction * len(requests):
                     raise GenerationFailed(describe_failure(row, output))
-                one = requests[row : row + 1]
-                yield row, batch_of([output], one, data, pad_token_id=self.pad_token_id, rows=[row])
+                columns = take_rows(data, [row], of=len(requests))
+                yield row, batch_of([output], [requests[row]], columns, pad_token_id=self.pad_token_id)
         finally:
             if rows:
                 self.dispatcher.abort(list(rows))

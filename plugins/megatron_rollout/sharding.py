@@ -77,7 +77,7 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
     if getattr(args, "use_dynamic_global_batch_size", False):
         columns["dynamic_global_batch_size"] = dynamic_global_batch_size(args, rollouts)
     columns |= data
-    per_sample = {name for name, value in data.items() if name not in BATCH_WIDE and _row_count(value) == num_samples}
+    wide = {name: value for name, value in columns.items() if name in BATCH_WIDE}
 
     partitions: list[list[int]] = [[] for _ in range(num_shards)]
     step_rows: list[list[list[int]]] = [[] for _ in range(num_shards)]
@@ -90,8 +90,7 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
             partitions[shard] += samples
         dealt += len(step)
     return [
-        {PARTITION: partition, STEP_ROWS: rows}
-        | {name: _take(value, partition) if name in per_sample else value for name, value in columns.items()}
+        {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide
         for partition, rows in zip(partitions, step_rows, strict=True)
     ]
 
@@ -391,6 +390,10 @@ def _rollout_ids(data: Mapping[str, Any], num_samples: int) -> Sequence[Hashable
     return range(num_samples) if data.get("rollout_ids") is None else _as_list(data["rollout_ids"])
 
 
-def _take(value: Any, rows: list[int]) -> Any:
-    """Rows of a column in the same kind of container."""
-    return type(value)(value[i] for i in rows) if isinstance(value, list | tuple) else value[rows]
+def take_rows(data: Mapping[str, Any], rows: list[int], *, of: int) -> dict[str, Any]:
+    """These rows of a batch of `of`, each column in its kind of container. One with another number of rows stays whole."""
+    taken = dict(data)
+    for name, value in data.items():
+        if _row_count(value) == of:
+            taken[name] = type(value)(value[i] for i in rows) if isinstance(value, list | tuple) else value[rows]
+    return taken

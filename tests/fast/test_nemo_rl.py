@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from megatron_rollout import nemo_rl
-from megatron_rollout.batches import requests_of
+from megatron_rollout.batches import aborted_rows, batch_of, requests_of
 from megatron_rollout.config import ConfigError, LayoutConfig, RolloutConfig
 from megatron_rollout.generation import State
 from megatron_rollout.nemo_rl import MegatronGeneration
@@ -155,6 +155,16 @@ def test_a_row_has_one_stop_or_several(strings: Any, ids: Any, expected: Any) ->
     requests = requests_of(data, defaults, prefix="r", pad_token_id=0, seeds=[1, 2])
     found = [(request.sampling.stop, request.sampling.stop_token_ids) for request in requests]
     assert found == [(("!", *stop), (9, *stop_ids)) for stop, stop_ids in expected]
+
+
+@pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
+def test_aborted_rows_go_on_whatever_holds_the_columns(kind: Any) -> None:
+    data = {"input_ids": kind([[1], [2]]), "input_lengths": kind([1, 1]), "label": kind([7, 8])}
+    first, second = requests = requests_of(data, SamplingParams(), prefix="r", pad_token_id=0, seeds=[1, 2])
+    output = batch_of([first.ended("stop"), second.ended("abort")], requests, data, pad_token_id=0)
+    rows, rest = aborted_rows(data, output)
+    [again] = requests_of(rest, SamplingParams(), prefix="r", pad_token_id=0, seeds=[0])
+    assert (rows, again.prompt_ids, list(rest["label"])) == ([1], (2,), [8])
 
 
 #: Of a later revision than the table's.
