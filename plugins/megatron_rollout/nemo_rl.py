@@ -108,7 +108,9 @@ class MegatronGeneration(Generation):
         if skip_weight_load:
             own = replace(own, skip_weight_load=True)
         self.sampling = sampling or SamplingParams()
-        self.pad_token_id = pad_token_id or getattr(tokenizer, "pad_token_id", None) or 0
+        if pad_token_id is None:
+            pad_token_id = getattr(tokenizer, "pad_token_id", None)
+        self.pad_token_id = pad_token_id or 0
         self._calls = itertools.count()
         self._run = uuid.uuid4().hex[:8]
         super().__init__(

@@ -148,6 +148,15 @@ def test_every_refit_goes_on_from_the_newest_version(make: Make) -> None:
     assert made.live_cells == [0, 1], "nobody is stale for a mistake of the caller"
 
 
+@pytest.mark.usefixtures("make")
+@pytest.mark.parametrize(("given", "used"), [(None, 9), (0, 0)])
+def test_a_pad_token_that_is_given_comes_before_the_tokenizers(given: int | None, used: int) -> None:
+    tokenizer = SimpleNamespace(pad_token_id=9)
+    made = MegatronGeneration(RolloutConfig(), tokenizer, lambda index: [None], hf_checkpoint=".", pad_token_id=given)
+    made.shutdown()
+    assert made.pad_token_id == used
+
+
 def test_tokens_are_captured_over_http(make: Make) -> None:
     with pytest.raises(ValueError, match="setup_token_capture needs the HTTP servers, but expose_http is False"):
         make().setup_token_capture()
