@@ -14,7 +14,6 @@ import logging
 import os
 import threading
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -57,17 +56,16 @@ class _Command:
 class StepLoop(threading.Thread):
     """Drives `rank`, whose methods `do_…` are the commands; one that returns a future goes on beside the loop.
 
-    group: the cell's ranks; CPU tensors must work on it. store: the cell's store, where a failing follower leaves its
-    cause. The public methods belong to the leader.
+    store: the cell's, where a failing follower leaves its cause. The public methods belong to the leader.
     """
 
-    def __init__(self, rank: RolloutRank, group: dist.ProcessGroup, store: dist.Store, *, name: str = "cell") -> None:
+    def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell") -> None:
         super().__init__(name=f"step-loop-{name}", daemon=True)
         self.rank = rank
-        self.group = group
+        self.group = rank.cell_group
         self.store = store
-        self.is_leader = group.rank() == 0
-        self._alone = group.size() == 1
+        self.is_leader = self.group.rank() == 0
+        self._alone = self.group.size() == 1
         self._device = device()  # of the thread that built the engine
         self.turns = 0
         #: since the engine got work: (when that was, end of the last step, steps)
@@ -75,7 +73,7 @@ class StepLoop(threading.Thread):
         self.error: EngineFailed | None = None
         self._commands: SimpleQueue[_Command] = SimpleQueue()
         self._taken: deque[_Command] = deque()  # from the queue, not executed yet
-        #: of what is in flight: (its outcome, who wants its tokens meanwhile)
+        #: of what is in flight, on the leader: (its outcome, who wants its tokens meanwhile)
         self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
         self._lock = threading.Lock()
 
@@ -90,27 +88,19 @@ class StepLoop(threading.Thread):
         admitted = []
         for request, future in zip(requests, futures, strict=True):
             try:
-                self._register(request, future, on_delta)
+                self.rank.engine.check(request)
+                with self._lock:
+                    if self.error is not None:
+                        raise self.error
+                    if request.request_id in self._samples:
+                        raise ValueError(f"request id {request.request_id!r} is in flight already")
+                    self._samples[request.request_id] = future, on_delta
                 admitted.append(request)
             except (ValueError, EngineFailed) as error:
                 future.set_exception(error)
         if admitted:
             self._commands.put(_Command("add", {"requests": admitted, "streams": on_delta is not None}))
         return futures
-
-    def _register(
-        self,
-        request: GenerationRequest,
-        future: Future[GenerationOutput],
-        on_delta: Callable[[TokenDelta], None] | None,
-    ) -> None:
-        self.rank.engine.check(request)
-        with self._lock:
-            if self.error is not None:
-                raise self.error
-            if request.request_id in self._samples:
-                raise ValueError(f"request id {request.request_id!r} is in flight already")
-            self._samples[request.request_id] = future, on_delta
 
     def abort(self, request_ids: list[str] | None) -> None:
         """End samples (all for None) keeping what they have; unknown ids are ignored."""
@@ -127,8 +117,7 @@ class StepLoop(threading.Thread):
         return future
 
     def outstanding(self) -> int:
-        with self._lock:
-            return len(self._samples)
+        return len(self._samples)
 
     # -- the loop -----------------------------------------------------------------------------------------------
 
@@ -140,31 +129,27 @@ class StepLoop(threading.Thread):
                     self._note_idle()
                 if self.is_leader:  # it waits for a command while there is nothing to step
                     self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
-                step = self._share()
+                if not self._alone:
+                    self._share()
                 while self._taken:
                     self._execute(self._taken[0])
                     self._taken.popleft()
                 # commands may have paused or emptied the engine; all ranks come to the same conclusion
-                if step and self._has_step():
+                if self._has_step():
                     self._step()
                 self.turns += 1
         except Exception as error:  # whatever it was, the cell is over and must say why
             self._fail(error)
 
-    def _share(self) -> bool:
-        """Give the followers what the leader has taken. Returns whether a step comes after it. Collective."""
-        step = bool(self._taken) or self._has_step()
-        if self._alone:
-            return step
-        header = torch.tensor([len(self._taken), step])
-        dist.broadcast(header, group=self.group, group_src=0)
-        commands, step = header.tolist()
-        if commands:
+    def _share(self) -> None:
+        """Give the followers what the leader has taken. Collective."""
+        count = torch.tensor([len(self._taken)])
+        dist.broadcast(count, group=self.group, group_src=0)
+        if count.item():
             shared = [[(c.name, c.arguments) for c in self._taken]]
             dist.broadcast_object_list(shared, group=self.group, group_src=0)
             if not self.is_leader:
                 self._taken.extend(_Command(name, arguments) for name, arguments in shared[0])
-        return bool(step)
 
     def _has_step(self) -> bool:
         engine = self.rank.engine
@@ -181,8 +166,6 @@ class StepLoop(threading.Thread):
         begin, _, steps = self._busy or (time.time(), 0.0, 0)
         result = self.rank.engine.step()
         self._busy = begin, time.time(), steps + 1
-        if not self.is_leader:
-            return
         for delta in result.deltas:
             _, on_delta = self._samples.get(delta.request_id, (None, None))
             if on_delta is not None:
@@ -224,10 +207,9 @@ class StepLoop(threading.Thread):
     def _cause(self, name: str, error: Exception | None) -> Exception | None:
         """What the caller of a command gets: this rank's error, unless only others know the cause. A ValueError if all
         that they say is that the caller was wrong. Collective over the cell."""
-        followed = isinstance(error, OtherRankFailed)
-        mine = (
-            None if error is None or followed else (f"{type(error).__name__}: {error}", isinstance(error, ValueError))
-        )
+        mine = None
+        if error is not None and not isinstance(error, OtherRankFailed):
+            mine = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
         everyone: list[tuple[str, bool] | None] = [None] * self.group.size()
         dist.all_gather_object(everyone, mine, group=self.group)
         causes = {rank: found for rank, found in enumerate(everyone) if found is not None}
@@ -259,7 +241,7 @@ class StepLoop(threading.Thread):
 
     def _fail(self, error: BaseException) -> None:
         cause = f"{type(error).__name__}: {error}"
-        logger.error("engine of %s failed:\n%s", self.name, "".join(traceback.format_exception(error)))
+        logger.error("engine of %s failed:", self.name, exc_info=error)
         if not self.is_leader:
             try:
                 self.store.set("engine-error", f"rank {self.group.rank()}: {cause}")

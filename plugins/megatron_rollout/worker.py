@@ -5,6 +5,7 @@ The methods here run in Ray's threads and never touch the engine themselves: the
 
 from __future__ import annotations
 
+import logging
 import os
 from concurrent.futures import Future
 from datetime import timedelta
@@ -32,8 +33,6 @@ class RolloutWorker(CellProcess):
     """One rank of one rollout cell. Every method that waits has a deadline."""
 
     def __init__(self, *, threads: int = 1, deterministic: bool = False, local_rank: int = 0) -> None:
-        import logging
-
         self.begin_process()
         if is_loopback(self.host):  # gloo would take the address of the machine's name
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
@@ -84,12 +83,12 @@ class RolloutWorker(CellProcess):
         parallel.init_megatron(tp=spec.tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
         self.host_rollout(RolloutRank(spec), cell)
 
-    def host_rollout(self, rollout: RolloutRank, cell: int, group: dist.ProcessGroup | None = None) -> None:
+    def host_rollout(self, rollout: RolloutRank, cell: int) -> None:
         from megatron_rollout.step_loop import StepLoop
 
         assert self._store is not None  # `join_world` came first
         self._cell = cell
-        self.loop = StepLoop(rollout, group or dist.group.WORLD, self._store, name=f"cell-{cell}")
+        self.loop = StepLoop(rollout, self._store, name=f"cell-{cell}")
         self.loop.start()
 
     def serve_http(self, settings: FrontendSettings, *, port: int = 0) -> str:

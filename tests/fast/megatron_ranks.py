@@ -75,7 +75,7 @@ def start_loop(rank: Any) -> Any:
     from megatron_rollout.step_loop import StepLoop
 
     rank.do_exit = sys.exit  # a thread that exits says nothing
-    loop = StepLoop(rank, dist.group.WORLD, dist.HashStore(), name="test")
+    loop = StepLoop(rank, dist.HashStore(), name="test")
     loop.start()
     return loop
 

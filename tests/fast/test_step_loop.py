@@ -169,13 +169,13 @@ def test_commands_that_the_followers_never_got_are_answered_with_the_cause(monke
     from megatron_rollout.step_loop import StepLoop
     from megatron_rollout.types import EngineFailed
 
-    def lost(loop: StepLoop) -> bool:
+    def lost(loop: StepLoop) -> None:
         raise ConnectionError("a follower is gone")
 
     monkeypatch.setattr(StepLoop, "_share", lost)
     rank: Any = SimpleNamespace(engine=SimpleNamespace(suspended=False, has_work=False), paused=False)
-    group: Any = SimpleNamespace(size=lambda: 2, rank=lambda: 0)
-    loop = StepLoop(rank, group, dist.HashStore())
+    rank.cell_group = SimpleNamespace(size=lambda: 2, rank=lambda: 0)
+    loop = StepLoop(rank, dist.HashStore())
     answers = [loop.call("ping"), loop.call("pause")]
     loop.start()
     for answer in answers:

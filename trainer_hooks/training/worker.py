@@ -143,11 +143,11 @@ class TrainerWorker(CellRank, RolloutWorker):
         if spec.releasable_weights:  # a model of its own
             groups = second_layout(tp=spec.tp, pp=spec.pp)
             rank = RolloutRank(spec, pg_collection=groups, cell_group=groups.mp, trainer=self.trainer)
-            self.host_rollout(rank, cell, groups.mp)
+            self.host_rollout(rank, cell)
         else:
             # the step loop's messages and the trainer's come from two threads: on one group they would mix
             messages = dist.new_group(backend="gloo")
-            self.host_rollout(RolloutRank(spec, model=self.trainer.model, cell_group=messages), cell, messages)
+            self.host_rollout(RolloutRank(spec, model=self.trainer.model, cell_group=messages), cell)
 
     def state(self) -> Any:
         return self.trainer.state()
