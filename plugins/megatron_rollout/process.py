@@ -8,7 +8,6 @@ import ctypes
 import os
 import signal
 import socket
-import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -57,7 +56,6 @@ HOWS = ("SIGKILL", "SIGSTOP", "exception")
 DELAY = "delay"
 
 _armed: dict[str, str] = {}
-_lock = threading.Lock()
 
 
 class InjectedFault(RuntimeError):
@@ -69,30 +67,20 @@ def arm_fault(point: str, how: str) -> None:
     `how`."""
     if how not in (*HOWS, DELAY):
         raise ValueError(f"a fault is one of {', '.join((*HOWS, DELAY))}, got {how!r}")
+    _armed[point] = how
     if point == "now":
-        _break(point, how)
-        return
-    with _lock:
-        _armed[point] = how
+        fault_point(point)
 
 
 def fault_point(point: str) -> None:
     """Break here if armed for it. Raises InjectedFault."""
-    if not _armed:
-        return
-    with _lock:
-        how = _armed.pop(point, None)
-    if how is not None:
-        _break(point, how)
-
-
-def _break(point: str, how: str) -> None:
+    how = _armed.pop(point, None)  # atomic: one thread gets it
     if how == DELAY:
         time.sleep(1.0)
-        return
-    if how == "exception":
+    elif how == "exception":
         raise InjectedFault(f"injected at {point!r}")
-    os.kill(os.getpid(), getattr(signal, how))
+    elif how is not None:
+        os.kill(os.getpid(), getattr(signal, how))
 
 
 # -- timeline: light, and always on ------------------------------------------------------------------------------------
