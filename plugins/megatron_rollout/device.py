@@ -67,8 +67,7 @@ def total_memory() -> int:
 
 
 def release_cached_memory() -> None:
-    if on_gpu():
-        torch.cuda.empty_cache()
+    torch.cuda.empty_cache()  # nothing without a GPU
 
 
 def setup_process(*, threads: int = 1, local_rank: int = 0, deterministic: bool = False) -> None:
@@ -144,9 +143,7 @@ def _devices() -> None:
     cuda.set_device = lambda device: None
     cuda.synchronize = lambda *args, **kwargs: None
     cuda.memory_stats = lambda *args, **kwargs: defaultdict(int)
-    cuda.memory_allocated = cuda.memory_reserved = cuda.max_memory_allocated = lambda *args, **kwargs: 0
     cuda.mem_get_info = lambda *args, **kwargs: (_KV_BUFFER_BYTES_ASSUMED_FREE,) * 2
-    cuda.empty_cache = lambda: None
     torch.Tensor.cuda = lambda self, *args, **kwargs: self  # type: ignore[assignment,method-assign]
     torch.nn.Module.cuda = lambda self, *args, **kwargs: self  # type: ignore[assignment,method-assign]
 
@@ -159,6 +156,7 @@ def _literals() -> None:
     """`device="cuda"` and `pin_memory=True` in factory calls, `.to("cuda")`, `.pin_memory()`, `Tensor.type()`."""
 
     def on_cpu(factory: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+        @functools.wraps(factory, assigned=("__name__",))
         def create(*args: Any, **kwargs: Any) -> torch.Tensor:
             if _is_cuda_literal(kwargs.get("device")):
                 kwargs["device"] = "cpu"
@@ -166,8 +164,6 @@ def _literals() -> None:
                 kwargs["pin_memory"] = False
             return factory(*args, **kwargs)
 
-        create.__name__ = getattr(factory, "__name__", "factory")
-        create.__wrapped__ = factory  # type: ignore[attr-defined]
         return create
 
     # `with torch.device(...)` looks its factories up once and remembers them: it must know the real ones
