@@ -59,7 +59,7 @@ class RolloutCell:
 
     def call(self, command: str, /, *, deadline_s: float, **arguments: Any) -> Any:
         """Execute a command on every rank; returns the leader's result."""
-        return self._ask(self.leader.call.remote(command, deadline_s, **arguments), deadline_s + 5)
+        return self._ask(self.call_async(command, deadline_s=deadline_s, **arguments), deadline_s + 5)
 
     def call_async(self, command: str, /, *, deadline_s: float, **arguments: Any) -> Any:
         """As `call`, as a Ray reference: the way to have several cells at it at once."""
@@ -80,15 +80,12 @@ class RolloutCell:
         except ray.exceptions.GetTimeoutError as error:
             raise CellDead(f"rollout cell {self.index} did not answer within {timeout_s} s") from error
         except ray.exceptions.RayActorError as error:
-            raise CellDead(f"rollout cell {self.index} died: {_cause(error)}") from error
+            cause = str(error).strip().partition("\n")[0] or type(error).__name__
+            raise CellDead(f"rollout cell {self.index} died: {cause}") from error
 
     def kill(self, timeout_s: float = 10.0) -> None:
         """SIGKILL every rank and wait until they are gone (a process that was only stopped is gone too, then)."""
         kill_actors(self.actors, self.pids, timeout_s)
-
-
-def _cause(error: BaseException) -> str:
-    return str(error).strip().splitlines()[0] if str(error).strip() else type(error).__name__
 
 
 def get(references: list[Any], timeout_s: float) -> list[Any]:

@@ -78,7 +78,6 @@ class Generation:
         ports: Mapping[int, int] | None = None,
         keep_partial: bool = False,
     ) -> None:
-        self.cells: dict[int, RolloutCell] = {}
         self.config, self.spec = config, rollout_spec(config, hf_checkpoint)
         self.seed = seed
         self.newest_version = 0  # of the run's weights, whoever brings them; it only grows
@@ -87,7 +86,7 @@ class Generation:
         self._ports = dict(ports or {})
         self._asked = State.CREATED  # of all cells
         self._paused = False
-        self.cells.update({index: RolloutCell(index, make_actors(index)) for index in range(config.num_cells)})
+        self.cells = {index: RolloutCell(index, make_actors(index)) for index in range(config.num_cells)}
         try:
             if not config.colocate:
                 self._start_cells()
@@ -105,10 +104,8 @@ class Generation:
     def _start_cells(self) -> None:
         """Side by side. Raises the first failure after every start has ended."""
         limit = self.config.timeouts.start_s
-        cells = list(self.cells.values())
-        outcomes = _side_by_side(lambda cell: cell.start(self.spec, timeout_s=limit, seed=self.seed), cells)
-        for failure in filter(None, outcomes):
-            raise failure
+        with Threads(len(self.cells)) as pool:
+            list(pool.map(lambda cell: cell.start(self.spec, timeout_s=limit, seed=self.seed), self.cells.values()))
 
     def _router(self) -> Router | StaticRouter:
         engine = self.spec.engine
@@ -290,8 +287,7 @@ class Generation:
         """Execute a command on several cells at once: {cell: result or the exception it raised}."""
         chosen = self.live_cells if cells is None else list(cells)
         limit = deadline_s or self.config.timeouts.lifecycle_s
-        outcomes = _side_by_side(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
-        return dict(zip(chosen, outcomes, strict=True))
+        return _side_by_side(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
 
     def replace(self, index: int, actors: Sequence[Any], *, pids: Sequence[int] = ()) -> RolloutCell:
         """Take in started processes as cell `index`. It gets requests once a refit has brought it the weights."""
@@ -333,9 +329,8 @@ class Generation:
         """`action` on `cells`, side by side. One that fails is dead: whatever it was, its ranks may disagree now."""
         if self._asked is State.SHUT_DOWN:
             self._refuse("the call")
-        failures = [
-            (c, e) for c, e in zip(cells, _side_by_side(action, cells), strict=True) if isinstance(e, Exception)
-        ]
+        outcomes = _side_by_side(action, cells)
+        failures = [(cell, outcome) for cell, outcome in outcomes.items() if isinstance(outcome, Exception)]
         for cell, error in failures:
             self.dispatcher.cell_died(cell, f"{type(error).__name__}: {error}")
         if failures and not self._living and not self.dispatcher.may_recover():
@@ -355,14 +350,8 @@ def describe_failure(index: int, output: GenerationOutput) -> str:
     return f"sample {index} ({output.request_id}){where}: {output.error}"
 
 
-def _side_by_side[T](action: Callable[[T], Any], items: Sequence[T]) -> list[Any]:
+def _side_by_side[T](action: Callable[[T], Any], items: Sequence[T]) -> dict[T, Any]:
     """What `action` returned for each of `items`, or the exception that it raised."""
-
-    def one(item: T) -> Any:
-        try:
-            return action(item)
-        except Exception as error:  # the caller's to judge, one by one
-            return error
-
     with Threads(max(1, len(items))) as pool:
-        return list(pool.map(one, items))
+        futures = {item: pool.submit(action, item) for item in items}
+        return {item: future.exception() or future.result() for item, future in futures.items()}
