@@ -43,9 +43,7 @@ class ExternalEngine:
         self.url = url if "://" in url else f"http://{url}"
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         limits = httpx.Limits(max_connections=None)
-        self._client = httpx.Client(
-            base_url=self.url, headers=headers, trust_env=False, limits=limits, timeout=_CONTROL_S
-        )
+        self._client = httpx.Client(base_url=self.url, headers=headers, trust_env=False, limits=limits)
         self._samples = ThreadPoolExecutor(_SAMPLES)
         self._outbox: SimpleQueue[Item] = SimpleQueue()
         self._directory = ""
@@ -97,22 +95,18 @@ class ExternalEngine:
     def _generate(self, request: GenerationRequest) -> None:
         try:
             experts = {"return_routed_experts": True} if self._wants_experts else {}
-            answer = self._client.post("/generate", json=payload(request) | experts, timeout=None)
-            if answer.is_error:
-                raise ServerRefused(f"{answer.status_code}: {answer.text[:500]}")
-            output = output_of(request, answer.json())
+            output = output_of(request, self._post("/generate", payload(request) | experts, timeout_s=None))
             if self._wants_experts and output.routed_experts is None:
                 raise ServerRefused("it does not say routed_experts; start it with --enable-return-routed-experts")
+            self._completed += 1
+            item: Item = output
         except httpx.TransportError as cause:
-            self._outbox.put(self._failed(cause))
-            return
+            item = self._failed(cause)
         except (KeyError, TypeError, ValueError, ServerRefused) as cause:
-            self._outbox.put(request.ended("error", error=f"{self.url}: no sample: {type(cause).__name__}: {cause}"))
-            return
+            item = request.ended("error", error=f"{self.url}: no sample: {type(cause).__name__}: {cause}")
         finally:
             self._generating.discard(request.request_id)
-        self._completed += 1
-        self._outbox.put(output)
+        self._outbox.put(item)
 
     def _failed(self, cause: Exception) -> CellFailed:
         return CellFailed(f"the SGLang server at {self.url}: {type(cause).__name__}: {cause}")
@@ -171,8 +165,8 @@ class ExternalEngine:
     def abort_refit(self, name: str, reason: str) -> None:
         """Nothing to abort: a directory has no peers that wait."""
 
-    def _post(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
-        answer = self._client.post(path, json=body)
+    def _post(self, path: str, body: dict[str, Any], timeout_s: float | None = _CONTROL_S) -> dict[str, Any]:
+        answer = self._client.post(path, json=body, timeout=timeout_s)
         if answer.is_error:
             raise ServerRefused(f"{path} on {self.url}: {answer.status_code}: {answer.text[:500]}")
         return answer.json() if answer.content else {}  # SGLang answers an abort with nothing
