@@ -51,7 +51,7 @@ def raise_if(problems: Iterable[str]) -> None:
         raise ConfigError(found)
 
 
-def _one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
+def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
     known = list(choices)
     if value not in known:
         yield f"{name} must be one of {known}, got {value!r}"
@@ -142,7 +142,7 @@ class EngineConfig:
             yield from _count(name, getattr(self, name))
         yield from _positive("buffer_size_gb", self.buffer_size_gb)
         for name, choices in _ENGINE_CHOICES.items():
-            yield from _one_of(name, getattr(self, name), choices)
+            yield from one_of(name, getattr(self, name), choices)
 
     def _disagreements(self) -> Iterator[str]:
         tokens, block, attention = self.max_tokens or 0, self.block_size_tokens, self.attention_backend
@@ -165,7 +165,7 @@ class EngineConfig:
 
         On the CPU: float32, small blocks and a KV cache that a laptop holds.
         """
-        raise_if(_one_of("device", kind, ("cuda", "cpu")))
+        raise_if(one_of("device", kind, ("cuda", "cpu")))
         cpu: dict[str, Any] = dict(
             max_sequence_length=1024,
             max_requests=64,
@@ -266,7 +266,7 @@ class RolloutConfig:
 
     def _refit_problems(self) -> Iterator[str]:
         transport, backend = self.refit_transport, self.refit_backend
-        yield from _one_of("--refit-transport", transport, REFIT_TRANSPORTS)
+        yield from one_of("--refit-transport", transport, REFIT_TRANSPORTS)
         if backend is None:
             if transport == "mcore":
                 yield f"--refit-transport mcore needs --refit-backend (one of {list(REFIT_BACKENDS)}), got None"
@@ -275,7 +275,7 @@ class RolloutConfig:
         elif backend in _REFUSED_REFIT_BACKENDS:
             yield f"--refit-backend {backend} is refused: {_REFUSED_REFIT_BACKENDS[backend]}"
         else:
-            yield from _one_of("--refit-backend", backend, REFIT_BACKENDS)
+            yield from one_of("--refit-backend", backend, REFIT_BACKENDS)
         if self.colocate and transport == "nccl_reshard":
             yield "--refit-transport nccl_reshard is for separate processes; with --colocate they are the same"
 

@@ -165,8 +165,7 @@ class MegatronGeneration(Generation):
                 columns = take_rows(data, [row], of=len(requests))
                 yield row, batch_of([output], [requests[row]], columns, pad_token_id=self.pad_token_id)
         finally:
-            if rows:
-                self.dispatcher.abort(list(rows))
+            self.dispatcher.abort(rows)
 
     def abort_generation(self) -> None:
         """End every sample that is queued or in flight: whoever waits gets it as it is, finish_reason "abort".
@@ -282,7 +281,7 @@ class MegatronGeneration(Generation):
         configured = self.config.refit_backend
         if configured is not None and refit_backend not in (None, configured):
             raise ValueError(f"refit_backend {refit_backend!r}: the cells were configured for {configured!r}")
-        self._refit_backend = refit_backend or configured
+        self._refit_backend = refit_backend
         shards = self._shards()
         ranks = len(shards) * self.config.ranks_per_cell
         if train_world_size + ranks != world_size:
@@ -384,9 +383,9 @@ class MegatronGeneration(Generation):
         for index, answer in answers.items():
             if isinstance(answer, Exception):
                 self.refit_failed(cells[index], f"{type(answer).__name__}: {answer}", version=version)
+                self._failed_wakes += 1
             else:
                 self.refitted(cells[index], version)
-        self._failed_wakes += any(isinstance(answer, Exception) for answer in answers.values())
 
     def resume_after_refit(self) -> None:
         """Serve again; a cell whose refit failed is stale until a later one."""

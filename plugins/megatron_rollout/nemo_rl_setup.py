@@ -27,6 +27,7 @@ from megatron_rollout.config import (
     EngineConfig,
     LayoutConfig,
     RolloutConfig,
+    one_of,
     raise_if,
 )
 from megatron_rollout.http.ports import HeldPort, base_url, is_loopback
@@ -116,10 +117,8 @@ def validate_settings(master_config: Mapping[str, Any]) -> None:
     if not training.get("enabled"):
         problems.append("generation by Megatron needs the Megatron trainer: megatron_cfg.enabled is not set")
     mode = (generation.get("mcore_generation_config") or {}).get("kv_cache_management_mode", "persist")
-    if mode not in KV_MODES:
-        choices = list(KV_MODES)
-        problems.append(f"mcore_generation_config.kv_cache_management_mode must be one of {choices}, got {mode!r}")
-    elif recomputes != (mode == "recompute"):
+    problems += one_of("mcore_generation_config.kv_cache_management_mode", mode, KV_MODES)
+    if mode in KV_MODES and recomputes != (mode == "recompute"):
         problems.append(
             f"recompute_kv_cache_after_weight_updates={recomputes} disagrees with kv_cache_management_mode={mode!r}: "
             "it is true exactly with 'recompute'"
@@ -234,18 +233,14 @@ def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
 # -- addresses --------------------------------------------------------------------------------------------------------
 
 
-class PortHolder:
-    """Holds one port (as a Ray actor where the server will be): bound, not listening, so that clients are refused instead
-    of left hanging and nobody else can take it. The server binds it beside its holder, which may end then."""
-
-    def __init__(self, host: str) -> None:
-        self._held: HeldPort = HeldPort(host)
+class PortHolder(HeldPort):
+    """A held port as a Ray actor, where the server will be. The server binds it beside its holder, which may end then."""
 
     def address(self) -> tuple[str, int]:
         """(this node, the port)."""
         import ray
 
-        return str(ray.util.get_node_ip_address()), self._held.port
+        return str(ray.util.get_node_ip_address()), self.port
 
 
 def reserve_http_server_addresses(

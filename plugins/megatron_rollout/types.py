@@ -69,19 +69,16 @@ class SamplingParams:
             problems.append(f"top_p must be in [0, 1], got {self.top_p}")
         if self.top_k < -1:
             problems.append(f"top_k must be -1 (off), 0 (off) or positive, got {self.top_k}")
-        if self.max_new_tokens < 0:
-            problems.append(f"max_new_tokens must be >= 0, got {self.max_new_tokens}")
+        for name in ("max_new_tokens", "min_new_tokens", "top_logprobs"):
+            if getattr(self, name) < 0:
+                problems.append(f"{name} must be >= 0, got {getattr(self, name)}")
         if any(not s for s in self.stop):
             problems.append("stop strings must not be empty")
-        if self.top_logprobs < 0:
-            problems.append(f"top_logprobs must be >= 0, got {self.top_logprobs}")
         if not 0 < self.repetition_penalty < math.inf:
             problems.append(f"repetition_penalty must be a finite number > 0, got {self.repetition_penalty}")
         for name in ("frequency_penalty", "presence_penalty"):
             if not -2 <= getattr(self, name) <= 2:
                 problems.append(f"{name} must be in [-2, 2], got {getattr(self, name)}")
-        if self.min_new_tokens < 0:
-            problems.append(f"min_new_tokens must be >= 0, got {self.min_new_tokens}")
         if problems:
             raise ValueError("; ".join(problems))
 
