@@ -85,20 +85,15 @@ class Router:
 
     def complete(self, request_id: str, cell: int) -> bool:
         """The request ended on `cell`. False if it is not in flight there (any more): the answer is to be ignored."""
-        request = self._flying[cell].pop(request_id, None)
-        if request is None:
+        if request_id not in self._flying[cell]:
             return False
-        self.tokens[cell] -= request.cost
         self._forget(request_id)
         return True
 
     def withdraw(self, *request_ids: str) -> None:
         """The caller does not want them any more."""
         for name in request_ids:
-            if (cell := self._where.get(name)) is not None:
-                self.complete(name, cell)
-            elif name in self._where:
-                self._forget(name)
+            self._forget(name)
         self._held = deque(request for request in self._held if request.request_id in self._where)
 
     def cell_up(self, cell: int) -> None:
@@ -111,6 +106,7 @@ class Router:
         flying, self._flying[cell], self.tokens[cell] = self._flying[cell], {}, 0
         lost = {}
         for name, request in reversed(flying.items()):
+            self._where[name] = None
             deaths = self._deaths.setdefault(name, [])
             deaths.append(cell)
             if len(deaths) >= self._max_deaths:
@@ -118,7 +114,6 @@ class Router:
                 lost[name] = f"request {name!r} was in flight when cells {cells} went down; it is not tried again"
                 self._forget(name)
             else:
-                self._where[name] = None
                 self._held.appendleft(request)
         return lost
 
@@ -150,7 +145,8 @@ class Router:
         return cell
 
     def _forget(self, request_id: str) -> None:
-        del self._where[request_id]
+        if (cell := self._where.pop(request_id, None)) is not None:
+            self.tokens[cell] -= self._flying[cell].pop(request_id).cost
         self._deaths.pop(request_id, None)
 
 
