@@ -24,6 +24,7 @@ from megatron_rollout.cell import MakeActors, RolloutCell, get
 from megatron_rollout.config import RolloutConfig, raise_if
 from megatron_rollout.generation import Generation, GenerationFailed, describe_failure
 from megatron_rollout.placement import Cluster
+from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 
 logger = logging.getLogger(__name__)
@@ -107,7 +108,9 @@ class MegatronGeneration(Generation):
         if skip_weight_load:
             own = replace(own, skip_weight_load=True)
         self.sampling = sampling or SamplingParams()
-        self.pad_token_id = pad_token_id or getattr(tokenizer, "pad_token_id", None) or 0
+        if pad_token_id is None:
+            pad_token_id = getattr(tokenizer, "pad_token_id", None)
+        self.pad_token_id = pad_token_id or 0
         self._calls = itertools.count()
         self._run = uuid.uuid4().hex[:8]
         super().__init__(
@@ -159,11 +162,10 @@ class MegatronGeneration(Generation):
                 failed += output.finish_reason == "error"
                 if failed > self.config.max_failed_fraction * len(requests):
                     raise GenerationFailed(describe_failure(row, output))
-                one = requests[row : row + 1]
-                yield row, batch_of([output], one, data, pad_token_id=self.pad_token_id, rows=[row])
+                columns = take_rows(data, [row], of=len(requests))
+                yield row, batch_of([output], [requests[row]], columns, pad_token_id=self.pad_token_id)
         finally:
-            if rows:
-                self.dispatcher.abort(list(rows))
+            self.dispatcher.abort(rows)
 
     def abort_generation(self) -> None:
         """End every sample that is queued or in flight: whoever waits gets it as it is, finish_reason "abort".
@@ -279,7 +281,7 @@ class MegatronGeneration(Generation):
         configured = self.config.refit_backend
         if configured is not None and refit_backend not in (None, configured):
             raise ValueError(f"refit_backend {refit_backend!r}: the cells were configured for {configured!r}")
-        self._refit_backend = refit_backend or configured
+        self._refit_backend = refit_backend
         shards = self._shards()
         ranks = len(shards) * self.config.ranks_per_cell
         if train_world_size + ranks != world_size:
@@ -381,9 +383,9 @@ class MegatronGeneration(Generation):
         for index, answer in answers.items():
             if isinstance(answer, Exception):
                 self.refit_failed(cells[index], f"{type(answer).__name__}: {answer}", version=version)
+                self._failed_wakes += 1
             else:
                 self.refitted(cells[index], version)
-        self._failed_wakes += any(isinstance(answer, Exception) for answer in answers.values())
 
     def resume_after_refit(self) -> None:
         """Serve again; a cell whose refit failed is stale until a later one."""
