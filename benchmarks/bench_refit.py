@@ -3,7 +3,7 @@
     python benchmarks/bench_refit.py [--quick] [--mib 512 | --model 1.5b] [--rounds 9] [--output FILE]
 
 Transfers: a trainer cell and rollout cells, each side in a world of its own, on one machine. One round is a whole refit
-(`ReshardGroup.prepare` and `move`, as in a run), then the same ranks send the same number of bytes to each other, each pair
+(`ReshardTransfer.prepare` and `move`, as in a run), then the same ranks send as many bytes to each other, each pair
 as one contiguous buffer, over the same process group; the order changes from round to round. The model has --mib MiB of
 weights (--quick: 256 MiB and fewer rounds), or a shape of shapes.py (default on GPUs: 1.5b, in bfloat16). On GPUs each rank
 has one of its own, over NCCL: the layouts that there are enough GPUs for. Colocated: from one model to another in the same
@@ -186,8 +186,8 @@ def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: in
         destination=destination,
         timeout_s=DEADLINE_S,
     )
-    group.join()
     link = group.link
+    link.join()
     posted = [0]
     post = link.post
 
