@@ -261,6 +261,11 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         update([_payload(bucket)], weight_version=6)
         result["pushed again"].append(state())
     rollout.do_resume()
+
+    # after an update that was given up no end will come, so no scale is waited for
+    rollout.do_begin_weight_update()
+    rollout.do_resume()
+    result["no scale"] = _said(update, [_payload([(norm, weights[norm].char())])])
     return result
 
 
@@ -300,6 +305,7 @@ def test_W03_payloads_are_taken_whole_or_refused_with_the_names(
         )
         assert found["no tensors"] == ["BadWeights"] * 6
         assert found["pushed again"] == [(False, 5, True), (False, 5, True), serving(6)]
+        assert f"quantised without scales that are numbers: {NORM}" in found["no scale"]
 
 
 def test_what_a_payload_held_is_given_back_without_the_garbage_collector() -> None:

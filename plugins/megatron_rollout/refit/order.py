@@ -213,5 +213,5 @@ class WeightUpdates:
         if self.missing is not None:
             if self.lacking:
                 raise ValueError(self.lacking)
-            self.missing = None
+            self.missing, self.has_end = None, False
             self.cancel()
