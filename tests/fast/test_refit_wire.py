@@ -133,18 +133,20 @@ def test_a_trainer_that_knows_only_torch_refits_over_a_group(
 def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
     from concurrent.futures import Future
 
-    from megatron_rollout.refit.wire import WireGroups
+    from megatron_rollout.refit.wire import WireUpdates
 
     reasons: list[str] = []
     link = SimpleNamespace(within=lambda seconds: None, abort=reasons.append, close=lambda: None)
     joined: Future[None] = Future()
     joined.set_result(None)
-    groups = WireGroups()
-    groups._groups["group"] = link, joined  # type: ignore[assignment]
+    rank: Any = WireUpdates()
+    rank.cell_rank, rank.cell_group = 0, SimpleNamespace(size=lambda: 1)
+    rank._joined = {"group": (link, joined)}
+    receive = rank._broadcast("group", ["a"], ["float32"], [[1 << 60]])
     with pytest.raises(RuntimeError):
-        groups.receive("group", ["a"], ["float32"], [[1 << 60]], None, 1.0)
+        receive()
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
-    assert not groups.has("group", formed=False), "it was left"
+    assert not rank._joined, "it was left"
 
 
 # -- payloads, directories, what is refused ---------------------------------------------------------------------------

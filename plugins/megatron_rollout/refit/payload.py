@@ -98,20 +98,26 @@ def _unpickle(data: bytes) -> Any:
     return _Unpickler(io.BytesIO(data)).load()
 
 
+def is_flattened(load_format: str | None) -> bool:
+    """Whether the tensors come as one, end to end. Raises BadWeights for an unknown format."""
+    if load_format not in (None, "flattened_bucket"):
+        raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
+    return load_format is not None
+
+
 def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int, world: int, tp: int) -> list[Named]:
     """The tensors for rank `rank` of a cell of `world` ranks, of which `tp` make up one pipeline stage.
 
     payloads: one for the whole cell, one a rank, or one a tensor-parallel rank. An empty bucket gives no tensors.
     Raises BadWeights for anything that is not a payload of tensors.
     """
-    if load_format not in (None, "flattened_bucket"):
-        raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
+    flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):
         raise BadWeights(f"{len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp})")
-    wanted = "a mapping with flattened_tensor and metadata" if load_format else "a list of (name, tensor)"
+    wanted = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"
     try:
         found = _unpickle(payloads[rank % len(payloads)])
-        if load_format == "flattened_bucket":
+        if flattened:
             flat = found["flattened_tensor"].reshape(-1).view(torch.uint8)
             return [(str(m.name), _of_bucket(flat, m)) for m in found["metadata"]]
         named = found.items() if isinstance(found, dict) else found  # an adapter comes as a mapping

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,9 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.engine.parallel import together
 from megatron_rollout.process import fault_point
 from megatron_rollout.refit.order import WeightUpdates, any_rank
-from megatron_rollout.refit.payload import dtype_of, named_tensors
+from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
 from megatron_rollout.refit.tensors import (
     Adapter,
-    BadWeights,
     Entry,
     HFLoader,
     Named,
@@ -45,6 +44,8 @@ WIRE_TIMEOUT_S = 120.0
 #: Seconds that reading a payload may take: its sender holds the memory that it names.
 PAYLOAD_TIMEOUT_S = 30.0
 
+Receive = Callable[[], list[Named]]
+
 
 class WireUpdates:
     """Mixin of `RolloutRank`. load_format of an update: None or "flattened_bucket"."""
@@ -61,7 +62,8 @@ class WireUpdates:
     cell_rank: int
 
     def _start_wire(self) -> None:
-        self._wire = WireGroups()
+        #: {name: (a group in which a trainer broadcasts, its forming)}
+        self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
         self._incomplete: list[Named] = []
         self._snapshot: dict[str, str] | None = None
         #: name and config of the adapter that updates may bring, and what the open one has brought of it
@@ -80,17 +82,36 @@ class WireUpdates:
         backend: str,
         timeout_s: float = WIRE_TIMEOUT_S,
     ) -> Future[None]:
-        """Join the group whose rank 0, a trainer, serves the store at that address; generation goes on meanwhile."""
+        """Join the group whose rank 0, a trainer, serves the store at that address; generation goes on meanwhile.
+
+        Raises ValueError; the future has a TransferFailed if the others do not come in time.
+        """
+        if group_name in self._joined:  # its trainer may have died
+            self.do_destroy_weights_update_group(group_name)
         if backend == "nccl" and not on_gpu():  # trainers name it wherever they run
             backend = "gloo"
         place: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size)
-        return self._wire.join(
-            master_address, master_port, name=group_name, backend=backend, timeout_s=timeout_s, **place
+        link = CrossWorldGroup(
+            host=master_address, port=master_port, name=group_name, backend=backend, timeout_s=timeout_s, **place
         )
+
+        def join() -> None:
+            try:
+                socket.getaddrinfo(master_address, master_port)
+            except OSError as error:  # torch's store would ask for it again and again until the deadline
+                raise ValueError(f"master_address {master_address!r}: {error.strerror}") from error
+            link.join()
+
+        formed = in_thread(join)
+        self._joined[group_name] = link, formed
+        return formed
 
     def do_destroy_weights_update_group(self, group_name: str) -> None:
         """Raises ValueError for a group that was not joined."""
-        self._wire.leave(group_name)
+        if group_name not in self._joined:
+            raise ValueError(f"group {group_name!r} was not joined; joined are {sorted(self._joined)}")
+        link, _ = self._joined.pop(group_name)
+        link.close()
 
     # -- updates in several calls -------------------------------------------------------------------------------
 
@@ -124,14 +145,13 @@ class WireUpdates:
         group_name: str,
         load_format: str | None = None,
         weight_version: int | None = None,
-        timeout_s: float = WIRE_TIMEOUT_S,
     ) -> None:
         """Take part in the broadcast of these tensors and keep this rank's slices of them.
 
         They are received even if a name or shape is wrong, so that the trainer gets the error and does not wait. Raises
         ValueError for a group that is not formed (yet).
         """
-        self._update(self._broadcast(group_name, names, dtypes, shapes, load_format, timeout_s), weight_version)
+        self._update(self._broadcast(group_name, names, dtypes, shapes, load_format), weight_version)
 
     def do_update_weights_from_tensor(
         self,
@@ -167,48 +187,73 @@ class WireUpdates:
         expected = self.loader.expected
         self.updates.refit(version, lambda: self.loader.check_files(reader), lambda: self.loader.load(expected, reader))
 
-    def _broadcast(self, group_name: str, *bucket: Any) -> Callable[[], list[Named]]:
-        """Receives a bucket over a group. Raises ValueError if it is not formed."""
+    def _broadcast(
+        self,
+        group_name: str,
+        names: Sequence[str],
+        dtypes: Sequence[str],
+        shapes: Sequence[Sequence[int]],
+        load_format: str | None = None,
+    ) -> Receive:
+        """Takes part in the broadcasts of these tensors, and leaves the group if that fails. Raises ValueError if it is not
+        formed."""
         # what is formed on the leader is formed on the others within moments
-        if any_rank(self.cell_group, not self._wire.has(group_name, formed=self.cell_rank == 0)):
+        ready = group_name in self._joined and (self.cell_rank > 0 or self._joined[group_name][1].done())
+        if any_rank(self.cell_group, not ready):
             raise ValueError(f"group {group_name!r} was not joined, or is not formed yet")
-        return lambda: self._wire.receive(group_name, *bucket)
+        link, formed = self._joined[group_name]
 
-    def _payload(self, payloads: Sequence[bytes], load_format: str | None = None) -> Callable[[], list[Named]]:
+        def receive() -> list[Named]:
+            formed.result(WIRE_TIMEOUT_S)
+            link.within(WIRE_TIMEOUT_S)
+            try:
+                bucket = [Entry(n, dtype_of(d), tuple(s)) for n, d, s in zip(names, dtypes, shapes, strict=True)]
+                if is_flattened(load_format) and bucket:
+                    flat = torch.empty(sum(e.nbytes for e in bucket), dtype=torch.uint8, device=device())
+                    link.wait([link.post_broadcast(flat)])
+                    found = unflatten(flat, bucket)
+                else:
+                    found = [(e.name, torch.empty(e.shape, dtype=e.dtype, device=device())) for e in bucket]
+                    link.wait([link.post_broadcast(tensor) for _, tensor in found])
+                link.settle()
+            except Exception as error:  # whatever it is, a lack of memory too: the trainer waits in its broadcast
+                link.abort(f"receiving weights failed: {error}")
+                self.do_destroy_weights_update_group(group_name)
+                raise
+            return found
+
+        return receive
+
+    def _payload(self, payloads: Sequence[bytes], load_format: str | None = None) -> Receive:
         """Reads what a payload has for this rank."""
         place = self.cell_rank, self.cell_group.size(), self.groups.tp.size()
         return lambda: within(
             PAYLOAD_TIMEOUT_S, "reading the payload", lambda: named_tensors(payloads, load_format, *place)
         )
 
-    def _received[T](
-        self, receive: Callable[[], list[Named]], check: Callable[[list[Named]], T], version: int | None = None
-    ) -> T:
-        """What `check` makes of one call's tensors, before anything is written."""
+    @contextlib.contextmanager
+    def _received(self, receive: Receive, version: int | None = None) -> Iterator[list[Named]]:
+        """One call's tensors, to be checked inside. What is raised there on any rank leaves the weights as they are."""
         try:
             with together(self.cell_group):
                 fault_point("refit")
                 tensors = receive()  # first: a trainer waits in its broadcast until all have taken part
                 self.updates.begin(version)
-                return check(tensors)
+                yield tensors
         except Exception:
             if self.updates.missing is None:
                 self.updates.cancel()
             raise
 
-    def _update(self, receive: Callable[[], list[Named]], version: int | None) -> None:
+    def _update(self, receive: Receive, version: int | None) -> None:
         """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
-
-        def checked(tensors: list[Named]) -> list[Named]:
+        with self._received(receive, version) as tensors:
             tensors = self._without_matrices(tensors)
             if self.updates.has_end:  # a bucket of Miles' may end between a weight and its scale
                 tensors, rest = split_incomplete([*self._incomplete, *tensors])
                 self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # the memory may be the sender's
-            plain = list(unfused(dequantised_all(tensors)))
-            self.loader.check([(name, tensor.shape) for name, tensor in plain])
-            return plain
-
-        tensors = self._received(receive, checked, version)
+            tensors = list(unfused(dequantised_all(tensors)))
+            self.loader.check([(name, tensor.shape) for name, tensor in tensors])
         if any_rank(self.cell_group, bool(tensors)):
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
@@ -217,17 +262,10 @@ class WireUpdates:
     # -- an adapter ---------------------------------------------------------------------------------------------
 
     def do_load_lora_adapter_from_distributed(
-        self,
-        lora_name: str,
-        config_dict: Mapping[str, Any],
-        names: Sequence[str],
-        dtypes: Sequence[str],
-        shapes: Sequence[Sequence[int]],
-        group_name: str,
-        timeout_s: float = WIRE_TIMEOUT_S,
+        self, lora_name: str, config_dict: Mapping[str, Any], **bucket: Any
     ) -> None:
         """Merge an adapter that is broadcast into the weights, in the place of the one that is there."""
-        self._merge(lora_name, config_dict, self._broadcast(group_name, names, dtypes, shapes, None, timeout_s))
+        self._merge(lora_name, config_dict, self._broadcast(**bucket))
 
     def do_load_lora_adapter_from_tensors(
         self, lora_name: str, config_dict: Mapping[str, Any], serialized_named_tensors: Sequence[bytes]
@@ -256,17 +294,15 @@ class WireUpdates:
                 pass
             self._adapter_changed()
 
-    def _merge(self, name: str, config: Mapping[str, Any], receive: Callable[[], list[Named]]) -> None:
-        def checked(tensors: list[Named]) -> Any:
+    def _merge(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
+        with self._received(receive) as tensors:
             if self.shares_model:
                 raise ValueError("an adapter cannot be merged into weights that are the trainer's own")
             if self.updates.lacking and self.updates.missing != set():
                 raise ValueError(f"there are no weights that the adapter could be merged into: {self.updates.lacking}")
-            return adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
-
-        found = self._received(receive, checked)
+            pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
         with self.updates.writing(f"adapter {name} is not merged completely"):
-            self.adapter.merge(name, *found)
+            self.adapter.merge(name, pairs, scale)
         self._adapter_changed()
 
     def _adapter_changed(self) -> None:
@@ -309,86 +345,12 @@ class WireUpdates:
         return {"tensors": len(found)}
 
 
-class WireGroups:
-    """The groups that this rank is in, by name: the trainer's rank 0 serves the store and broadcasts."""
-
-    def __init__(self) -> None:
-        self._groups: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
-
-    def join(self, host: str, port: int, *, name: str, **group: Any) -> Future[None]:
-        """Join while the caller goes on; a group of the same name is left first (its trainer may have died).
-
-        Raises ValueError; the future has a TransferFailed if the others do not come in time.
-        """
-        if name in self._groups:
-            self.leave(name)
-        link = CrossWorldGroup(host=host, port=port, name=name, **group)
-
-        def join() -> None:
-            try:
-                socket.getaddrinfo(host, port)
-            except OSError as error:  # torch's store would ask for it again and again until the deadline
-                raise ValueError(f"master_address {host!r}: {error.strerror}") from error
-            link.join()
-
-        joined = in_thread(join)
-        self._groups[name] = link, joined
-        return joined
-
-    def has(self, name: str, *, formed: bool) -> bool:
-        return name in self._groups and (not formed or self._groups[name][1].done())
-
-    def leave(self, name: str) -> None:
-        """Raises ValueError for a group that was not joined."""
-        if name not in self._groups:
-            raise ValueError(f"group {name!r} was not joined; joined are {sorted(self._groups)}")
-        link, _ = self._groups.pop(name)
-        link.close()
-
-    def receive(
-        self,
-        name: str,
-        names: Sequence[str],
-        dtypes: Sequence[str],
-        shapes: Sequence[Sequence[int]],
-        load_format: str | None,
-        timeout_s: float,
-    ) -> list[Named]:
-        """Take part in the broadcasts of these tensors: one each, or one for all of them as a flattened bucket.
-
-        Raises BadWeights, TransferFailed, or what torch raises without memory for them. The group is aborted then, so
-        that the trainer does not wait, and has been left.
-        """
-        link, joined = self._groups[name]
-        joined.result(timeout_s)
-        link.within(timeout_s)
-        try:
-            if load_format not in (None, "flattened_bucket"):
-                raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
-            bucket = [Entry(n, dtype_of(d), tuple(s)) for n, d, s in zip(names, dtypes, shapes, strict=True)]
-            if load_format == "flattened_bucket" and bucket:
-                flat = torch.empty(sum(e.nbytes for e in bucket), dtype=torch.uint8, device=device())
-                link.wait([link.post_broadcast(flat)])
-                found = unflatten(flat, bucket)
-            else:
-                found = [(e.name, torch.empty(e.shape, dtype=e.dtype, device=device())) for e in bucket]
-                link.wait([link.post_broadcast(tensor) for _, tensor in found])
-            link.settle()
-        except Exception as error:  # whatever it is, the trainer waits in its broadcast
-            link.abort(f"receiving weights failed: {error}")
-            self.leave(name)
-            raise
-        return found
-
-
 def within[T](seconds: float, what: str, work: Callable[[], T]) -> T:
     """What `work` returns, for what a sender can make wait without end: its thread is left to itself then.
 
     Raises TransferTimeout, which names `what`, after `seconds`.
     """
     outcome = in_thread(work)
-    with contextlib.suppress(TimeoutError):
-        return outcome.result(seconds)
-    if outcome.done():
-        return outcome.result()
-    raise TransferTimeout(f"{what}: not done within {seconds:g} s")
+    if wait([outcome], seconds).not_done:
+        raise TransferTimeout(f"{what}: not done within {seconds:g} s")
+    return outcome.result()
