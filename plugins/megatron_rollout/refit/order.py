@@ -61,8 +61,8 @@ class WeightUpdates:
         expected: Collection[str],
         lacking: str,
         group: dist.ProcessGroup,
-        memory: WeightMemory | None = None,
-        adapter: Adapter | None = None,
+        memory: WeightMemory | None,
+        adapter: Adapter,
     ) -> None:
         self._engine = engine
         self._model = model
@@ -132,7 +132,7 @@ class WeightUpdates:
         """Weights are written inside, over those without an adapter: they are of no version until `complete`."""
         self._lacking = lacking
         with together(self._group), torch.no_grad():
-            if self._adapter is not None and self._adapter.base:
+            if self._adapter.base:
                 self._adapter.take_out()
             yield
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -23,10 +24,9 @@ _ALLOWED = {
     "torch._utils": {"_rebuild_tensor", "_rebuild_tensor_v2", "_rebuild_parameter"},
     "torch._tensor": {"_rebuild_from_type_v2"},
     "torch.nn.parameter": {"Parameter"},
-    "torch.storage": {"UntypedStorage", "TypedStorage", "_load_from_bytes"},
+    "torch.storage": {"UntypedStorage", "TypedStorage"},
     "torch.multiprocessing.reductions": {
         "rebuild_tensor",
-        "rebuild_cuda_tensor",
         "rebuild_storage_fd",
         "rebuild_storage_filename",
         "rebuild_storage_empty",
@@ -40,18 +40,8 @@ _DTYPES = {str(d).removeprefix("torch."): d for d in vars(torch).values() if isi
 _CUDA_DEVICE = 6
 
 
-class _Fields:
-    """An object of the sender's, whatever class it had there: its fields alone."""
-
-    def __setstate__(self, state: Any) -> None:
-        fields = state[1] if isinstance(state, tuple) else state  # of a class with slots
-        self.__dict__.update(fields or {})
-
-
-class _PerRank(_Fields):
+class _PerRank(SimpleNamespace):
     """A tensor wrapped once for each rank of the engine: `values`, one pickle a rank."""
-
-    values: Sequence[bytes]
 
 
 def _rebuild_cuda_tensor(*arguments: Any) -> torch.Tensor:
@@ -74,7 +64,7 @@ def _load_storage(data: bytes) -> Any:
 
 #: By name alone, from whatever module: the sender's own classes and patched functions.
 _OURS = {
-    "FlattenedTensorMetadata": _Fields,
+    "FlattenedTensorMetadata": SimpleNamespace,
     "LocalSerializedTensor": _PerRank,
     "_rebuild_cuda_tensor_modified": _rebuild_cuda_tensor,
     "rebuild_cuda_tensor": _rebuild_cuda_tensor,

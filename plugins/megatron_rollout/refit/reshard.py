@@ -21,7 +21,7 @@ from megatron.core.resharding.execution import _get_execution_batches
 from megatron.core.resharding.planner import _extract_module_metadata
 from megatron.core.resharding.utils import ParameterMetadata, named_persistent_buffers, named_refit_tensors
 
-from megatron_rollout.cross_world import CrossWorldGroup, TransferFailed
+from megatron_rollout.cross_world import CrossWorldGroup
 from megatron_rollout.device import synchronize
 from megatron_rollout.process import fault_point
 from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, flatten, listed, unflatten
@@ -50,7 +50,6 @@ class ReshardTransfer:
     def __init__(
         self,
         *,
-        name: str,
         source: ModelPart | None = None,
         destination: ModelPart | None = None,
         source_ranks: int = 0,
@@ -59,7 +58,7 @@ class ReshardTransfer:
         **group: Any,
     ) -> None:
         # beside NCCL, gloo carries what the ranks tell each other
-        self.link = CrossWorldGroup(name=name, backend="gloo" if backend == "gloo" else None, **group)
+        self.link = CrossWorldGroup(backend="gloo" if backend == "gloo" else None, **group)
         #: {(sender, receiver): bytes} of the last transfer, as far as this rank took part
         self.moved: Counter[tuple[int, int]] = Counter()
         # in shared processes every rank is a source: what it has already does not travel
@@ -93,14 +92,13 @@ class ReshardTransfer:
         # a parameter travels in the rollout model's dtype, a buffer in the trainer's: training may have raised it
         if self._destination is not None:
             dtypes = {m.name: sources[name][0].dtype for name, m in destinations[rank].items() if name in buffers}
-            _adopt_dtypes(self._destination, dtypes)
+            for full_name, owner, name, buffer in list(named_persistent_buffers(self._destination)):
+                owner._buffers[name] = buffer.to(dtypes.get(full_name, buffer.dtype))
         wanted = {n: m.dtype for tensors in destinations.values() for n, m in tensors.items() if n not in buffers}
         self._dtypes = {m.name: wanted.get(str(m.resolved_name), m.dtype) for m in ours}
         return plan
 
     def move(self) -> None:
-        if self._plan is None:
-            raise TransferFailed(f"{self.link}: nothing was prepared")
         synchronize()  # whoever wrote the source's weights may have done so on another stream
         self.moved.clear()
         models = (self._source, self._destination)
@@ -171,23 +169,6 @@ def _described(model: torch.nn.Module | None, rank: int) -> list[ParameterMetada
     return _extract_module_metadata(model, rank, experts, rank - dist.get_rank(), {})
 
 
-def _adopt_dtypes(model: torch.nn.Module, dtypes: Mapping[str, torch.dtype]) -> None:
-    """Give the model's buffers these dtypes."""
-    for full_name, owner, name, buffer in list(named_persistent_buffers(model)):
-        if full_name in dtypes and buffer.dtype != dtypes[full_name]:
-            owner._buffers[name] = buffer.to(dtypes[full_name])
-
-
-def _origin(name: str, sources: Sources) -> str | None:
-    """Name under which the source has this tensor of a destination, None if it does not.
-
-    A tied output layer of a last pipeline stage is the embedding once more, which is all that a source may have.
-    """
-    if name in sources:
-        return name
-    return _EMBEDDING if name == _OUTPUT and _EMBEDDING in sources else None
-
-
 def _whole_shape(metadata: ParameterMetadata) -> tuple[int, ...]:
     shape = list(metadata.shape)
     if metadata.is_tp and metadata.tensor_parallel_group_ranks:
@@ -199,17 +180,16 @@ def _check_match(sources: Sources, destinations: Destinations) -> None:
     """Raises BadWeights with every tensor that one side lacks or has in another shape."""
     problems = []
     wanted = {name: m for tensors in destinations.values() for name, m in tensors.items()}
-    origins = {name: _origin(name, sources) for name in wanted}
-    if missing := sorted(name for name, origin in origins.items() if origin is None):
+    # a tied output layer is the embedding once more, which only a last pipeline stage has: either side may lack it
+    tied = {_OUTPUT: sources[_EMBEDDING]} if _EMBEDDING in sources else {}
+    offered = {**tied, **sources}
+    if missing := sorted(wanted.keys() - offered.keys()):
         problems.append(f"the trainer lacks {listed(missing)}")
-    # a tied output layer may be there only because the source's pipeline needs a second copy of the embedding
-    unused = set(sources) - set(origins.values()) - {_OUTPUT if _EMBEDDING in sources else ""}
-    if wanted and unused:
-        problems.append(f"the rollout model lacks {listed(sorted(unused))}")
-    for name, metadata in sorted(wanted.items()):
-        if (origin := origins[name]) is not None:
-            theirs, ours = _whole_shape(sources[origin][0]), _whole_shape(metadata)
-            if theirs != ours:
-                problems.append(f"{name} is {list(theirs)} in the trainer and {list(ours)} in the rollout model")
+    if wanted and (unused := sorted(sources.keys() - wanted.keys() - tied.keys())):
+        problems.append(f"the rollout model lacks {listed(unused)}")
+    for name in sorted(wanted.keys() & offered.keys()):
+        theirs, ours = _whole_shape(offered[name][0]), _whole_shape(wanted[name])
+        if theirs != ours:
+            problems.append(f"{name} is {list(theirs)} in the trainer and {list(ours)} in the rollout model")
     if problems:
         raise BadWeights("trainer and rollout cells cannot be matched: " + "; ".join(problems))

@@ -140,7 +140,7 @@ class HFLoader:
             for piece in part.weight_map.slices(name, parameter.detach()):
                 self._slices.setdefault(piece.name, []).append(piece)
 
-    def check(self, tensors: Iterable[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
+    def check(self, tensors: Sequence[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
         """tensors: (name, shape). whole: they have to be all of the model.
 
         Raises BadWeights, listing every name that the model does not have, or has in another shape, or twice, or that is
@@ -148,7 +148,6 @@ class HFLoader:
         """
         from megatron.core.resharding.utils import named_persistent_buffers  # not in the hosts' megatron-core
 
-        tensors = list(tensors)
         counts = Counter(name for name, _ in tensors)
         problems = []
         if names := [name for name, *_ in named_persistent_buffers(self._model)]:
@@ -238,10 +237,10 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
         weight, which = (f"{match[1]}.weight", match[2]) if match else ("", "")
         if weight in expected:
             found.setdefault(weight, {})[which] = tensor
-            continue
-        for one in (experts := shared.get(weight, [])):
-            found.setdefault(one, {})[which] = tensor.squeeze(0)  # it comes as [1, …]
-        if not experts:
+        elif weight in shared:
+            for one in shared[weight]:
+                found.setdefault(one, {})[which] = tensor.squeeze(0)  # it comes as [1, …]
+        else:
             unknown.append(name)
     for name, both in found.items():
         shapes = {which: list(matrix.shape) for which, matrix in both.items()}

@@ -75,7 +75,6 @@ class BroadcastTransfer:
     def __init__(
         self,
         *,
-        name: str,
         rank: int,
         world_size: int,
         source_ranks: int,
@@ -94,7 +93,7 @@ class BroadcastTransfer:
             place = self._source.groups.pp.rank()
         elif destination is None:  # it only helps to gather
             place, members = 0, 1
-        self.link = CrossWorldGroup(name=name, rank=place, world_size=members, **group)
+        self.link = CrossWorldGroup(rank=place, world_size=members, **group)
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """The trainer says what it will send; every rollout rank checks it against its model before it says yes."""
@@ -241,12 +240,10 @@ class RefitMember:
     def join(self, group: Mapping[str, Any], *, transport: str = "reshard", **parts: Any) -> None:
         """Leave what was joined before, and join a transfer of these arguments.
 
-        transport: see TRANSPORTS. parts: `source` (trainer ranks), `destination` (rollout ranks), or both. Raises ValueError
-        for an unknown transport, and TransferFailed; nothing is joined then.
+        transport: see TRANSPORTS. parts: `source` (trainer ranks), `destination` (rollout ranks), or both. Raises
+        TransferFailed; nothing is joined then.
         """
         self.leave()
-        if transport not in TRANSPORTS:
-            raise ValueError(f"transport must be one of {', '.join(TRANSPORTS)}, got {transport!r}")
         transfer = TRANSPORTS[transport](**group, **parts)
         with self._lock:
             self.joined = transfer
