@@ -223,12 +223,8 @@ def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: in
     weights = _BYTES * sum(map(math.prod, hf_shapes(architecture).values())) * share
     left = (args.mem_fraction_static * total - weights) / 2**30
     if left <= 0:
-        raise ConfigError(
-            [
-                f"--mem-fraction-static {args.mem_fraction_static:g} of {total / 1e9:.0f} GB leaves none for a KV cache "
-                f"beside {weights / 1e9:.0f} GB of weights"
-            ]
-        )
+        given = f"--mem-fraction-static {args.mem_fraction_static:g} of {total / 1e9:.0f} GB"
+        raise ConfigError([f"{given} leaves none for a KV cache beside {weights / 1e9:.0f} GB of weights"])
     return left
 
 
@@ -287,16 +283,17 @@ class CellEnded(RuntimeError):
 class Rank:
     """The process of rank `number`. It ends with this one, whatever ends that: only this one has the other end of its pipe.
 
-    device: its CUDA_VISIBLE_DEVICES, None: as ours. faults: it takes those that come to stdin (see `process`); tests only.
-    task: arguments of `run_rank`.
+    index: among the ranks of this machine. task: what else `run_rank` needs.
     """
 
-    def __init__(self, number: int, *, device: str | None, faults: bool, **task: Any) -> None:
+    def __init__(self, args: argparse.Namespace, number: int, index: int, **task: Any) -> None:
         self.number = number
         self.pipe, theirs = Pipe()
         environment = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", **os.environ}
-        if device is not None:
-            environment["CUDA_VISIBLE_DEVICES"] = device
+        if args.base_gpu_id is not None:
+            environment["CUDA_VISIBLE_DEVICES"] = visible_device(args.base_gpu_id + index)
+        gpu = index if args.base_gpu_id is None else 0
+        faults = args.faults_from_stdin and index == 0  # see `process`; tests only
         code = "import sys; from megatron_rollout.serve import run_rank; sys.exit(run_rank(int(sys.argv[1])))"
         self.process = subprocess.Popen(
             [sys.executable, "-c", code, str(theirs.fileno())],
@@ -305,14 +302,7 @@ class Rank:
             env=environment,
         )
         theirs.close()
-        self.pipe.send({"rank": number, "faults": faults, **task})
-
-    def answer(self) -> str:
-        """Why it did not start, "" if it did."""
-        try:
-            return self.pipe.recv()
-        except EOFError:
-            return f"it ended while it started ({self.ending()})"
+        self.pipe.send({"rank": number, "gpu": gpu, "faults": faults, "seed": args.random_seed, **task})
 
     def ending(self) -> str:
         code = self.process.wait(5.0)
@@ -334,21 +324,11 @@ def run_cell(args: argparse.Namespace) -> None:
         store = meeting.host, meeting.port
         if args.gated_launch_port:
             wait_at_gate(args.host, args.gated_launch_port)
+    task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
     ranks: list[Rank] = []
     try:
         for i in range(local):
-            rank = Rank(
-                args.node_rank * local + i,
-                device=None if args.base_gpu_id is None else visible_device(args.base_gpu_id + i),
-                faults=args.faults_from_stdin and i == 0,
-                gpu=i if args.base_gpu_id is None else 0,
-                spec=spec,
-                settings=settings,
-                store=store,
-                http_port=http.port if http else 0,
-                seed=args.random_seed,
-            )
-            ranks.append(rank)
+            ranks.append(Rank(args, args.node_rank * local + i, i, **task))
         _wait_until_up(ranks)
         if http:
             print(http.url, flush=True)
@@ -365,16 +345,19 @@ def run_cell(args: argparse.Namespace) -> None:
 
 def _wait_until_up(ranks: Sequence[Rank]) -> None:
     deadline = time.monotonic() + _START_S
-    starting = list(ranks)
+    starting: dict[Any, Rank] = {rank.pipe: rank for rank in ranks}
     while starting:
-        answered = wait([rank.pipe for rank in starting], max(0.0, deadline - time.monotonic()))
+        answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
-            late = [rank.number for rank in starting]
+            late = [rank.number for rank in starting.values()]
             raise CellEnded(f"cell 0: ranks {late} were not up within {_START_S:g} s")
-        for rank in [rank for rank in starting if rank.pipe in answered]:
-            starting.remove(rank)
-            if error := rank.answer():
-                raise CellEnded(f"cell 0: rank {rank.number}: {error}")
+        rank = starting.pop(answered[0])
+        try:
+            error = rank.pipe.recv()
+        except EOFError:
+            error = f"it ended while it started ({rank.ending()})"
+        if error:
+            raise CellEnded(f"cell 0: rank {rank.number}: {error}")
 
 
 def run_rank(pipe: int) -> int:
