@@ -38,7 +38,7 @@ HEADERS_S = 20
 #: Routes that need no token: probes, scrapes and facts, which can change nothing. slime reads the facts without one.
 OPEN = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
 #: Tried in this order: what is called most comes first.
-ROUTES: tuple[tuple[str, str, control.Handler], ...] = (
+ROUTES: tuple[control.Endpoint, ...] = (
     ("POST PUT", "/generate", sglang.generate),
     ("POST", "/v1/completions", openai.completions),
     ("POST", "/v1/chat/completions", openai.chat_completions),
@@ -156,7 +156,6 @@ def serve(app: Starlette, sock: socket.socket) -> ServerHandle:
 
     Raises OSError if the socket cannot listen.
     """
-    host, port = sock.getsockname()[:2]
     # Connections inherit it, so that a restarted server gets the port back while they are in TIME_WAIT.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.listen(2048)

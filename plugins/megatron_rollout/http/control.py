@@ -19,6 +19,8 @@ from megatron_rollout.http.sglang import version_name
 from megatron_rollout.http.wire import JSONReply, RequestError, WireModel, bad_field, short
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
+#: (methods, paths, what answers them)
+Endpoint = tuple[str, str, Handler]
 
 #: How often a flush that was given time looks whether the requests that hold the cache are gone.
 _FLUSH_RETRY_S = 0.05
@@ -223,9 +225,10 @@ class Profile(WireModel):
 # -- changes -------------------------------------------------------------------------------------------------------
 
 
-def command(name: str, *parts: type[WireModel], **fields: Any) -> Handler:
-    """The endpoint that hands its body to the engine's command `name` (`RolloutRank.do_…`). The body has the fields of all
-    `parts`, and `fields`, each (type, default)."""
+def command(path: str, *parts: type[WireModel], name: str = "", **fields: Any) -> Endpoint:
+    """The endpoint that hands its body to the engine's command `name` (`RolloutRank.do_…`), by default the one that is
+    called as the path. The body has the fields of all `parts`, and `fields`, each (type, default)."""
+    name = name or path.removeprefix("/")
     model = create_model(name, __base__=parts or (WireModel,), **fields)
 
     async def handler(frontend: Frontend, request: Request) -> Response:
@@ -235,7 +238,7 @@ def command(name: str, *parts: type[WireModel], **fields: Any) -> Handler:
         found = await frontend.control(name, **arguments)
         return JSONReply({"success": True, "status": "ok", "message": f"{name}: done", **(found or {})})
 
-    return handler
+    return "POST", path, handler
 
 
 class AbortRequest(WireModel):
@@ -295,8 +298,7 @@ async def refuse(frontend: Frontend, request: Request) -> Response:
     raise RequestError(400, f"{request.url.path} is not supported by the Megatron engine")
 
 
-#: (methods, paths, what answers them)
-ROUTES: tuple[tuple[str, str, Handler], ...] = (
+ROUTES: tuple[Endpoint, ...] = (
     ("GET", "/health", health),
     ("GET", "/health_generate", health_generate),
     ("GET", "/server_info /get_server_info /model_info /get_model_info", facts),
@@ -306,34 +308,31 @@ ROUTES: tuple[tuple[str, str, Handler], ...] = (
     ("GET", "/get_weight_version /weight_version", get_weight_version),
     ("POST", "/abort_request", abort_request),
     ("GET POST", "/flush_cache", flush_cache),  # the one change that hosts make by GET
-    ("POST", "/pause_generation", command("pause", mode=(Literal["abort", "retract", "in_place"], "abort"))),
-    ("POST", "/continue_generation", command("resume")),
-    ("POST", "/release_memory_occupation", command("release_memory", tags=(Tags, None))),
-    ("POST", "/resume_memory_occupation", command("resume_memory", tags=(Tags, None))),
-    ("POST", "/init_weights_update_group", command("init_weights_update_group", InitGroup)),
-    ("POST", "/destroy_weights_update_group", command("destroy_weights_update_group", group_name=(str, GROUP))),
-    ("POST", "/begin_weight_update", command("begin_weight_update", selector=(str, "all"))),
-    ("POST", "/end_weight_update", command("end_weight_update")),
-    ("POST", "/update_weights_from_distributed", command("update_weights_from_distributed", Update, Bucket)),
-    ("POST", "/update_weights_from_tensor", command("update_weights_from_tensor", Update, Payloads)),
-    (
-        "POST",
-        "/update_weights_from_disk",
-        command("update_weights_from_disk", Update, model_path=(str, Field(min_length=1))),
-    ),
-    (
-        "POST",
+    command("/pause_generation", name="pause", mode=(Literal["abort", "retract", "in_place"], "abort")),
+    command("/continue_generation", name="resume"),
+    command("/release_memory_occupation", name="release_memory", tags=(Tags, None)),
+    command("/resume_memory_occupation", name="resume_memory", tags=(Tags, None)),
+    command("/init_weights_update_group", InitGroup),
+    command("/destroy_weights_update_group", group_name=(str, GROUP)),
+    command("/begin_weight_update", selector=(str, "all")),
+    command("/end_weight_update"),
+    command("/update_weights_from_distributed", Update, Bucket),
+    command("/update_weights_from_tensor", Update, Payloads),
+    command("/update_weights_from_disk", Update, model_path=(str, Field(min_length=1))),
+    command(
         "/update_weight_version",
-        command("set_weight_version", version=(Version, Field(alias="new_version")), abort_all_requests=(bool, False)),
+        name="set_weight_version",
+        version=(Version, Field(alias="new_version")),
+        abort_all_requests=(bool, False),
     ),
     ("POST", "/post_process_weights", nothing_to_do),
     ("POST", "/weights_checker", check_weights),
-    ("POST", "/start_profile", command("start_profile", Profile)),
-    ("POST", "/stop_profile", command("stop_profile")),
-    ("POST", "/load_lora_adapter_from_tensors", command("load_lora_adapter_from_tensors", NewAdapter, Payloads)),
-    ("POST", "/load_lora_adapter_from_distributed", command("load_lora_adapter_from_distributed", NewAdapter, Bucket)),
-    ("POST", "/register_lora_adapter", command("register_lora_adapter", NewAdapter)),
-    ("POST", "/unload_lora_adapter", command("unload_lora_adapter", AdapterName)),
+    command("/start_profile", Profile),
+    command("/stop_profile"),
+    command("/load_lora_adapter_from_tensors", NewAdapter, Payloads),
+    command("/load_lora_adapter_from_distributed", NewAdapter, Bucket),
+    command("/register_lora_adapter", NewAdapter),
+    command("/unload_lora_adapter", AdapterName),
     ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", refuse),
     ("GET", "/get_remote_instance_transfer_engine_info", refuse),
 )
