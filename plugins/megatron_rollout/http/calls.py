@@ -340,16 +340,14 @@ class Frontend:
             request = GenerationRequest(name if shown.n == 1 else f"{name}_{i}", tuple(ids), sampling, group=name)
             samples.append(Sample(len(samples), request, shown))
 
-    async def answer(
-        self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[list[Sample]], Any]
-    ) -> Response:
+    async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
         """`reply` to the samples once all have finished. Raises as `_generate` does."""
         async for _ in self._generate(request, call_id, samples):
             pass
         for sample in samples:
             matched = sample.output.matched_stop if sample.output is not None else None
             sample.text = wire.response_text(self.tokens, sample.ids, matched, sample.shown)
-        return wire.JSONReply(reply(samples))
+        return wire.JSONReply(reply())
 
     async def stream(
         self,
@@ -357,7 +355,7 @@ class Frontend:
         call_id: str,
         samples: list[Sample],
         event: Callable[[Sample], Any],
-        end: Callable[[list[Sample]], list[Any]] = lambda _: [],
+        end: Callable[[], list[Any]] = list,
     ) -> Response:
         """An event for each sample that has grown (none where `event` gives None), and those of `end` after the last."""
         for sample in samples:
@@ -373,7 +371,7 @@ class Frontend:
                             sample.begun = True
                             sample.sent_tokens, sample.sent_characters = len(sample.ids), len(sample.text)
                     yield made
-            yield end(samples)
+            yield end()
 
         events = make_events()
         return wire.EventStream(await anext(events), events)  # a call that fails at once still gets its status

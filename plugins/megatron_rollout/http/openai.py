@@ -104,6 +104,9 @@ class ChatRequest(_Body, Experts):
     separate_reasoning: bool = True
 
 
+Body = CompletionRequest | ChatRequest
+
+
 # -- endpoints -----------------------------------------------------------------------------------------------------
 
 
@@ -152,12 +155,7 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
 
 
 async def _answer(
-    frontend: Frontend,
-    request: Request,
-    body: CompletionRequest | ChatRequest,
-    prompts: dict[str, Prompt],
-    limit: int | None,
-    top_logprobs: int,
+    frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
     """prompts times n choices, choice j*n + i being sample i of prompt j, each of at most `limit` new tokens.
 
@@ -194,7 +192,7 @@ async def _answer(
 
     readers = [_reader(frontend, body, tools, sample) for sample in samples]
 
-    def whole(samples: list[Sample]) -> dict[str, Any]:
+    def whole() -> dict[str, Any]:
         choices = [_choice(frontend, body, sample, readers[sample.index]) for sample in samples]
         versions = _versions(frontend, samples[-1])
         return {**head, "choices": choices, "usage": _usage(samples, body.n), **versions}
@@ -202,7 +200,7 @@ async def _answer(
     def chunk(sample: Sample) -> dict[str, Any]:
         return {**head, "choices": [_choice(frontend, body, sample, readers[sample.index])]}
 
-    def last_chunk(samples: list[Sample]) -> list[dict[str, Any]]:
+    def last_chunk() -> list[dict[str, Any]]:
         wanted = body.stream_options.include_usage
         return [{**head, "choices": [], "usage": _usage(samples, body.n)}] if wanted else []
 
@@ -214,9 +212,7 @@ async def _answer(
 # -- answers -------------------------------------------------------------------------------------------------------
 
 
-def _reader(
-    frontend: Frontend, body: CompletionRequest | ChatRequest, tools: dict[str, dict[str, Any]], sample: Sample
-) -> MessageReader | None:
+def _reader(frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], sample: Sample) -> MessageReader | None:
     """What splits a chat answer into its fields; None where all of it is content."""
     separate = isinstance(body, ChatRequest) and body.separate_reasoning and frontend.settings.separate_reasoning
     if not (tools or separate):
@@ -225,9 +221,7 @@ def _reader(
     return MessageReader(tools, thinking=begun.endswith("<think>") if separate else None)
 
 
-def _choice(
-    frontend: Frontend, body: CompletionRequest | ChatRequest, sample: Sample, reader: MessageReader | None
-) -> dict[str, Any]:
+def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:
     """What is new of a sample. The text is cut at the stop; ids and logprobs cover all that was sampled."""
     choice: dict[str, Any] = {"index": sample.index, "finish_reason": None, "logprobs": None}
     if isinstance(body, ChatRequest):

@@ -103,11 +103,8 @@ class HeldPort:
         self.host = host.strip("[]")
         self._sock = bind_socket(host, port)
         self.port: int = self._sock.getsockname()[1]
+        self.url = base_url(host, self.port)
         self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # after the bind: nobody else holds it
-
-    @property
-    def url(self) -> str:
-        return base_url(self.host, self.port)
 
     def close(self) -> None:
         """Release the port. Idempotent."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import uuid
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from typing import Any
 
 from pydantic import ConfigDict, Field
@@ -105,7 +106,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         asked += [one] * one.sampling_params.n
     batch = listed or len(samples) > 1
 
-    def whole(samples: Sequence[Sample]) -> Any:
+    def whole() -> Any:
         replies = [_reply(frontend, sample, asked[sample.index]) for sample in samples]
         return replies if batch else replies[0]
 
@@ -171,10 +172,9 @@ def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
 
-    def entries(logprobs: Iterable[float | None], ids: Iterable[int]) -> list[list[Any]]:
+    def entries(pairs: Iterable[tuple[int, float | None]]) -> list[list[Any]]:
         texts = frontend.tokens if asked.return_text_in_logprobs else None
-        pairs = zip(logprobs, ids, strict=False)
-        return [[logprob, token, None if texts is None else texts.text(token)] for logprob, token in pairs]
+        return [[logprob, token, None if texts is None else texts.text(token)] for token, logprob in pairs]
 
     meta: dict[str, Any] = {
         "id": sample.request.request_id,
@@ -185,27 +185,24 @@ def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any
         "weight_version": version_name(frontend.version_of(sample)),
     }
     if output is not None:
-        starts = [start for start, _ in output.weight_versions]
+        spans = pairwise([*output.weight_versions, (len(output.output_ids), None)])
         meta["weight_versions"] = [
-            {"version": version_name(version), "start": start, "end": end}
-            for (start, version), end in zip(
-                output.weight_versions, [*starts[1:], len(output.output_ids)], strict=False
-            )
+            {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
         ]
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:
         row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = b64encode(output.routed_experts[asked.routed_experts_start_len * row :]).decode()
     if not asked.return_logprob:
         return meta
-    meta["output_token_logprobs"] = entries(sample.logprobs, sample.ids)
+    meta["output_token_logprobs"] = entries(zip(sample.ids, sample.logprobs, strict=False))
     meta["output_token_logprobs_length"] = len(sample.ids)
     if asked.top_logprobs_num:
-        meta["output_top_logprobs"] = [entries([value for _, value in top], [i for i, _ in top]) for top in sample.tops]
+        meta["output_top_logprobs"] = [entries(top) for top in sample.tops]
     if output is not None:
         start = asked.logprob_start_len
         shown = prompt_ids[start:] if start >= 0 else ()
         scores = output.prompt_logprobs or [None] * len(prompt_ids)
-        meta["input_token_logprobs"] = entries([None, *map(finite, scores[start + 1 :])], shown)
+        meta["input_token_logprobs"] = entries(zip(shown, [None, *map(finite, scores[start + 1 :])], strict=False))
         if asked.top_logprobs_num:
             meta["input_top_logprobs"] = [None] * len(shown)
     return meta

@@ -244,7 +244,7 @@ class TokenText:
         if tokenizer is not None:
             added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
             self.special = frozenset(added | set(tokenizer.all_special_ids))
-        self._bytes: dict[tuple[int, bool], bytes] = {}
+        self.utf8 = functools.cache(self._utf8)
 
     def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
         """The text of `ids`, without the tokenizer's own clean-up of spaces (it would make text depend on what
@@ -258,15 +258,9 @@ class TokenText:
             list(ids), skip_special_tokens=skip_special_tokens, clean_up_tokenization_spaces=False
         )
 
-    def utf8(self, token_id: int, first: bool = False) -> bytes:
+    def _utf8(self, token_id: int, first: bool = False) -> bytes:
         """UTF-8 of a token inside a text, special tokens shown; first: at the beginning of one, where SentencePiece
         drops a space. May be a part of a character."""
-        known = self._bytes.get((token_id, first))
-        if known is None:
-            known = self._bytes[token_id, first] = self._look_up(token_id, first)
-        return known
-
-    def _look_up(self, token_id: int, first: bool) -> bytes:
         alone = self.decode((token_id,), skip_special_tokens=False)
         if _REPLACEMENT in alone:
             return _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id)) or alone.encode()
