@@ -133,18 +133,20 @@ def test_a_trainer_that_knows_only_torch_refits_over_a_group(
 def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
     from concurrent.futures import Future
 
-    from megatron_rollout.refit.wire import WireGroups
+    from megatron_rollout.refit.wire import WireUpdates
 
     reasons: list[str] = []
     link = SimpleNamespace(within=lambda seconds: None, abort=reasons.append, close=lambda: None)
     joined: Future[None] = Future()
     joined.set_result(None)
-    groups = WireGroups()
-    groups._groups["group"] = link, joined  # type: ignore[assignment]
+    rank: Any = WireUpdates()
+    rank.cell_rank, rank.cell_group = 0, SimpleNamespace(size=lambda: 1)
+    rank._joined = {"group": (link, joined)}
+    receive = rank._broadcast("group", ["a"], ["float32"], [[1 << 60]])
     with pytest.raises(RuntimeError):
-        groups.receive("group", ["a"], ["float32"], [[1 << 60]], None, 1.0)
+        receive()
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
-    assert not groups.has("group", formed=False), "it was left"
+    assert not rank._joined, "it was left"
 
 
 # -- payloads, directories, what is refused ---------------------------------------------------------------------------
@@ -261,6 +263,11 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         update([_payload(bucket)], weight_version=6)
         result["pushed again"].append(state())
     rollout.do_resume()
+
+    # after an update that was given up no end will come, so no scale is waited for
+    rollout.do_begin_weight_update()
+    rollout.do_resume()
+    result["no scale"] = _said(update, [_payload([(norm, weights[norm].char())])])
     return result
 
 
@@ -300,6 +307,7 @@ def test_W03_payloads_are_taken_whole_or_refused_with_the_names(
         )
         assert found["no tensors"] == ["BadWeights"] * 6
         assert found["pushed again"] == [(False, 5, True), (False, 5, True), serving(6)]
+        assert f"quantised without scales that are numbers: {NORM}" in found["no scale"]
 
 
 def test_what_a_payload_held_is_given_back_without_the_garbage_collector() -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import pickle
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -23,10 +24,9 @@ _ALLOWED = {
     "torch._utils": {"_rebuild_tensor", "_rebuild_tensor_v2", "_rebuild_parameter"},
     "torch._tensor": {"_rebuild_from_type_v2"},
     "torch.nn.parameter": {"Parameter"},
-    "torch.storage": {"UntypedStorage", "TypedStorage", "_load_from_bytes"},
+    "torch.storage": {"UntypedStorage", "TypedStorage"},
     "torch.multiprocessing.reductions": {
         "rebuild_tensor",
-        "rebuild_cuda_tensor",
         "rebuild_storage_fd",
         "rebuild_storage_filename",
         "rebuild_storage_empty",
@@ -40,18 +40,8 @@ _DTYPES = {str(d).removeprefix("torch."): d for d in vars(torch).values() if isi
 _CUDA_DEVICE = 6
 
 
-class _Fields:
-    """An object of the sender's, whatever class it had there: its fields alone."""
-
-    def __setstate__(self, state: Any) -> None:
-        fields = state[1] if isinstance(state, tuple) else state  # of a class with slots
-        self.__dict__.update(fields or {})
-
-
-class _PerRank(_Fields):
+class _PerRank(SimpleNamespace):
     """A tensor wrapped once for each rank of the engine: `values`, one pickle a rank."""
-
-    values: Sequence[bytes]
 
 
 def _rebuild_cuda_tensor(*arguments: Any) -> torch.Tensor:
@@ -74,7 +64,7 @@ def _load_storage(data: bytes) -> Any:
 
 #: By name alone, from whatever module: the sender's own classes and patched functions.
 _OURS = {
-    "FlattenedTensorMetadata": _Fields,
+    "FlattenedTensorMetadata": SimpleNamespace,
     "LocalSerializedTensor": _PerRank,
     "_rebuild_cuda_tensor_modified": _rebuild_cuda_tensor,
     "rebuild_cuda_tensor": _rebuild_cuda_tensor,
@@ -98,20 +88,26 @@ def _unpickle(data: bytes) -> Any:
     return _Unpickler(io.BytesIO(data)).load()
 
 
+def is_flattened(load_format: str | None) -> bool:
+    """Whether the tensors come as one, end to end. Raises BadWeights for an unknown format."""
+    if load_format not in (None, "flattened_bucket"):
+        raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
+    return load_format is not None
+
+
 def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int, world: int, tp: int) -> list[Named]:
     """The tensors for rank `rank` of a cell of `world` ranks, of which `tp` make up one pipeline stage.
 
     payloads: one for the whole cell, one a rank, or one a tensor-parallel rank. An empty bucket gives no tensors.
     Raises BadWeights for anything that is not a payload of tensors.
     """
-    if load_format not in (None, "flattened_bucket"):
-        raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
+    flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):
         raise BadWeights(f"{len(payloads)} payloads for a cell of {world} ranks (tensor parallel {tp})")
-    wanted = "a mapping with flattened_tensor and metadata" if load_format else "a list of (name, tensor)"
+    wanted = "a mapping with flattened_tensor and metadata" if flattened else "a list of (name, tensor)"
     try:
         found = _unpickle(payloads[rank % len(payloads)])
-        if load_format == "flattened_bucket":
+        if flattened:
             flat = found["flattened_tensor"].reshape(-1).view(torch.uint8)
             return [(str(m.name), _of_bucket(flat, m)) for m in found["metadata"]]
         named = found.items() if isinstance(found, dict) else found  # an adapter comes as a mapping
