@@ -358,6 +358,19 @@ def test_released_weights_are_neither_read_nor_written(one_rank: RankPool, check
     assert found["waits"] and found["serves"] and found["same"]
 
 
+def test_released_weights_come_back_from_their_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    import torch
+
+    from megatron_rollout.engine import memory
+
+    monkeypatch.setattr(memory, "_PIECE", 64)
+    model = torch.nn.Linear(7, 5)
+    before, weights = [p.detach().clone() for p in model.parameters()], memory.WeightMemory(model)
+    assert weights.release() == 4 * 40 and model.weight.untyped_storage().nbytes() == 0
+    weights.restore()
+    assert all(map(torch.equal, before, model.parameters()))
+
+
 def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     """A socket that takes connections and never says a word, as the address of a group and in a payload."""
     import socket

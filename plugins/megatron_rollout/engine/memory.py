@@ -17,7 +17,7 @@ def _checked(result: tuple[Any, ...]) -> Any:
     status, *values = result
     if status != driver.CUresult.CUDA_SUCCESS:
         if status == driver.CUresult.CUDA_ERROR_OUT_OF_MEMORY:
-            raise torch.OutOfMemoryError("no device memory is left for the KV cache")
+            raise torch.OutOfMemoryError("no device memory is left for the weights or the KV cache")
         _, text = driver.cuGetErrorString(status)
         raise RuntimeError(f"CUDA: {text.decode()}")
     return values[0] if values else None
@@ -93,6 +93,7 @@ class StaticMemory:
 
 
 _ALIGNMENT = 256  # bytes; what CUDA's allocator guarantees too
+_PIECE = 1 << 28  # bytes on the host; torch rounds pinned memory up to a power of two
 
 
 class WeightMemory:
@@ -107,7 +108,7 @@ class WeightMemory:
         self._static = _moved(list(model.parameters())) if captured and on_gpu() else None
         storages = {p.untyped_storage().data_ptr(): p.untyped_storage() for p in model.parameters()}
         self._storages = list(storages.values())
-        self._host: list[torch.Tensor] = []
+        self._host: list[list[torch.Tensor]] = []  # the pieces of each storage
 
     @property
     def resident(self) -> bool:
@@ -117,14 +118,13 @@ class WeightMemory:
         """Returns the bytes that are free on the device now. Idempotent."""
         if self.resident:
             for storage in self._storages:
-                host = torch.empty(storage.nbytes(), dtype=torch.uint8, pin_memory=on_gpu())
-                self._host.append(host.copy_(_bytes(storage)))
+                self._host.append([_on_host(piece) for piece in _pieces(storage)])
                 if self._static is None:
                     storage.resize_(0)
             if self._static is not None:
                 self._static.release()
             release_cached_memory()
-        return sum(host.numel() for host in self._host)
+        return sum(len(piece) for host in self._host for piece in host)
 
     def restore(self) -> None:
         """Idempotent."""
@@ -132,8 +132,9 @@ class WeightMemory:
             self._static.restore()
         for storage, host in zip(self._storages, self._host, strict=False):
             if self._static is None:
-                storage.resize_(host.numel())
-            _bytes(storage).copy_(host)
+                storage.resize_(sum(map(len, host)))
+            for piece, kept in zip(_pieces(storage), host, strict=True):
+                piece.copy_(kept)
         self._host = []
 
 
@@ -142,14 +143,19 @@ def _moved(parameters: list[torch.nn.Parameter]) -> StaticMemory:
     for parameter in parameters:
         starts.append(end)
         end += -(-parameter.nbytes // _ALIGNMENT) * _ALIGNMENT
+        parameter.data = parameter.data.cpu()  # the device may have no room for them twice
+    release_cached_memory()
     static = StaticMemory(end, device())
     memory = static.tensor((end,), torch.uint8)
     for parameter, start in zip(parameters, starts, strict=True):
         place = memory[start : start + parameter.nbytes].view(parameter.dtype).view(parameter.shape)
         parameter.data = place.copy_(parameter.data)
-    release_cached_memory()
     return static
 
 
-def _bytes(storage: torch.UntypedStorage) -> torch.Tensor:
-    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)  # type: ignore[call-overload]
+def _on_host(piece: torch.Tensor) -> torch.Tensor:
+    return torch.empty(len(piece), dtype=torch.uint8, pin_memory=on_gpu()).copy_(piece)
+
+
+def _pieces(storage: torch.UntypedStorage) -> tuple[torch.Tensor, ...]:
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).split(_PIECE)
