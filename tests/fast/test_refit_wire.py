@@ -310,6 +310,25 @@ def test_W03_payloads_are_taken_whole_or_refused_with_the_names(
         assert f"quantised without scales that are numbers: {NORM}" in found["no scale"]
 
 
+def test_handles_of_a_newer_torch_are_taken_where_only_their_version_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+    import inspect
+
+    from torch.multiprocessing import reductions
+
+    from megatron_rollout.refit.payload import _rebuild_cuda_tensor
+
+    signature = inspect.signature(reductions.rebuild_cuda_tensor)
+    monkeypatch.setattr(reductions, "rebuild_cuda_tensor", signature.bind)
+
+    def opened(handle: bytes | None) -> bytes | None:
+        given = dict.fromkeys(signature.parameters, 0) | {"storage_handle": handle}
+        return _rebuild_cuda_tensor(*given.values()).arguments["storage_handle"]
+
+    assert [opened(handle) for handle in (b"\x03c..", b"\x02e..", None)] == [b"\x02c..", b"\x02e..", None]
+    with pytest.raises(ValueError, match="expandable_segments"):
+        opened(b"\x03e..")
+
+
 def test_what_a_payload_held_is_given_back_without_the_garbage_collector() -> None:
     import gc
     import time

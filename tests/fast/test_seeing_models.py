@@ -50,12 +50,17 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     save_file(tensors, whole / "model.safetensors")
     (whole / "config.json").write_text(json.dumps({"model_type": kind, "text_config": config, "vision_config": {}}))
 
-    alone, rollout = answer(build_rank(checkpoint)), build_rank(str(whole))
+    rollout = build_rank(checkpoint)
+    if kind != "kimi_k25":  # the hosts name the weights of a Qwen3.5 as if it saw
+        rollout.do_check_weights("reset_tensors")
+        rollout.do_update_weights_from_tensor([_payload(list(apart.items()))], weight_version=1)
+    alone, rollout = answer(rollout), build_rank(str(whole))
     save_hf(rollout, saved, source=whole)
     read = HFReader(saved)
     changed = [n for n, t in apart.items() if n not in read or not torch.equal(read(n, 0, 0, len(t)), t)]
     answers = {answer(rollout)}
-    for version, sent in enumerate((tensors, apart, None), 1):  # the hosts send one tensor an expert, their bridges all
+    # the hosts send one tensor an expert, their bridges all; slime names those of Kimi as if it did not see
+    for version, sent in enumerate((tensors, apart, text, None), 1):
         rollout.do_check_weights("reset_tensors")
         if sent is None:
             rollout.do_update_weights_from_disk(str(whole), weight_version=version)

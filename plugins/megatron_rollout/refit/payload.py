@@ -36,24 +36,31 @@ _ALLOWED = {
     "multiprocessing.reduction": {"DupFd", "rebuild_ctx", "rebuild_dup"},
 }
 _DTYPES = {str(d).removeprefix("torch."): d for d in vars(torch).values() if isinstance(d, torch.dtype)}
-#: Position of the device among the arguments of torch's `rebuild_cuda_tensor`.
-_CUDA_DEVICE = 6
+#: Positions among the arguments of torch's `rebuild_cuda_tensor`.
+_CUDA_DEVICE, _CUDA_HANDLE = 6, 7
 
 
 class _PerRank(SimpleNamespace):
     """A tensor wrapped once for each rank of the engine: `values`, one pickle a rank."""
 
 
-def _rebuild_cuda_tensor(*arguments: Any) -> torch.Tensor:
+def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
     """SGLang's senders name the device by its UUID, since its number may differ between processes."""
     from torch.multiprocessing.reductions import rebuild_cuda_tensor
 
-    device = arguments[_CUDA_DEVICE]
+    arguments = list(given)
+    device, handle = given[_CUDA_DEVICE], given[_CUDA_HANDLE] or b""
+    # a handle begins with its version and kind. torch 2.13 raised the version, but changed only expandable segments
+    # (NVIDIA-NeMo/RL #4080)
+    if handle.startswith(b"\x03e"):
+        raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
+    if handle.startswith(b"\x03c"):
+        arguments[_CUDA_HANDLE] = b"\x02" + handle[1:]
     if isinstance(device, str):
         uuids = {str(torch.cuda.get_device_properties(i).uuid): i for i in range(torch.cuda.device_count())}
         if device not in uuids:
             raise BadWeights(f"the payload's tensor lies on device {device}, this process sees {sorted(uuids)}")
-        arguments = (*arguments[:_CUDA_DEVICE], uuids[device], *arguments[_CUDA_DEVICE + 1 :])
+        arguments[_CUDA_DEVICE] = uuids[device]
     return rebuild_cuda_tensor(*arguments)
 
 

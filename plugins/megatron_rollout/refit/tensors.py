@@ -133,7 +133,7 @@ class HFLoader:
     def __init__(self, part: ModelPart) -> None:
         self._model = part.model
         a = part.weight_map.architecture
-        self.expected = hf_shapes(a)
+        self.expected, self._family = hf_shapes(a), a.family
         self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
         self._slices: dict[str, list[Slice]] = {}
         for name, parameter in part.model.named_parameters():
@@ -171,6 +171,12 @@ class HFLoader:
             self.check([(name, read.shape(name)) for name in read.files if name in self.expected], whole=True)
         except BadWeights as error:
             raise BadWeights(f"{read.directory}: {error}") from None
+
+    def own_name(self, name: str) -> str:
+        """Trainers name the text part of a model alike whether its checkpoint has a part that sees or not."""
+        if name == "lm_head.weight":
+            return self._family.head
+        return re.sub(r"^model\.(language_model\.)?(?=layers\.|embed_tokens\.|norm\.)", self._family.prefix, name)
 
     def _ignored(self, name: str) -> bool:
         """What may be sent as well and does no harm: a tied output layer, which is the embedding, the layer that only

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.cross_world import CrossWorldGroup, TransferTimeout, in_thread
-from megatron_rollout.device import device, on_gpu
+from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.engine.parallel import together
 from megatron_rollout.process import fault_point
 from megatron_rollout.refit.order import WeightUpdates, any_rank
@@ -64,6 +64,7 @@ class WireUpdates:
     def _start_wire(self) -> None:
         #: {name: (a group in which a trainer broadcasts, its forming)}
         self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
+        self._broken: set[str] = set()  # left after a failure, of which their trainer may not know
         self._incomplete: list[Named] = []
         self._snapshot: dict[str, str] | None = None
         #: name and config of the adapter that updates may bring, and what the open one has brought of it
@@ -108,10 +109,11 @@ class WireUpdates:
 
     def do_destroy_weights_update_group(self, group_name: str) -> None:
         """Raises ValueError for a group that was not joined."""
-        if group_name not in self._joined:
+        if group_name in self._joined:
+            link, _ = self._joined.pop(group_name)
+            link.close()
+        elif group_name not in self._broken:
             raise ValueError(f"group {group_name!r} was not joined; joined are {sorted(self._joined)}")
-        link, _ = self._joined.pop(group_name)
-        link.close()
 
     # -- updates in several calls -------------------------------------------------------------------------------
 
@@ -219,6 +221,7 @@ class WireUpdates:
             except Exception as error:  # whatever it is, a lack of memory too: the trainer waits in its broadcast
                 link.abort(f"receiving weights failed: {error}")
                 self.do_destroy_weights_update_group(group_name)
+                self._broken.add(group_name)
                 raise
             return found
 
@@ -252,11 +255,12 @@ class WireUpdates:
             if self.updates.has_end:  # a bucket of Miles' may end between a weight and its scale
                 tensors, rest = split_incomplete([*self._incomplete, *tensors])
                 self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # the memory may be the sender's
-            tensors = list(unfused(dequantised_all(tensors)))
+            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(dequantised_all(tensors))]
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
         if any_rank(self.cell_group, bool(tensors)):
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
+                synchronize()  # the sender uses its memory again when it has the answer
         self.updates.arrived([name for name, _ in tensors], version)
 
     # -- an adapter ---------------------------------------------------------------------------------------------
