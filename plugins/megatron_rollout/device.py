@@ -8,6 +8,7 @@ without CUDA `setup_process` gives each of these its CPU meaning, so that megatr
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import os
 from collections import defaultdict
@@ -64,6 +65,14 @@ def collective_backend() -> str:
 def total_memory() -> int:
     """Bytes of this process' first GPU."""
     return int(torch.cuda.get_device_properties(0).total_memory)
+
+
+def nccl_version() -> int | None:
+    """Of the library that torch has loaded, which need not be the one that it was built with: 22809 is 2.28.9."""
+    version = ctypes.c_int()
+    with contextlib.suppress(OSError):  # a torch without it
+        ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD).ncclGetVersion(ctypes.byref(version))
+    return version.value or None
 
 
 def release_cached_memory() -> None:

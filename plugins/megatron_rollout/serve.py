@@ -13,12 +13,14 @@ import logging
 import math
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
@@ -26,7 +28,7 @@ from typing import Any
 
 from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
 from megatron_rollout.engine.architecture import Architecture, read_architecture
-from megatron_rollout.http.ports import TOKEN_VARIABLE, FrontendSettings, HeldPort, is_loopback
+from megatron_rollout.http.ports import TOKEN_VARIABLE, FrontendSettings, HeldPort, answers, is_loopback
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.process import arm_fault
 from megatron_rollout.types import RolloutSpec
@@ -34,8 +36,10 @@ from megatron_rollout.types import RolloutSpec
 logger = logging.getLogger(__name__)
 
 _WATCH_S = 1.0
-#: A trainer may load for a long time before it opens the gate.
+#: A large model loads for a long time.
 _START_S = 1800.0
+#: Of a rank, where nothing else is set. NCCL's are as in SGLang: trainers count on it, and a group's ends must agree.
+_ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
 #: Of a weight on a GPU.
 _BYTES = 2
 #: Options of SGLang's that a cell has no use for: without them it does the same. They say how fast it is done, how attention
@@ -91,7 +95,7 @@ def parser() -> argparse.ArgumentParser:
     add("--tool-call-parser", choices=TOOL_CALL_PARSERS, help="no need: a response tells its own format")
     add("--reasoning-parser", choices=REASONING_PARSERS, help="chats have thoughts in `reasoning_content`")
     add("--random-seed", "--seed", type=int, default=1, help="not of samples: to repeat, a request brings its seed")
-    add("--base-gpu-id", type=int, help="the first GPU of this node's ranks (default: all that are visible)")
+    add("--base-gpu-id", type=int, default=0, help="the first GPU of this node's ranks, among the visible ones")
     add("--nnodes", type=int, default=1, help="machines that the cell is spread over")
     add("--node-rank", type=int, default=0, help="which of them this is")
     add("--dist-init-addr", help="HOST:PORT at which they meet")
@@ -205,13 +209,26 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     )
     return RolloutSpec(
         hf_checkpoint=args.model_path,
-        engine=engine,
+        engine=replace(engine, max_requests=_max_requests(engine, architecture, args.tp_size, args.pp_size)),
         tp=args.tp_size,
         pp=args.pp_size,
         load_weights=args.load_format != "dummy",
         releasable_weights=args.enable_memory_saver,
         trust_remote_code=args.trust_remote_code,
     )
+
+
+def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:
+    """So few that the states of gated delta layers leave half of the cache, and a multiple of TP for megatron-core."""
+    requests = engine.max_requests
+    if (delta := architecture.delta) is not None:
+        each = max(delta.state_gb(stage, tp) for stage in architecture.stages(pp))
+        while requests * each > engine.buffer_size_gb / 2:
+            requests //= 2
+    requests = max(1, requests // tp) * tp
+    if requests != engine.max_requests:
+        logger.warning("this cell decodes %d samples at once, not %d", requests, engine.max_requests)
+    return requests
 
 
 def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: int) -> float:
@@ -238,14 +255,16 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
     )
 
 
-def visible_device(index: int) -> str:
-    """The entry of CUDA_VISIBLE_DEVICES for GPU `index` of those that this process sees."""
-    listed = [entry.strip() for entry in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if entry.strip()]
-    if not listed:
-        return str(index)
-    if index >= len(listed):
-        raise ConfigError([f"--base-gpu-id: GPU {index} is not among CUDA_VISIBLE_DEVICES={','.join(listed)}"])
-    return listed[index]
+def _check_gpus(needed: int) -> None:
+    """Raises ConfigError if this machine has GPUs, but not so many that can be used."""
+    import torch
+
+    seen = torch.cuda.device_count()  # also those whose driver is too old
+    if seen and not torch.cuda.is_available():
+        hint = 'install a build for their driver, or set CUDA_VISIBLE_DEVICES="" to compute on the CPU'
+        raise ConfigError([f"torch {torch.__version__} cannot use the {seen} GPUs here: {hint}"])
+    if 0 < seen < needed:
+        raise ConfigError([f"--base-gpu-id, --tp-size: GPU {needed - 1} is not among the {seen} that are visible"])
 
 
 def wait_at_gate(host: str, port: int) -> None:
@@ -267,7 +286,10 @@ def wait_at_gate(host: str, port: int) -> None:
 
         def log_message(self, *_: Any) -> None: ...
 
-    with ThreadingHTTPServer((host.strip("[]"), port), Gate) as server:
+    class Server(ThreadingHTTPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+
+    with Server((host.strip("[]"), port), Gate) as server:
         threading.Thread(target=server.serve_forever, name="gate", daemon=True).start()
         opened.wait()
         server.shutdown()
@@ -289,17 +311,14 @@ class Rank:
     def __init__(self, args: argparse.Namespace, number: int, index: int, **task: Any) -> None:
         self.number = number
         self.pipe, theirs = Pipe()
-        environment = {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false", **os.environ}
-        if args.base_gpu_id is not None:
-            environment["CUDA_VISIBLE_DEVICES"] = visible_device(args.base_gpu_id + index)
-        gpu = index if args.base_gpu_id is None else 0
+        gpu = args.base_gpu_id + index  # it sees all: a trainer may name the GPU of a tensor by its number
         faults = args.faults_from_stdin and index == 0  # see `process`; tests only
         code = "import sys; from megatron_rollout.serve import run_rank; sys.exit(run_rank(int(sys.argv[1])))"
         self.process = subprocess.Popen(
             [sys.executable, "-c", code, str(theirs.fileno())],
             stdin=None if faults else subprocess.DEVNULL,
             pass_fds=[theirs.fileno()],
-            env=environment,
+            env=_ENVIRONMENT | os.environ,
         )
         theirs.close()
         self.pipe.send({"rank": number, "gpu": gpu, "faults": faults, "seed": args.random_seed, **task})
@@ -315,6 +334,7 @@ def run_cell(args: argparse.Namespace) -> None:
     local, rest = divmod(spec.tp * spec.pp, args.nnodes)
     if rest:
         raise ConfigError([f"--nnodes {args.nnodes} does not divide the {spec.tp * spec.pp} ranks of the cell"])
+    _check_gpus(args.base_gpu_id + local)
     host, _, port = (args.dist_init_addr if args.nnodes > 1 else "127.0.0.1:0").rpartition(":")
     store, http = (host.strip("[]"), int(port)), None
     if args.node_rank == 0:
@@ -324,6 +344,9 @@ def run_cell(args: argparse.Namespace) -> None:
         store = meeting.host, meeting.port
         if args.gated_launch_port:
             wait_at_gate(args.host, args.gated_launch_port)
+    elif args.gated_launch_port:
+        while not answers(store):  # the time for the start counts from when the gate opens
+            time.sleep(_WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
     ranks: list[Rank] = []
     try:
@@ -334,7 +357,8 @@ def run_cell(args: argparse.Namespace) -> None:
             print(http.url, flush=True)
         while all(rank.process.poll() is None for rank in ranks):
             time.sleep(_WATCH_S)
-        gone = next(rank for rank in ranks if rank.process.poll() is not None)
+        ended = [rank for rank in ranks if rank.process.poll() is not None]
+        gone = min(ended, key=lambda rank: rank.process.returncode)  # one that was killed, not those that followed it
         raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
     finally:  # their memory is free afterwards, and the ports when this process ends
         for rank in ranks:
@@ -385,7 +409,8 @@ def run_rank(pipe: int) -> int:
         return 1
     owner.send("")
     worker.wait()
-    return 0
+    time.sleep(_WATCH_S)  # those who wait for an answer hear why
+    os._exit(1)  # hosts take a server that listens for one that lives; its groups may never close
 
 
 def _end_with_owner(owner: Connection) -> None:

@@ -173,7 +173,5 @@ class LocalWorker(RolloutWorker):
     host = ""  # its owner knows where it serves
 
     def wait(self) -> None:
-        """Until the engine has ended. The leader stays: its server goes on saying why it does not serve."""
+        """Until the engine has failed."""
         self._loop().join()
-        if self._server is not None:
-            self._server.join()

@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.engine.architecture import read_architecture
 from megatron_rollout.http.control import ROUTES
-from megatron_rollout.serve import make_spec, parse, visible_device
+from megatron_rollout.serve import make_spec, parse, run_cell
 from trainer_hooks import miles, slime
 from trainer_hooks.hosts import launch as host_launch
 from trainer_hooks.hosts.args import add_host_arguments, trainer_cell_problems
@@ -98,13 +99,20 @@ def test_what_only_tunes_sglang_is_taken(checkpoints, caplog):
         started(checkpoints["qwen3"], sglang="--tp-size 16")
 
 
-def test_gpus_are_counted_among_the_visible_ones(monkeypatch):
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    assert visible_device(3) == "3"
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
-    assert visible_device(1) == "5"
-    with pytest.raises(ConfigError, match="GPU 2 is not among CUDA_VISIBLE_DEVICES=4,5"):
-        visible_device(2)
+@pytest.mark.parametrize(("usable", "said"), [(True, "GPU 2 is not among the 2"), (False, "cannot use the 2 GPUs")])
+def test_gpus_that_cannot_be_had_are_refused(usable, said, checkpoints, monkeypatch):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: usable)
+    with pytest.raises(ConfigError, match=said):
+        run_cell(started(checkpoints["qwen3"], sglang="--base-gpu-id 1 --tp-size 2"))
+
+
+def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
+    assert make_spec(started(checkpoints["qwen3"], sglang="--tp 2 --max-running-requests 7")).engine.max_requests == 6
+    model = read_architecture(checkpoints["qwen3_5_text"])
+    size = f"{40 * model.delta.state_gb(range(model.num_layers), 1)}"
+    args = started(checkpoints["qwen3_5_text"], "--rollout-kv-cache-gb", size, sglang="")
+    assert make_spec(args).engine.max_requests == 16
 
 
 def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints):

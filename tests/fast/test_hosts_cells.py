@@ -22,9 +22,10 @@ from dist_utils import wait_for
 from megatron_rollout import external
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.external import output_of, payload
-from megatron_rollout.http.ports import TOKEN_VARIABLE
+from megatron_rollout.http.ports import TOKEN_VARIABLE, answers, bind_socket
 from megatron_rollout.serve import _WATCH_S
 from megatron_rollout.types import CellFailed, GenerationRequest, RolloutSpec, SamplingParams
+from trainer_hooks.hosts.server import check_backend
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 START_S = 300.0
@@ -128,6 +129,35 @@ def test_a_server_ends_with_the_process_that_started_it_if_told_so(model, follow
         assert not any(map(is_gone, [server, *ranks]))
         os.kill(server, signal.SIGTERM)
     wait_for(lambda: all(map(is_gone, [server, *ranks])))
+
+
+def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, monkeypatch, caplog):
+    host = "[::1]" if Path("/proc/net/if_inet6").exists() and Path("/proc/net/if_inet6").read_text() else "127.0.0.1"
+    with bind_socket(host) as one, bind_socket(host) as other:
+        gate, meeting = one.getsockname()[1], other.getsockname()[1]
+    options = f"--tp 2 --nnodes 2 --host {host} --dist-init-addr {host}:{meeting} --gated-launch-port {gate}".split()
+    options += ["--rollout-kv-cache-gb", "0.01"]
+    monkeypatch.delenv("NCCL_CUMEM_ENABLE", raising=False)
+    with (
+        server(model, tmp_path / "b.log", *options, "--node-rank", "1") as follower,
+        server(model, tmp_path / "a.log", *options) as leader,
+        httpx.Client(headers={"Authorization": "Bearer secret"}, timeout=60, trust_env=False) as client,
+    ):
+        wait_for(lambda: answers((host.strip("[]"), gate)), START_S)
+        time.sleep(2 * _WATCH_S)
+        assert children(leader.pid) == children(follower.pid) == []
+        client.post(f"http://{host}:{gate}/gate/activate").raise_for_status()
+        assert (url := leader.stdout.readline().strip()), (tmp_path / "a.log").read_text()[-2000:]
+        asked = {"input_ids": [4], "sampling_params": {"max_new_tokens": 3, "ignore_eos": True}}
+        assert len(client.post(f"{url}/generate", json=asked).json()["output_ids"]) == 3
+        assert b"NCCL_CUMEM_ENABLE=0" in Path(f"/proc/{children(follower.pid)[0]}/environ").read_bytes()
+        check_backend(url, "secret")
+        assert "NCCL" not in caplog.text
+        monkeypatch.setattr("megatron_rollout.device.nccl_version", lambda: 1)
+        check_backend(url, "secret")
+        assert "the trainer has NCCL 1, the server at" in caplog.text
+        follower.kill()
+        assert leader.wait(120) == 1, "a host looks at the first machine alone"
 
 
 def test_a_cell_that_cannot_start_says_why_in_one_line(tmp_path):

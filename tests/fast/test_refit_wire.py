@@ -141,12 +141,14 @@ def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
     joined.set_result(None)
     rank: Any = WireUpdates()
     rank.cell_rank, rank.cell_group = 0, SimpleNamespace(size=lambda: 1)
+    rank._start_wire()
     rank._joined = {"group": (link, joined)}
     receive = rank._broadcast("group", ["a"], ["float32"], [[1 << 60]])
     with pytest.raises(RuntimeError):
         receive()
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
     assert not rank._joined, "it was left"
+    rank.do_destroy_weights_update_group("group")  # slime 0.4.0 ends an engine that refuses this
 
 
 # -- payloads, directories, what is refused ---------------------------------------------------------------------------

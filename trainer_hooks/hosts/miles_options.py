@@ -38,6 +38,8 @@ _REFUSED = {
     "use --deterministic for samples that repeat",
     "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs kernels of SGLang's; leave it out",
     "rollout_top_logprobs_num": "--rollout-top-logprobs-num: not tested with what cells answer; leave it out",
+    "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: cells compare checksums; "
+    "leave it out, and --check-weight-update-equal with it",
     "use_output_store": "--use-output-store: cells put everything into their answers; leave it out",
     "rollout_routed_expert_format": "--rollout-routed-expert-format: cells keep experts in bfloat16; leave it out",
 }

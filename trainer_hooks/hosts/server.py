@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import shlex
 import subprocess
 import sys
@@ -13,6 +14,8 @@ from typing import Any
 import httpx
 
 from megatron_rollout.http.ports import TOKEN_VARIABLE
+
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.5
 _CONNECT_S = 10.0
@@ -55,6 +58,8 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
 
 def check_backend(url: str, api_key: str | None = None) -> None:
     """Raises RuntimeError if the engine at `url` is not ours: a host must never run SGLang in silence."""
+    from megatron_rollout.device import nccl_version  # torch is the host's to load first
+
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
     backend = answer.json().get("backend", "sglang")
@@ -62,6 +67,10 @@ def check_backend(url: str, api_key: str | None = None) -> None:
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this host is not supported"
         )
+    ours, theirs = nccl_version(), answer.json().get("nccl_version")
+    if ours and theirs and ours != theirs:
+        hint = "weights cannot be broadcast; install the trainer's in the environment of --rollout-python"
+        logger.warning("the trainer has NCCL %d, the server at %s has %d: %s", ours, url, theirs, hint)
 
 
 async def listens(url: str) -> bool:

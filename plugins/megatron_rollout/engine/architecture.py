@@ -179,6 +179,10 @@ class Delta:
         values = self.group * self.value
         return self.key, self.key, values, values, self.group, self.group
 
+    def state_gb(self, stage: range, tp: int) -> float:
+        """What a request keeps, in float32, on one of the `tp` ranks that have the layers `stage`."""
+        return 4 * self.value_heads // tp * self.key * self.value * len(self.layers.intersection(stage)) / 2**30
+
 
 @dataclass(frozen=True)
 class Architecture:

@@ -286,8 +286,7 @@ def _delta_states(delta: Delta, config: TransformerConfig, engine: InferenceConf
     rank = 0 if engine.pg_collection is None else engine.pg_collection.pp.rank()
     first, tp = get_transformer_layer_offset(config, pp_rank=rank), config.tensor_model_parallel_size
     layers = range(first, first + get_num_layers_to_build(config, pp_rank=rank))
-    a_layer = 4 * delta.value_heads // tp * delta.key * delta.value
-    needed = (engine.max_requests or 1) * a_layer * len(delta.layers & set(layers)) / 2**30
+    needed = (engine.max_requests or 1) * delta.state_gb(layers, tp)
     if needed > engine.buffer_size_gb / 2:
         raise ValueError(
             f"max_requests {engine.max_requests} needs {needed:.1f} GB for the states of gated delta layers, more than half "

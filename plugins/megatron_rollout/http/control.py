@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, create_model, model
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
+from megatron_rollout.device import nccl_version
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.sglang import version_name
 from megatron_rollout.http.wire import JSONReply, RequestError, WireModel, bad_field, short
@@ -74,6 +75,7 @@ async def facts(frontend: Frontend, request: Request) -> Response:
         "status": status.state,
         "internal_states": [{**_load(frontend), "world_size": spec.tp * spec.pp}],
         "backend": "megatron",
+        "nccl_version": nccl_version(),
     }
     return JSONReply(known)
 

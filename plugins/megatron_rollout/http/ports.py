@@ -67,7 +67,7 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
     )[0]
     sock = socket.socket(family, kind, proto)
     try:
-        if reserved and _answers(address):  # the kernel would let two servers share the port
+        if reserved and answers(address):  # the kernel would let two servers share the port
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reserved)
         if family == socket.AF_INET6:
@@ -87,7 +87,7 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
     return sock
 
 
-def _answers(address: tuple[object, ...]) -> bool:
+def answers(address: tuple[object, ...]) -> bool:
     try:
         socket.create_connection((str(address[0]), address[1]), timeout=1.0).close()  # type: ignore[arg-type]
     except OSError:
