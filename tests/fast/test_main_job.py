@@ -15,6 +15,8 @@ from typing import Any
 
 import pytest
 
+from trainer_hooks.audit import audit
+from trainer_hooks.log import read_events
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 DEADLINE_S = 900.0
@@ -112,13 +114,13 @@ def test_the_default_job_learns(tmp_path: Path) -> None:
 
     transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "final")
     transformers.AutoTokenizer.from_pretrained(tmp_path / "final")
-    audit = subprocess.run(
+    audited = subprocess.run(
         [sys.executable, "-m", "trainer_hooks.audit", str(tmp_path / "run" / "events.jsonl")],
         capture_output=True,
         text=True,
         timeout=120,
     )
-    assert audit.returncode == 0, audit.stdout
+    assert audited.returncode == 0, audited.stdout
 
 
 #: Of one trainer and one rollout cell, of which one waits for the other most of the time.
@@ -193,6 +195,18 @@ def test_own_model_data_and_reward_colocated(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", [7, 2024])
 def test_other_seeds_learn_too(tmp_path: Path, seed: int) -> None:
     assert learned(run(tmp_path / "run", "--seed", str(seed), "--rollout-seed", str(seed)))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * DEADLINE_S)
+def test_a_mixture_learns_through_the_death_of_a_cell(tmp_path: Path) -> None:
+    fault = "--use-fault-tolerance --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@20"
+    metrics = run(tmp_path / "run", "--model-family", "qwen3_moe", *fault.split())
+    assert learned(metrics)
+    assert max(m["train/train_rollout_logprob_abs_diff"] for m in metrics if "rollout/reward" in m) <= 1e-6
+    events = read_events(tmp_path / "run" / "events.jsonl")
+    assert audit(events).problems == []
+    assert [event["side"] for event in events if event.kind == "cell_dead"] == ["trainer"]
 
 
 @pytest.mark.slow
