@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from itertools import batched
 from typing import Any
 
@@ -35,11 +34,12 @@ from megatron_rollout.packing import (
 from trainer_hooks.training.group import TrainSpec
 from trainer_hooks.training.losses import policy_loss, token_logprobs_and_entropy, value_loss
 
+#: A cell's part of a batch: columns by name.
+Shard = Mapping[str, Any]
 #: Per-token columns of a response that losses read.
 COLUMNS = ("weights", "advantages", "log_probs", "ref_log_probs", "rollout_log_probs", "returns", "values")
 
 
-@dataclass
 class Replay:
     """Rollout routing replay: the experts that the tokens of one micro-batch went through when they were generated.
 
@@ -48,21 +48,8 @@ class Replay:
     would have chosen others, over this rank's routers.
     """
 
-    experts: torch.Tensor
-    weights: torch.Tensor
-    overruled: torch.Tensor = field(default_factory=lambda: torch.zeros((), device=device()))
-
-    @classmethod
-    def of_pack(
-        cls,
-        pack: PackedBatch,
-        experts: Sequence[np.ndarray],
-        weights: Sequence[torch.Tensor] | None,
-        spec: TrainSpec,
-        groups: Any,
-        layers: int,
-    ) -> Replay:
-        """experts: [tokens - 1, layers, k] of each row of the whole shard. layers: of the model."""
+    def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
+        experts = shard["rollout_routed_experts"]  # [tokens - 1, layers, k] of each row
 
         def seen(packed: torch.Tensor) -> torch.Tensor:
             own = pack.local(packed, spec.cp, groups.cp.rank())
@@ -73,8 +60,10 @@ class Replay:
         known = np.full((1, pack.total_length, layers, chosen), -1, np.int32)
         for row, start, length in pack.spans():
             known[0, start : start + length - 1] = experts[row]
-        counted = torch.zeros(1, pack.total_length) if weights is None else pack.pack_response(weights)
-        return cls(seen(torch.from_numpy(known)), seen(counted))
+        counted = pack.pack_response(shard["weights"]) if "weights" in shard else torch.zeros(1, pack.total_length)
+        self.experts = seen(torch.from_numpy(known))
+        self.weights = seen(counted)
+        self.overruled = torch.zeros((), device=device())
 
     def run(self, model: torch.nn.Module, forward: Callable[[], Any]) -> Any:
         """`forward` of `model`, whose routers send the tokens where the rollout's sent them."""
@@ -91,7 +80,6 @@ class Replay:
         return result
 
 
-@dataclass(frozen=True)
 class MicroBatch:
     """One micro-batch on this rank's device, and the N positions of its context-parallel part that predict a response
     token.
@@ -101,59 +89,34 @@ class MicroBatch:
     response_lengths: of its sequences, on all context-parallel ranks; own: [N], which of their response tokens these are.
     """
 
-    spec: TrainSpec
-    groups: Any
-    input_ids: torch.Tensor
-    position_ids: torch.Tensor
-    packing: PackedSeqParams | None
-    positions: torch.Tensor
-    targets: torch.Tensor
-    columns: dict[str, torch.Tensor]
-    rows: tuple[int, ...]
-    response_lengths: list[int]
-    own: torch.Tensor
-    replay: Replay | None = None
-
-    @classmethod
-    def of_pack(
-        cls,
-        pack: PackedBatch,
-        columns: Mapping[str, Sequence[torch.Tensor]],
-        response_lengths: Sequence[int],
-        spec: TrainSpec,
-        groups: Any,
-        replay: Replay | None,
-    ) -> MicroBatch:
-        """pack, columns: on the CPU. response_lengths and each column: by the rows of the whole shard."""
+    def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
+        """pack: some rows of `shard`, whose COLUMNS are tensors; both on the CPU. layers: of the model."""
+        self.spec = spec
+        self.groups = groups
+        self.vocabulary_group = groups.tp if spec.tp > 1 else None
+        self.rows = pack.rows
+        self.response_lengths = [int(shard["response_lengths"][row]) for row in pack.rows]
         where, cp_rank = device(), groups.cp.rank()
         whole = torch.arange(pack.total_length)[None]
         held = pack.local(whole, spec.cp, cp_rank)[0]
         place = torch.full((pack.total_length,), -1)  # in this rank's part
         place[held] = torch.arange(len(held))
-        predictors = torch.cat([held[:0], *pack.unpack_response(whole, response_lengths)])
+        predictors = torch.cat([held[:0], *pack.unpack_response(whole, shard["response_lengths"])])
         own = (place[predictors] >= 0).nonzero()[:, 0]
         predictors = predictors[own]
-        input_ids, position_ids = (pack.local(x, spec.cp, cp_rank) for x in (pack.input_ids, pack.position_ids))
-        packing = None
+        self.own = own.to(where)
+        self.positions = place[predictors].to(where)
+        self.targets = pack.input_ids[0, predictors + 1].to(where)
+        self.columns = {c: pack.pack_response(shard[c])[0, predictors].to(where) for c in COLUMNS if c in shard}
+        self.input_ids = pack.local(pack.input_ids, spec.cp, cp_rank).to(where)
+        self.position_ids = pack.local(pack.position_ids, spec.cp, cp_rank).to(where)
+        self.packing = None
         if spec.qkv_format == "bshd":
-            input_ids, position_ids = pack.as_rows(input_ids), pack.as_rows(position_ids)
+            self.input_ids, self.position_ids = pack.as_rows(self.input_ids), pack.as_rows(self.position_ids)
         else:
-            packing = PackedSeqParams(**pack.attention_kwargs(where))
-            packing.segment_lengths = list(pack.padded_lengths)  # type: ignore[attr-defined]  # what attention reads
-        return cls(
-            spec=spec,
-            groups=groups,
-            input_ids=input_ids.to(where),
-            position_ids=position_ids.to(where),
-            packing=packing,
-            positions=place[predictors].to(where),
-            targets=pack.input_ids[0, predictors + 1].to(where),
-            columns={name: pack.pack_response(column)[0, predictors].to(where) for name, column in columns.items()},
-            rows=pack.rows,
-            response_lengths=[int(response_lengths[row]) for row in pack.rows],
-            own=own.to(where),
-            replay=replay,
-        )
+            self.packing = PackedSeqParams(**pack.attention_kwargs(where))
+            self.packing.segment_lengths = list(pack.padded_lengths)  # type: ignore[attr-defined]  # what attention reads
+        self.replay = Replay(pack, shard, spec, groups, layers) if "rollout_routed_experts" in shard else None
 
     def column(self, name: str) -> torch.Tensor:
         if name not in self.columns:
@@ -192,37 +155,21 @@ class MicroBatch:
         return list(zip(self.rows, whole.cpu().split(self.response_lengths), strict=True))
 
 
-def micro_batches(shard: Mapping[str, Any], spec: TrainSpec, groups: Any, layers: int) -> list[MicroBatch]:
+def micro_batches(shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> list[MicroBatch]:
     """Schedule a shard's samples over the data-parallel ranks of the cell; those of this rank. layers: of the model."""
     tokens = [torch.as_tensor(t, dtype=torch.long) for t in shard["tokens"]]
     factor = sequence_length_factor(spec.tp, spec.cp, spec.sequence_parallel)
     multiple_of = spec.make_sequence_length_divisible_by or factor
     costs = [pad_length(len(t), multiple_of) for t in tokens]
-    mine = _schedule_shard(costs, spec, groups.dp.size())[groups.dp.rank()]
-    packs = pack_sequences(tokens, mine, multiple_of=multiple_of, pad_sequences_alike=spec.qkv_format == "bshd")
-    columns = {
-        name: [torch.as_tensor(x, dtype=torch.float32) for x in shard[name]]
-        for name in COLUMNS
-        if shard.get(name) is not None
-    }
-    experts = shard.get("rollout_routed_experts")
-    batches = []
-    for pack in packs:
-        replay = None
-        if experts is not None:
-            replay = Replay.of_pack(pack, experts, columns.get("weights"), spec, groups, layers)
-        batches.append(MicroBatch.of_pack(pack, columns, shard["response_lengths"], spec, groups, replay))
-    return batches
-
-
-def _schedule_shard(costs: Sequence[int], spec: TrainSpec, ranks: int) -> list[list[list[int]]]:
-    """Micro-batches of each data-parallel rank of the cell. costs: tokens of each sample, with its padding."""
     if spec.use_dynamic_batch_size:
         bins = length_sorted_bins if spec.qkv_format == "bshd" else first_fit_decreasing
         packed = bins(costs, (spec.max_tokens_per_gpu or 0) * spec.cp)
     else:
         packed = [list(rows) for rows in batched(range(len(costs)), spec.micro_batch_size)]
-    return schedule_micro_batches(packed, costs, ranks=ranks)
+    mine = schedule_micro_batches(packed, costs, ranks=groups.dp.size())[groups.dp.rank()]
+    packs = pack_sequences(tokens, mine, multiple_of=multiple_of, pad_sequences_alike=spec.qkv_format == "bshd")
+    tensors = {c: [torch.as_tensor(x, dtype=torch.float32) for x in shard[c]] for c in COLUMNS if c in shard}
+    return [MicroBatch(pack, {**shard, **tensors}, spec, groups, layers) for pack in packs]
 
 
 def _run_schedule(
@@ -315,7 +262,7 @@ Result = tuple[torch.Tensor, dict[str, torch.Tensor]]
 
 def response_logprobs(batch: MicroBatch, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Logprobs [N] and entropy of the response tokens. Backward writes over the logits."""
-    spec, group = batch.spec, batch.groups.tp if batch.spec.tp > 1 else None
+    spec, group = batch.spec, batch.vocabulary_group
     return token_logprobs_and_entropy(
         logits, batch.targets, temperature=spec.temperature, group=group, invariant=spec.true_on_policy
     )
@@ -351,8 +298,7 @@ def value_objective(batch: MicroBatch, output: torch.Tensor) -> Result:
 
 def supervised_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
     """Cross entropy of the response tokens, weighted by `weights`. The rollout's temperature has no part in it."""
-    plain = replace(batch, spec=replace(batch.spec, temperature=1.0, true_on_policy=False))
-    logprobs, _ = response_logprobs(plain, logits)
+    logprobs, _ = token_logprobs_and_entropy(logits, batch.targets, group=batch.vocabulary_group)
     loss = -(batch.column("weights") * logprobs).sum()
     return loss, {"loss": loss.detach().clone()}
 

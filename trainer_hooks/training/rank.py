@@ -31,6 +31,7 @@ from megatron_rollout.engine.weights import WeightMap, load_hf, save_hf
 from trainer_hooks.cells.state import load_optimizer_state, load_random_states, optimizer_state, random_states
 from trainer_hooks.training.forward import (
     MicroBatch,
+    Shard,
     forward_backward,
     forward_only,
     micro_batches,
@@ -38,8 +39,6 @@ from trainer_hooks.training.forward import (
     rotate_packs_at_once,
 )
 from trainer_hooks.training.group import OptimizerSpec, TrainSpec
-
-Shard = Mapping[str, Any]
 
 #: Standard deviation of a critic's first values. The trunk ends in a norm, so hidden states have about unit variance: values
 #: begin near zero whatever the model's width, small against a reward of 1.
