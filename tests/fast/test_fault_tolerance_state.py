@@ -16,6 +16,7 @@ def _healed_goes_on_as_its_source(
     rank: int, world: int, checkpoint: str, dtype: str, distributed: bool, steps: int
 ) -> list[list[str]]:
     """Checksums of source and healed rank after one more step each; the state travels as a heal sends it."""
+    from megatron_rollout.refit.tensors import combined
     from trainer_hooks.training.group import OptimizerSpec
 
     def build() -> Any:
@@ -37,11 +38,11 @@ def _healed_goes_on_as_its_source(
     if steps == 0:
         step(healed)  # it may have been anywhere before
     healed.load_state(state)
-    sums = [[source.checksum(), healed.checksum()]]
+    sums = [[combined(source.checksums()), combined(healed.checksums())]]
     for _ in range(2):
         step(source)
         step(healed)
-        sums.append([source.checksum(), healed.checksum()])
+        sums.append([combined(source.checksums()), combined(healed.checksums())])
     return sums + [[str(source.learning_rate), str(healed.learning_rate)]]
 
 

@@ -15,7 +15,6 @@ from trainer_hooks.training.losses import (
     KL_LOSS_TYPES,
     PolicyLossConfig,
     approx_kl,
-    logprob_difference,
     loss_weights,
     policy_loss,
     token_logprobs_and_entropy,
@@ -307,13 +306,14 @@ def test_value_loss_takes_the_larger_error_and_may_be_unclipped():
     assert values.grad[0] == 0 and values.grad[1] == pytest.approx(0.1 / 3)
     assert float(metrics["value_clipfrac"]) == pytest.approx(1 / 3)
     unclipped, _ = value_loss(
-        values, torch.zeros(3), torch.tensor([2.0, 0.0, -0.1]), torch.ones(3) / 3, value_clip=None
+        values, torch.zeros(3), torch.tensor([2.0, 0.0, -0.1]), torch.ones(3) / 3, value_clip=math.inf
     )
     assert float(unclipped) == pytest.approx(0.5 * (1 + 0.01 + 0.81) / 3)
 
 
 def test_logprob_difference():
-    got = logprob_difference(torch.tensor([-1.0, 5.0]), torch.tensor([-1.25, 9.0]), torch.tensor([1.0, 0.0]))
+    train, rollout, weights = torch.tensor([[-1.0, 5.0], [-1.25, 9.0], [1.0, 0.0]])
+    _, got = policy_loss(train, train, torch.zeros(2), weights, PolicyLossConfig(), rollout_logprobs=rollout)
     assert got["train_rollout_logprob_abs_diff"] == 0.25
     assert float(got["train_rollout_kl"]) == pytest.approx(math.exp(0.25) - 1 - 0.25)
 

@@ -272,7 +272,7 @@ def _autograd(rank: int, world: int, checkpoint: str, layout: dict[str, Any]) ->
     import torch
     import transformers
 
-    trainer = sharpened(build(checkpoint, value_clip=None, micro_batch_size=4, **layout))
+    trainer = sharpened(build(checkpoint, value_clip=float("inf"), micro_batch_size=4, **layout))
     data = batch()
     logged = trainer.forward_backward(data, objective="value")["value_loss"]
     reference = transformers.AutoModel.from_pretrained(checkpoint)

@@ -41,7 +41,7 @@ class TrainSpec:
     """hf_checkpoint: weights to begin from.
 
     with_reference: keep a frozen copy of the initial policy for KL. temperature: of the rollout; logprobs are of
-    logits / temperature. calculate_per_token_loss: mean over the step's tokens instead of over its rollouts.
+    logits / temperature.
     micro_batch_size, use_dynamic_batch_size, max_tokens_per_gpu, value_clip: as the trainers' options of these names.
     qkv_format: "thd" packs the sequences of a micro-batch, "bshd" pads them to the longest.
     make_sequence_length_divisible_by: pad each sequence to a multiple of it (default: the least that the layout takes).
@@ -59,13 +59,12 @@ class TrainSpec:
     max_sequence_length: int = 4096
     with_reference: bool = False
     temperature: float = 1.0
-    calculate_per_token_loss: bool = False
     micro_batch_size: int = 1
     use_dynamic_batch_size: bool = False
     max_tokens_per_gpu: int | None = None
     qkv_format: str = "thd"
     make_sequence_length_divisible_by: int | None = None
-    value_clip: float | None = 0.2
+    value_clip: float = 0.2
     true_on_policy: bool = False
     check_weights: bool = False
     seed: int = 1
@@ -94,14 +93,11 @@ class ModelGroup(TrainGroup):
 
         def split(data: Mapping[str, Any], cells: int) -> list[Share]:
             """Without what belongs to the batch as a whole: it would grow with every cell, and no rank reads it."""
-            shards = split_train_data_by_dp(args, data, dp_size=cells)
-            return [
-                Share(
-                    {name: column for name, column in shard.items() if name not in BATCH_WIDE},
-                    [shard.get("sample_indices", ())],
-                )
-                for shard in shards
-            ]
+            shares = []
+            for shard in split_train_data_by_dp(args, data, dp_size=cells):
+                own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
+                shares.append(Share(own, [shard.get("sample_indices", ())]))
+            return shares
 
         super().__init__(spec.role, make_actors, split=split, **cells)
 

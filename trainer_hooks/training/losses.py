@@ -138,15 +138,16 @@ def policy_loss(
 
     if rollout_logprobs is not None:
         rollout = _where(live, rollout_logprobs.detach())
-        metrics |= logprob_difference(old, rollout, weights)
+        metrics["train_rollout_logprob_abs_diff"] = _sum(weights, (old - rollout).abs())
+        # KL(rollout ‖ train): the tokens are the rollout's
+        metrics["train_rollout_kl"] = _sum(weights, approx_kl(rollout, old, "k3"))
         if config.use_tis:
             importance = (old - rollout).clamp(-_LOG_RATIO_BOUND, _LOG_RATIO_BOUND).exp()
             truncated = importance.clamp(config.tis_clip_low, config.tis_clip)
             per_token = per_token * truncated
             metrics |= {"tis": _sum(weights, importance), "tis_clipfrac": _sum(weights, truncated != importance)}
-    pg_loss = (weights * per_token).sum()
-    loss = pg_loss
-    metrics["pg_loss"] = pg_loss.detach()
+    loss = (weights * per_token).sum()
+    metrics["pg_loss"] = loss.detach()
     if entropy is not None:
         entropy_loss = (weights * _where(live, entropy)).sum()
         metrics["entropy_loss"] = entropy_loss.detach()
@@ -161,9 +162,9 @@ def policy_loss(
 
 
 def value_loss(
-    values: Tensor, old_values: Tensor, returns: Tensor, weights: Tensor, *, value_clip: float | None = 0.2
+    values: Tensor, old_values: Tensor, returns: Tensor, weights: Tensor, *, value_clip: float = 0.2
 ) -> tuple[Tensor, Metrics]:
-    """0.5 · sum of weight · max((v - return)², (clip(v, old ± value_clip) - return)²); value_clip None: unclipped.
+    """0.5 · sum of weight · max((v - return)², (clip(v, old ± value_clip) - return)²).
 
     Tensors [...] of one shape; values carries the gradient. Micro-batch losses are summed, never averaged: the
     weights are already global. Metrics (detached, additive): value_loss, value_clipfrac, value_mean.
@@ -171,12 +172,10 @@ def value_loss(
     live = weights != 0
     v, old, ret = (_where(live, x) for x in (values, old_values.detach(), returns.detach()))
     error = (v - ret).square()
-    clipped_share = torch.zeros_like(live)
-    if value_clip is not None:
-        # Where nothing is clipped the two errors are the same number, and max() would split the gradient between them.
-        clipped = (old + (v - old).clamp(-value_clip, value_clip) - ret).square()
-        clipped_share = ((v - old).abs() > value_clip) & (clipped > error)
-        error = torch.where(clipped_share, clipped, error)
+    # Where nothing is clipped the two errors are the same number, and max() would split the gradient between them.
+    clipped = (old + (v - old).clamp(-value_clip, value_clip) - ret).square()
+    clipped_share = ((v - old).abs() > value_clip) & (clipped > error)
+    error = torch.where(clipped_share, clipped, error)
     loss = 0.5 * (weights * error).sum()
     metrics = {
         "value_loss": loss.detach().clone(),
@@ -184,20 +183,6 @@ def value_loss(
         "value_mean": _sum(weights, v),
     }
     return loss, metrics
-
-
-def logprob_difference(train_logprobs: Tensor, rollout_logprobs: Tensor, weights: Tensor) -> Metrics:
-    """How far the trainer's logprobs are from those that the rollout reported for the same tokens and weights.
-
-    Additive metrics: train_rollout_logprob_abs_diff, mean |difference|; train_rollout_kl, k3 estimate of
-    KL(rollout ‖ train) (the tokens are the rollout's).
-    """
-    live = weights != 0
-    train, rollout = (_where(live, x.detach()) for x in (train_logprobs, rollout_logprobs))
-    return {
-        "train_rollout_logprob_abs_diff": _sum(weights, (train - rollout).abs()),
-        "train_rollout_kl": _sum(weights, approx_kl(rollout, train, "k3")),
-    }
 
 
 def _where(live: Tensor, x: Tensor) -> Tensor:

@@ -28,6 +28,7 @@ from megatron_rollout.device import device
 from megatron_rollout.engine.architecture import read_architecture
 from megatron_rollout.engine.model import build_model, transformer_config
 from megatron_rollout.engine.weights import WeightMap, load_hf, save_hf
+from megatron_rollout.refit.tensors import hf_checksums
 from trainer_hooks.cells.state import load_optimizer_state, load_random_states, optimizer_state, random_states
 from trainer_hooks.training.forward import (
     MicroBatch,
@@ -128,7 +129,19 @@ class TrainerRank:
             **{name: value for name, value in vars(spec).items() if not name.startswith("lr_")},
         )
         self.optimizer = get_megatron_optimizer(config, [self.ddp])
-        self.scheduler = _scheduler(self.optimizer, spec)
+        self.scheduler = OptimizerParamScheduler(  # counts optimizer steps; the first value is that of step 0
+            self.optimizer,
+            init_lr=0.0,
+            max_lr=spec.lr,
+            min_lr=min(spec.min_lr, spec.lr),
+            lr_warmup_steps=spec.lr_warmup_steps,
+            lr_decay_steps=max(spec.lr_decay_steps, spec.lr_warmup_steps + 1),
+            lr_decay_style=spec.lr_decay_style,
+            start_wd=spec.weight_decay,
+            end_wd=spec.weight_decay,
+            wd_incr_steps=1,
+            wd_incr_style="constant",
+        )
         if self.reference is not None:
             with torch.no_grad():
                 for kept, present in zip(self.reference.parameters(), self.model.parameters(), strict=True):
@@ -160,7 +173,7 @@ class TrainerRank:
         `weights` are the per-token weights that carry the global normalisation. A shard without samples runs one
         micro-batch of padding, whose gradient is zero.
         """
-        self.ddp.zero_grad_buffer()
+        self.ddp.zero_grad_buffer()  # also of an attempt that failed, whose buffers may be partly summed
         self.optimizer.zero_grad()
         self.ddp.train()
         return forward_backward(self.ddp, self.micro_batches(shard), objective)
@@ -183,11 +196,6 @@ class TrainerRank:
         self.optimizer.prepare_grads()
         return float(self.optimizer.get_grad_norm())
 
-    def discard(self) -> None:
-        """Throw the gradient away: buffers of a failed attempt may be partly summed."""
-        self.ddp.zero_grad_buffer()
-        self.optimizer.zero_grad()
-
     @property
     def learning_rate(self) -> float:
         return float(self.optimizer.param_groups[0]["lr"])
@@ -202,10 +210,9 @@ class TrainerRank:
         load_hf(self.model, self.weight_map, directory)
         self.use_optimizer(self.spec.optimizer)
 
-    def save_hf(self, directory: str, *, writes: bool = True) -> None:
+    def save_hf(self, directory: str) -> None:
         """Write the policy as a Hugging Face checkpoint. Collective over the cell."""
-        writes = writes and self.groups.dp_cp.rank() == 0
-        save_hf(self, directory, source=self.spec.hf_checkpoint, writes=writes)
+        save_hf(self, directory, source=self.spec.hf_checkpoint, writes=self.groups.dp_cp.rank() == 0)
 
     def state(self) -> dict[str, Any]:
         """Everything that the next step depends on, of this rank: parameters (the reference's too), optimizer, schedule,
@@ -240,15 +247,8 @@ class TrainerRank:
         for group in self.optimizer.param_groups:
             group.update(max_lr=highest, min_lr=lowest)
 
-    def checksum(self) -> str:
-        from megatron_rollout.refit.tensors import combined
-
-        return combined(self.checksums())
-
     def checksums(self) -> dict[str, str]:
         """Checksum of every Hugging Face tensor. Collective over the cell's TP and PP ranks."""
-        from megatron_rollout.refit.tensors import hf_checksums
-
         return hf_checksums(self)
 
 
@@ -256,25 +256,6 @@ def _tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return {k: v for k, v in model.state_dict().items() if isinstance(v, torch.Tensor)}
 
 
-def _finalize(
-    model: list[torch.nn.Module], num_tokens: torch.Tensor | None = None, pg_collection: Any = None, **kwargs: Any
-) -> None:
+def _finalize(model: list[torch.nn.Module], num_tokens: torch.Tensor | None = None, **kwargs: Any) -> None:
     """megatron-core's reductions inside the cell, without its division by a token count."""
-    finalize_model_grads(model, None, pg_collection=pg_collection, **kwargs)
-
-
-def _scheduler(optimizer: Any, spec: OptimizerSpec) -> OptimizerParamScheduler:
-    """Counts optimizer steps. The first value is that of step 0."""
-    return OptimizerParamScheduler(
-        optimizer,
-        init_lr=0.0,
-        max_lr=spec.lr,
-        min_lr=min(spec.min_lr, spec.lr),
-        lr_warmup_steps=spec.lr_warmup_steps,
-        lr_decay_steps=max(spec.lr_decay_steps, spec.lr_warmup_steps + 1),
-        lr_decay_style=spec.lr_decay_style,
-        start_wd=spec.weight_decay,
-        end_wd=spec.weight_decay,
-        wd_incr_steps=1,
-        wd_incr_style="constant",
-    )
+    finalize_model_grads(model, None, **kwargs)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import ray
 import torch
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from megatron_rollout import device
 from megatron_rollout.engine.parallel import init_megatron, second_layout
 from megatron_rollout.process import fault_point, span
+from megatron_rollout.refit.tensors import combined
 from megatron_rollout.types import RolloutSpec
 from megatron_rollout.worker import RolloutWorker
 from trainer_hooks.cells.health import CellTimeouts
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from megatron_rollout.engine.memory import WeightMemory
     from trainer_hooks.training.rank import TrainerRank
 
-T = TypeVar("T")
 #: A cell's data, in a list of one reference (see `TrainGroup.split`).
 Shard = list[Any]
 
@@ -45,8 +45,7 @@ def _as_training() -> Iterator[None]:
     from megatron.core.inference.utils import InferenceMode
 
     serving = InferenceMode.is_active()
-    if serving:
-        InferenceMode.unset_active()
+    InferenceMode.unset_active()
     try:
         yield
     finally:
@@ -97,7 +96,7 @@ class TrainerWorker(CellRank, RolloutWorker):
         turns, generating, generation = RolloutWorker.beat(self)
         return (progress + turns, activity, phase) if phase else (progress + turns, generating, generation)
 
-    def in_order(self, work: Callable[[], T]) -> T:
+    def in_order[T](self, work: Callable[[], T]) -> T:
         """In the trainer's thread, with its weights in their place. The caller's `ray.get` has the deadline."""
 
         def with_weights() -> T:
@@ -181,16 +180,8 @@ class TrainerWorker(CellRank, RolloutWorker):
     @at_work("train")
     def train(self, number: int, step: Step, shard: Shard, objective: str = "policy") -> dict[str, float] | None:
         """One optimizer step in attempt `number`, if the cells agree on it: its metrics, None if it was discarded."""
-
-        def work() -> dict[str, float]:
-            try:
-                return self._step(step, shard, objective)
-            except BaseException:
-                self.trainer.discard()
-                raise
-
         with _as_training():
-            return self.attempt(number, work)
+            return self.attempt(number, lambda: self._step(step, shard, objective))
 
     def _step(self, step: Step, shard: Shard, objective: str) -> dict[str, float]:
         trainer, data = self.trainer, self._fetch(shard)
@@ -248,7 +239,7 @@ class TrainerWorker(CellRank, RolloutWorker):
     @at_work("checkpoint")
     def checksum(self) -> str:
         """Over the whole model, independent of its layout. Collective over the cell."""
-        return self.trainer.checksum()
+        return combined(self.trainer.checksums())
 
     @at_work("checkpoint")
     def load_hf(self, directory: str) -> None:
