@@ -10,11 +10,12 @@ import hashlib
 import json
 import random
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -77,12 +78,9 @@ class Sample:
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Sample:
         """The inverse of `to_dict`; keys that are no fields become attributes. ValueError for an unknown status."""
-        names = {f.name for f in fields(cls)}
-        known = {name: value for name, value in data.items() if name in names}
-        known["status"] = cls.Status(known.get("status", cls.Status.PENDING))
-        sample = cls(**known)
-        for name in data.keys() - names:
-            setattr(sample, name, data[name])
+        sample = cls()
+        vars(sample).update(data)
+        sample.status = cls.Status(sample.status)
         return sample
 
 
@@ -156,25 +154,17 @@ class PromptData:
         self._content = content.hexdigest()[:16]
         if not self.prompts:
             raise ValueError(f"{option} {path}: there is no prompt in it")
-        self._epoch = 0
-        self._position = 0
         self._samples = 0
-        self._groups = 0
-        self._order = self._epoch_order()
-
-    def __len__(self) -> int:
-        """Prompts of an epoch."""
-        return len(self.prompts)
+        self._groups = 0  # prompts that were handed out, in all epochs
 
     def next_batch(self, prompts: int) -> list[Sample]:
         """The next `prompts` groups, the samples of one prompt together. An epoch's end may fall inside a batch."""
         samples: list[Sample] = []
         for _ in range(prompts):
-            if self._position == len(self._order):
-                self._epoch, self._position = self._epoch + 1, 0
-                self._order = self._epoch_order()
-            prompt = self.prompts[self._order[self._position]]
-            self._position += 1
+            epoch, position = divmod(self._groups, len(self.prompts))
+            if self.shuffle:
+                position = _shuffled(len(self.prompts), f"{self.seed}/{epoch}")[position]
+            prompt = self.prompts[position]
             for _ in range(self.n_samples_per_prompt):
                 samples.append(prompt.sample(self._samples, self._groups))
                 self._samples += 1
@@ -187,14 +177,7 @@ class PromptData:
 
     def state_dict(self) -> dict[str, Any]:
         """Where the next batch begins, and of what: JSON values only."""
-        return {
-            "epoch": self._epoch,
-            "position": self._position,
-            "samples": self._samples,
-            "groups": self._groups,
-            "day": self.day.isoformat(),
-            **self._identity(),
-        }
+        return {"samples": self._samples, "groups": self._groups, "day": self.day.isoformat(), **self._identity()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on exactly where `state` was taken; `n_samples_per_prompt` may have changed.
@@ -210,21 +193,20 @@ class PromptData:
         ]
         if problems:
             raise ValueError("; ".join(problems))
-        self._epoch, self._position = state["epoch"], state["position"]
         self._samples, self._groups = state["samples"], state["groups"]
-        self._order = self._epoch_order()
 
     def _identity(self) -> dict[str, Any]:
         """All that the sequence of prompts depends on: the file's records, whatever a chat template makes of them, and the
         seed where it matters."""
-        identity = {"prompts": f"{len(self)} prompts", "content": self._content, "shuffle": self.shuffle}
+        identity = {"prompts": f"{len(self.prompts)} prompts", "content": self._content, "shuffle": self.shuffle}
         return {**identity, "seed": self.seed} if self.shuffle else identity
 
-    def _epoch_order(self) -> list[int]:
-        order = list(range(len(self.prompts)))
-        if self.shuffle:
-            random.Random(f"{self.seed}/{self._epoch}").shuffle(order)
-        return order
+
+@lru_cache(maxsize=1)  # the present epoch's
+def _shuffled(size: int, seed: str) -> list[int]:
+    order = list(range(size))
+    random.Random(seed).shuffle(order)
+    return order
 
 
 def prompt_ids(tokenizer: Any, prompt: str | list[int]) -> list[int]:
@@ -257,10 +239,7 @@ def read_records(path: str | Path, option: str) -> list[tuple[str, dict[str, Any
     Raises OSError for a file that cannot be read, ValueError for a line that is not one JSON object in UTF-8.
     """
     path, part = split_slice(path)
-    return [(where, _record(where, line)) for where, line in _lines(path, option) if line.strip()][part]
-
-
-def _lines(path: str, option: str) -> Iterator[tuple[str, bytes]]:
+    records = []
     try:
         with open(path, "rb") as file:
             for number, line in enumerate(file, 1):
@@ -269,9 +248,12 @@ def _lines(path: str, option: str) -> Iterator[tuple[str, bytes]]:
                     for begins, kind in _OTHERS.items():
                         if line.startswith(begins):
                             raise ValueError(f"{option} {path} is {kind}: JSON Lines are needed, one object a line")
-                yield f"{option} {path}, line {number}", line
+                if line.strip():
+                    where = f"{option} {path}, line {number}"
+                    records.append((where, _record(where, line)))
     except OSError as error:
         raise type(error)(f"{option} {path}: {error.strerror}") from error
+    return records[part]
 
 
 def _record(where: str, line: bytes) -> dict[str, Any]:
