@@ -48,7 +48,7 @@ class Report:
             whole, newline, _ = self.path.read_text().rpartition("\n")  # a driver that died may leave half a line
             self.path.write_text(whole + newline)
             for row in map(json.loads, whole.splitlines()):
-                (self.evaluations if "eval/reward" in row else self.rows).append(row)
+                self._keep(row)
         if not append:
             set_aside(self.directory / "samples")
         self._row: dict[str, Any] = {}
@@ -133,24 +133,29 @@ class Report:
         seconds = time.monotonic() - self._started
         row |= {"weight_version": version, "seconds/total": seconds}
         row["tokens_per_s"] = tokens / max(row.get("seconds/generate", seconds), 1e-9)
-        self.rows = [r for r in self.rows if r["rollout_id"] < row["rollout_id"]] + [row]  # it may go back
         self._write(row)
         info = f"reward {row.get('rollout/reward', 0):.3f}  {row['tokens_per_s']:.0f} tokens/s"
         info += f"  cells {row['cells/trainer']}+{row['cells/rollout']}"
-        self._bar.update(self._task, advance=1, info=info)
+        self._bar.update(self._task, completed=row["rollout_id"] + 1, info=info)
         self._row = {}
         return float(row["tokens_per_s"])
 
     def evaluation(self, rollout_id: int, metrics: dict[str, float]) -> None:
-        row = {"rollout_id": rollout_id, **metrics}
-        self.evaluations = [r for r in self.evaluations if r["rollout_id"] < rollout_id] + [row]
-        self._write(row)
+        self._write({"rollout_id": rollout_id, **metrics})
         self.note(f"evaluation before rollout {rollout_id}: reward {metrics['eval/reward']:.3f} on held-out prompts")
 
     def note(self, text: str) -> None:
         self.console.print(text, highlight=False)
 
+    def _keep(self, row: dict[str, Any]) -> None:
+        """For the summary, in the place of all from its rollout on: a run may go back."""
+        rows = self.evaluations if "eval/reward" in row else self.rows
+        while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
+            rows.pop()
+        rows.append(row)
+
     def _write(self, row: dict[str, Any]) -> None:
+        self._keep(row)
         with open(self.path, "a") as file:
             file.write(json.dumps(row, allow_nan=False, default=float) + "\n")
 
