@@ -16,7 +16,7 @@ from megatron_rollout.engine.weights import hf_shapes
 from megatron_rollout.sharding import forward_flops
 from trainer_hooks.trainer.__main__ import main
 from trainer_hooks.trainer.options import build_parser, parse_args, validate
-from trainer_hooks.trainer.setup import add_dimensions, read_prompts, read_tokenizer, train_spec
+from trainer_hooks.trainer.setup import add_dimensions, prepare, read_prompts, read_tokenizer, train_spec
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 BACKEND = ["--rollout-backend", "megatron"]
@@ -267,6 +267,21 @@ def test_a_checkpoint_of_other_prompts_is_refused(
         "--output-dir", str(tmp_path / "out"), "--load", str(tmp_path / "saved"),
     )  # fmt: skip
     assert "--load" in line and "7 prompts" in line and "--prompt-data" in line
+
+
+def test_samples_of_an_earlier_run_are_kept_where_another_one_is_loaded(
+    checkpoint: Path, prompts: Path, tmp_path: Path
+) -> None:
+    options = [*BACKEND, "--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts), "--rm-type", "exact_match"]
+    options += ["--output-dir", str(tmp_path / "out")]
+    job = prepare(parse_args(options))
+    job.open.close()
+    (tmp_path / "out" / "samples").mkdir()
+    (tmp_path / "saved" / "rollout-0000003").mkdir(parents=True)
+    state = {"run": "another", "shards": "TP 1, PP 1 and 1 ranks", "data": job.prompts.state_dict()}
+    (tmp_path / "saved" / "rollout-0000003" / "run.json").write_text(json.dumps(state))
+    prepare(parse_args([*options, "--load", str(tmp_path / "saved")])).open.close()
+    assert [path.name for path in (tmp_path / "out").glob("samples*")] == ["samples.1"]
 
 
 def test_flops_are_counted_from_the_checkpoints_dimensions(checkpoint: Path) -> None:

@@ -26,12 +26,12 @@ def test_a_resumed_run_reports_all_of_it(tmp_path: Path) -> None:
     rollouts(first, range(3))
     with open(first.path, "a") as file:
         file.write('{"rollout_id": 3, "half')
-    second = Report(str(tmp_path), 4, append=True)
+    second = Report(str(tmp_path), 4)
     rollouts(second, range(2, 4))  # the checkpoint was older than the end
     assert [row["rollout_id"] for row in second.rows] == [0, 1, 2, 3]
     assert [json.loads(line)["rollout_id"] for line in second.path.read_text().splitlines()] == [0, 1, 2, 2, 3]
     assert second._bar.tasks[0].completed == 4
-    assert Report(str(tmp_path), 4, append=True).rows == second.rows, "what was done twice counts once"
+    assert Report(str(tmp_path), 4).rows == second.rows, "what was done twice counts once"
 
 
 def test_an_earlier_run_is_kept(tmp_path: Path) -> None:

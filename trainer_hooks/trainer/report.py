@@ -19,7 +19,6 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from megatron_rollout.cell import RolloutCell, get
-from megatron_rollout.directories import set_aside
 from megatron_rollout.process import Span, span, take_spans
 from trainer_hooks.cells.health import first_line
 
@@ -34,23 +33,21 @@ _PHASES = ("generate", "convert", "freeze", "train", "refit")
 
 
 class Report:
-    """metrics.jsonl gets one line a rollout (`rollout_id`, metrics, `seconds/<phase>`) and one an evaluation. append: the
-    run goes on that left it there."""
+    """metrics.jsonl gets one line a rollout (`rollout_id`, metrics, `seconds/<phase>`) and one an evaluation. One that
+    is there is of this run, which goes on (see `setup.prepare`)."""
 
-    def __init__(self, output_dir: str, total: int, *, append: bool = False) -> None:
+    def __init__(self, output_dir: str, total: int) -> None:
         self.directory = Path(output_dir)
         self.directory.mkdir(parents=True, exist_ok=True)
         self.path = self.directory / "metrics.jsonl"
         self.console = Console(stderr=True)
         self.rows: list[dict[str, Any]] = []
         self.evaluations: list[dict[str, Any]] = []
-        if append and self.path.exists():
+        if self.path.exists():
             whole, newline, _ = self.path.read_text().rpartition("\n")  # a driver that died may leave half a line
             self.path.write_text(whole + newline)
             for row in map(json.loads, whole.splitlines()):
                 self._keep(row)
-        if not append:
-            set_aside(self.directory / "samples")
         self._row: dict[str, Any] = {}
         self._started = time.monotonic()
         self._bar = Progress(

@@ -62,7 +62,7 @@ def prepare(args: argparse.Namespace) -> Job:
         check_types(args, prompts.prompts)
         rewards = opened.enter_context(closing(RewardProcess(args)))
         if not goes_on(args):
-            for name in ("events.jsonl", "metrics.jsonl", "run.png", "timeline.json", "error.log"):
+            for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup, opened.pop_all())
 
