@@ -30,7 +30,7 @@ def test_a_resumed_run_reports_all_of_it(tmp_path: Path) -> None:
     rollouts(second, range(2, 4))  # the checkpoint was older than the end
     assert [row["rollout_id"] for row in second.rows] == [0, 1, 2, 3]
     assert [json.loads(line)["rollout_id"] for line in second.path.read_text().splitlines()] == [0, 1, 2, 2, 3]
-    assert second._bar.tasks[0].completed == 4
+    assert second.bar.tasks[0].completed == 4
     assert Report(str(tmp_path), 4).rows == second.rows, "what was done twice counts once"
 
 

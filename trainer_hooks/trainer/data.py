@@ -31,7 +31,7 @@ class Sample:
     """A prompt and, once generated, its response.
 
     index: unique in the run. group_index: shared by the samples of one prompt.
-    prompt: text, token ids, or a conversation. label: what the reward compares the response with.
+    prompt: text, after the chat template. label: what the reward compares the response with.
     tokens: prompt and response. response_length: how many of them, at the end, are the response.
     loss_mask, rollout_log_probs: [response_length].
     rollout_routed_experts: the experts that each token but the last went through, int32 [tokens - 1, layers, k] in base64
@@ -55,7 +55,7 @@ class Sample:
 
     group_index: int = 0
     index: int = 0
-    prompt: str | list[Any] = ""
+    prompt: str = ""
     tokens: list[int] = field(default_factory=list)
     response: str = ""
     response_length: int = 0
@@ -209,9 +209,9 @@ def _shuffled(size: int, seed: str) -> list[int]:
     return order
 
 
-def prompt_ids(tokenizer: Any, prompt: str | list[int]) -> list[int]:
+def prompt_ids(tokenizer: Any, prompt: str) -> list[int]:
     """A prompt's tokens; a chat template has written the special ones."""
-    return list(tokenizer(prompt, add_special_tokens=False)["input_ids"] if isinstance(prompt, str) else prompt)
+    return list(tokenizer(prompt, add_special_tokens=False)["input_ids"])
 
 
 def response_text(tokenizer: Any, ids: Sequence[int]) -> str:

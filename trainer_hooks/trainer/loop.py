@@ -28,7 +28,8 @@ from trainer_hooks.trainer.setup import Job
 def run(job: Job) -> int:
     """Run the job to its end; the exit status."""
     args = job.args
-    with job.open, Report(args.output_dir, args.num_rollout) as report:
+    report = Report(args.output_dir, args.num_rollout)
+    with job.open, report.bar:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout cells; starting")
         try:
             with Runtime(args) as runtime:

@@ -34,7 +34,7 @@ _PHASES = ("generate", "convert", "freeze", "train", "refit")
 
 class Report:
     """metrics.jsonl gets one line a rollout (`rollout_id`, metrics, `seconds/<phase>`) and one an evaluation. One that
-    is there is of this run, which goes on (see `setup.prepare`)."""
+    is there is of this run, which goes on (see `setup.prepare`). bar: shown inside its `with`."""
 
     def __init__(self, output_dir: str, total: int) -> None:
         self.directory = Path(output_dir)
@@ -50,7 +50,7 @@ class Report:
                 self._keep(row)
         self._row: dict[str, Any] = {}
         self._started = time.monotonic()
-        self._bar = Progress(
+        self.bar = Progress(
             TextColumn("{task.description}"),
             BarColumn(),
             TextColumn("{task.completed}/{task.total}"),
@@ -60,14 +60,7 @@ class Report:
             disable=not sys.stderr.isatty(),
             transient=True,
         )
-        self._task = self._bar.add_task("start", total=total, info="")
-
-    def __enter__(self) -> Report:
-        self._bar.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._bar.stop()
+        self._task = self.bar.add_task("start", total=total, info="")
 
     def begin(self, rollout_id: int, *, live_cells: tuple[int, int]) -> None:
         """Start a rollout's row. live_cells: (trainer, rollout)."""
@@ -77,24 +70,19 @@ class Report:
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Time a phase into `seconds/<name>` and show it in the bar."""
-        self._bar.update(self._task, description=name)
+        self.bar.update(self._task, description=name)
         start = time.monotonic()
-        try:
-            with span("loop", name):
-                yield
-        finally:
-            key = f"seconds/{name}"
-            self._row[key] = self._row.get(key, 0.0) + time.monotonic() - start
+        with span("loop", name):
+            yield
+        self._row[f"seconds/{name}"] = time.monotonic() - start
 
-    def add(self, metrics: dict[str, Any]) -> None:
-        self._row.update({k: v for k, v in metrics.items() if isinstance(v, int | float)})
+    def add(self, metrics: Mapping[str, float]) -> None:
+        self._row.update(metrics)
 
-    def add_steps(self, steps: Sequence[Mapping[str, Any]]) -> None:
+    def add_steps(self, steps: Sequence[Mapping[str, float]]) -> None:
         """Metrics of the rollout's optimizer steps, each as its mean over them, under `train/`."""
-        for name in {name: None for step in steps for name in step}:
-            values = [step[name] for step in steps if isinstance(step.get(name), int | float)]
-            if values:
-                self._row[f"train/{name}"] = sum(values) / len(values)
+        for name in steps[0]:
+            self._row[f"train/{name}"] = sum(step[name] for step in steps) / len(steps)
 
     def samples(self, rollout_id: int, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
         """Write samples/ROLLOUT.jsonl, a line a sample, for the run's page. data: the batch with its advantages."""
@@ -108,7 +96,7 @@ class Report:
                 row = rows[sample.index]
                 line = {
                     "index": sample.index,
-                    "prompt": _shortened(_text(sample.prompt), longest),
+                    "prompt": _shortened(str(sample.prompt), longest),
                     "response": _shortened(sample.response, longest),
                     "label": sample.label,
                     "reward": data["raw_reward"][row],
@@ -133,7 +121,7 @@ class Report:
         self._write(row)
         info = f"reward {row.get('rollout/reward', 0):.3f}  {row['tokens_per_s']:.0f} tokens/s"
         info += f"  cells {row['cells/trainer']}+{row['cells/rollout']}"
-        self._bar.update(self._task, completed=row["rollout_id"] + 1, info=info)
+        self.bar.update(self._task, completed=row["rollout_id"] + 1, info=info)
         self._row = {}
         return float(row["tokens_per_s"])
 
@@ -169,8 +157,8 @@ class Report:
         shown += [name for name in _OF_A_CRITIC if name in self.rows[-1]]
         for name in shown:
             table.add_row(name, *(f"{self.rows[i].get(name, float('nan')):.4g}" for i in (0, -1)))
-        for first, last in [(self.evaluations[0], self.evaluations[-1])] if self.evaluations else []:
-            table.add_row("eval/reward", f"{first['eval/reward']:.3f}", f"{last['eval/reward']:.3f}")
+        if self.evaluations:
+            table.add_row("eval/reward", *(f"{self.evaluations[i]['eval/reward']:.3f}" for i in (0, -1)))
         total = sum(r["seconds/total"] for r in self.rows)
         for phase in _PHASES:
             spent = sum(r.get(f"seconds/{phase}", 0.0) for r in self.rows)
@@ -180,12 +168,10 @@ class Report:
 
     def plot(self) -> Path:
         """Reward, loss, train-vs-rollout logprob difference and phase times over the rollouts, as a PNG."""
-        import matplotlib
+        from matplotlib.figure import Figure
 
-        matplotlib.use("Agg")
-        import matplotlib.pyplot as plt
-
-        figure, axes = plt.subplots(2, 2, figsize=(11, 7), layout="constrained")
+        figure = Figure(figsize=(11, 7), layout="constrained")
+        axes = figure.subplots(2, 2)
         x = [r["rollout_id"] for r in self.rows]
         panels = [
             (axes[0, 0], "rollout/reward", "mean reward of the rollout"),
@@ -197,12 +183,8 @@ class Report:
             axis.set(title=title, xlabel="rollout")
             axis.grid(alpha=0.3)
         if self.evaluations:
-            axes[0, 0].plot(
-                [e["rollout_id"] - 0.5 for e in self.evaluations],
-                [e["eval/reward"] for e in self.evaluations],
-                "o--",
-                label="held-out, greedy",
-            )
+            before = [e["rollout_id"] - 0.5 for e in self.evaluations]
+            axes[0, 0].plot(before, [e["eval/reward"] for e in self.evaluations], "o--", label="held-out, greedy")
             axes[0, 0].legend()
         seconds = [[r.get(f"seconds/{p}", 0.0) for r in self.rows] for p in _PHASES]
         axes[1, 1].stackplot(x, seconds, labels=_PHASES)
@@ -210,15 +192,7 @@ class Report:
         axes[1, 1].legend(loc="upper right", fontsize="small")
         path = self.directory / "run.png"
         figure.savefig(path, dpi=110)
-        plt.close(figure)
         return path
-
-
-def _text(prompt: str | list[Any]) -> str:
-    """A conversation as its messages, one after the other."""
-    if isinstance(prompt, list) and all(isinstance(message, dict) for message in prompt):
-        return "\n\n".join(f"{message.get('role')}: {message.get('content')}" for message in prompt)
-    return str(prompt)
 
 
 def _shortened(text: str, longest: int) -> str:
@@ -295,20 +269,10 @@ def chrome_trace(processes: Iterable[tuple[str, Sequence[Span]]]) -> dict[str, A
         events.append({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}})
         events.append({"ph": "M", "name": "process_sort_index", "pid": pid, "args": {"sort_index": pid}})
         tracks = {track: tid for tid, track in enumerate(dict.fromkeys(span.track for span in spans))}
-        events += [
-            {"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": track}}
-            for track, tid in tracks.items()
-        ]
-        events += [
-            {
-                "ph": "X",
-                "name": span.name,
-                "pid": pid,
-                "tid": tracks[span.track],
-                "ts": span.begin * 1e6,
-                "dur": (span.end - span.begin) * 1e6,
-                "args": span.details,
-            }
-            for span in spans
-        ]
+        for track, tid in tracks.items():
+            events.append({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": track}})
+        for one in spans:
+            where = {"pid": pid, "tid": tracks[one.track]}
+            when = {"ts": one.begin * 1e6, "dur": (one.end - one.begin) * 1e6}
+            events.append({"ph": "X", "name": one.name, **where, **when, "args": one.details})
     return {"traceEvents": events, "displayTimeUnit": "ms"}
