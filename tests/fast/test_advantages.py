@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from argparse import Namespace
 
 import pytest
 import torch
@@ -14,8 +14,6 @@ from trainer_hooks.training.advantages import (
     compute_advantages,
     explained_variance,
     gae,
-    group_ids,
-    group_statistics,
     grpo_rewards,
     token_rewards,
     whiten,
@@ -48,7 +46,7 @@ def plain_gae(rewards, values, mask, gamma, lambd):
 
 def test_s09_a_rollout_of_several_segments_counts_once():
     rewards, rollouts = [1.0, 0.0, 0.0, 0.0], ["A", "B", "B", "B"]
-    got = grpo_rewards(rewards, rollouts, group_ids([4]), std_normalization=False)
+    got = grpo_rewards(rewards, rollouts, [0] * 4, std_normalization=False)
     assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # the mean is 0.5 (two rollouts), not 0.25
     normalised = grpo_rewards(rewards, rollouts, [0] * 4)
     torch.testing.assert_close(normalised, torch.tensor([0.5, -0.5, -0.5, -0.5]).double() / (math.sqrt(0.5) + 1e-6))
@@ -68,7 +66,7 @@ def test_group_without_signal_gives_exact_zeros(rewards, std_normalization):
 @given(st.lists(st.lists(st.floats(-10, 10), min_size=1, max_size=6), max_size=5), st.booleans(), st.integers(0, 1000))
 def test_groups_equal_the_formula_and_do_not_depend_on_order(group_rewards, std_normalization, seed):
     rewards = [r for group in group_rewards for r in group]
-    groups = group_ids([len(group) for group in group_rewards])
+    groups = [i for i, group in enumerate(group_rewards) for _ in group]
     got = grpo_rewards(rewards, range(len(rewards)), groups, std_normalization=std_normalization)
     expected = []
     for group in group_rewards:
@@ -81,11 +79,6 @@ def test_groups_equal_the_formula_and_do_not_depend_on_order(group_rewards, std_
         [rewards[i] for i in order], order, [groups[i] for i in order], std_normalization=std_normalization
     )
     torch.testing.assert_close(shuffled, got[order], rtol=1e-9, atol=1e-9)
-
-
-def test_group_statistics_count_what_carries_no_signal():
-    stats = group_statistics([1, 0, 0, 1, 1, 0.5], ["a", "b", "b", "c", "d", "e"], [0, 0, 0, 1, 1, 2])
-    assert stats == {"groups_of_one": 1, "groups_without_signal": 1, "rollouts": 5, "reward_sum": 3.5}
 
 
 # --- per-token -------------------------------------------------------------------------------------------------------
@@ -148,8 +141,8 @@ def test_gae_ignores_values_under_the_mask_and_gradients_of_the_critic():
 def test_estimators(estimator):
     masks, _, values = random_samples([4, 0, 300], seed=1)
     penalties = None if estimator == "grpo" else [torch.full((len(m),), 0.1) for m in masks]
-    options: dict[str, Any] = dict(penalties=penalties, values=values, gamma=0.9, lambd=0.8)
-    advantages, returns = compute_advantages(estimator, [1.0, 2.0, -1.0], masks, **options)
+    args = Namespace(advantage_estimator=estimator, gamma=0.9, lambd=0.8)
+    advantages, returns = compute_advantages(args, [1.0, 2.0, -1.0], masks, penalties, values)
     assert [len(a) for a in advantages] == [len(r) for r in returns] == [4, 0, 300]
     last = int(masks[0].nonzero()[-1])
     expected = {

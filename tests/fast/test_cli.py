@@ -337,12 +337,14 @@ def test_the_warm_up_has_the_prompts_of_rollouts(tmp_path: Path) -> None:
     ]
     options += ["--warmup-data", str(data), "--warmup-steps", "1", "--apply-chat-template-kwargs", '{"short": true}']
     args = parse_args([*BACKEND, *options])
+    add_dimensions(args)
     prompts, _, warmup = read_prompts(args, read_tokenizer(args))
     assert [p.prompt for p in prompts.prompts] == [p.prompt for p in warmup] == ["a>", "a>"]
 
 
 def test_the_kl_is_measured_where_only_that_is_asked(checkpoint: Path) -> None:
     options = [*BACKEND, "--hf-checkpoint", str(checkpoint), "--num-steps-per-rollout", "1"]
+    options += ["--rollout-max-context-len", "16"]
     assert not train_spec(parse_args(options)).with_reference
     assert train_spec(parse_args([*options, "--use-kl-loss"])).with_reference
 

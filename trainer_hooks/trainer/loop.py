@@ -15,9 +15,11 @@ from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
-    Rollouts,
+    as_step,
     convert_samples_to_train_data,
+    evaluate,
     freeze,
+    generate,
     optimizer_steps,
     rollout_metrics,
 )
@@ -48,7 +50,6 @@ def run(job: Job) -> int:
 def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     args = job.args
-    rollouts = Rollouts(args, runtime.generation, job.rewards, job.tokenizer)
     checkpoints = Checkpoints(args, runtime, job.prompts)
     start = checkpoints.resume()
     if start:
@@ -69,10 +70,10 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
             due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
             if due and job.held_out is not None:
                 with report.phase("eval"):
-                    report.evaluation(rollout_id, rollouts.evaluate(job.held_out.all()))
+                    report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
             if ends:
                 break
-            one_rollout(job, runtime, rollouts, report, rollout_id)
+            one_rollout(job, runtime, report, rollout_id)
             checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:
@@ -84,7 +85,7 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
     runtime.log.append("run_finished", rollouts=args.num_rollout)
 
 
-def one_rollout(job: Job, runtime: Runtime, rollouts: Rollouts, report: Report, rollout_id: int) -> None:
+def one_rollout(job: Job, runtime: Runtime, report: Report, rollout_id: int) -> None:
     """One iteration. Raises NoLiveCells: the trainer's state is lost."""
     args = job.args
     runtime.begin(rollout_id)
@@ -93,7 +94,8 @@ def one_rollout(job: Job, runtime: Runtime, rollouts: Rollouts, report: Report, 
         batch = job.prompts.next_batch(args.rollout_batch_size)
         samples, tokens = runtime.kept(rollout_id), 0
         if samples is None:
-            samples = rollouts.generate(rollout_id, batch)
+            samples = batch
+            generate(job, runtime.generation, rollout_id, samples)
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)
         runtime.finish_generation()
@@ -139,16 +141,13 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
     with report.phase("warm-up"):
         for step in range(args.warmup_steps):
             chosen = order.sample(examples, size)
-            tokens = sum(len(answer) for _, answer in chosen)
             data = {
                 "tokens": [[*prompt, *answer] for prompt, answer in chosen],
                 "response_lengths": [len(answer) for _, answer in chosen],
                 "loss_masks": [[1] * len(answer) for _, answer in chosen],
-                "weights": [[1 / tokens] * len(answer) for _, answer in chosen],
-                "dynamic_global_batch_size": len(chosen),
             }
-            # negative rollout ids: before the first rollout
-            metrics = runtime.group.train_step(Step("actor", -1, step), data, objective="supervised")
+            at = Step("actor", -1, step)  # negative rollout ids: before the first rollout
+            metrics = runtime.group.train_step(at, as_step(data, per_token=True), objective="supervised")
     report.note(f"supervised warm-up done: cross entropy {metrics['loss']:.3f}")
     runtime.group.use_optimizer(rl)
     critic = runtime.groups.get("critic")

@@ -281,11 +281,6 @@ def processes(args: argparse.Namespace) -> int:
     return int(count if args.colocate else count + rollout_ranks(args) * args.num_rollout_cells)
 
 
-def context_length(args: argparse.Namespace) -> int:
-    """Prompt and response together, in tokens."""
-    return int(args.rollout_max_context_len or read_architecture(args.hf_checkpoint).max_positions)
-
-
 # -- what goes together ---------------------------------------------------------------------------------------------
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import math
 from base64 import b64decode, b64encode
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields, replace
 from itertools import chain
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -18,9 +18,8 @@ from megatron_rollout.generation import Generation
 from megatron_rollout.sharding import normalisation, plan_steps
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
-from trainer_hooks.trainer.options import context_length
-from trainer_hooks.trainer.rewards import RewardProcess
-from trainer_hooks.training.advantages import freeze_columns, group_ids, group_statistics, grpo_rewards
+from trainer_hooks.trainer.setup import Job
+from trainer_hooks.training.advantages import freeze_columns, grpo_rewards
 from trainer_hooks.training.group import ModelGroup
 from trainer_hooks.training.losses import loss_weights
 
@@ -35,100 +34,62 @@ _STATUS = {
     "error": Sample.Status.FAILED,
 }
 #: What the value loss reads; the rest of a batch stays out of the critic's shards.
-_OF_CRITIC = (
-    "tokens",
-    "response_lengths",
-    "loss_masks",
-    "total_lengths",
-    "sample_indices",
-    "rollout_ids",
-    "dynamic_global_batch_size",
-    "values",
-    "returns",
-)
+_OF_CRITIC = ("tokens", "response_lengths", "loss_masks", "sample_indices", "values", "returns")
 
 
-def sampling(args: argparse.Namespace) -> SamplingParams:
-    return SamplingParams(
-        temperature=args.rollout_temperature,
+def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequence[Sample]) -> None:
+    """Fill in responses and rewards of `samples`.
+
+    A prompt that is longer than the context is not generated: it becomes an empty, truncated sample of reward 0,
+    which the metrics count. Raises GenerationFailed if too many samples failed; RewardError.
+    """
+    args, greedy = job.args, rollout_id == _EVAL
+    params = SamplingParams(
+        temperature=0.0 if greedy else args.rollout_temperature,
         top_p=args.rollout_top_p,
         top_k=args.rollout_top_k,
         max_new_tokens=args.rollout_max_response_len,
         stop=tuple(args.rollout_stop),
         stop_token_ids=tuple(args.rollout_stop_token_ids),
     )
+    requests, waiting = [], []
+    for sample in samples:
+        prompt = prompt_ids(job.tokenizer, sample.prompt)
+        if len(prompt) > args.rollout_max_context_len:
+            sample.tokens = prompt[: args.rollout_max_context_len]
+            sample.reward, sample.status = 0.0, Sample.Status.TRUNCATED
+            continue
+        sampling = replace(params, seed=sample_seed(args.rollout_seed, rollout_id, sample.index))
+        group = None if greedy else str(sample.group_index)
+        requests.append(GenerationRequest(f"{rollout_id}/{sample.index}", tuple(prompt), sampling, group))
+        waiting.append(sample)
+    outputs = generation.run(requests)
+    generation.check_failures(outputs)
+    for sample, output in zip(waiting, outputs, strict=True):
+        _fill(sample, output, job.tokenizer)
+    job.rewards.reward([s for s in waiting if s.status != Sample.Status.FAILED])
+    for sample, output in zip(waiting, outputs, strict=True):
+        if output.routed_experts is not None:
+            sample.rollout_routed_experts = b64encode(output.routed_experts).decode()
 
 
-class Rollouts:
-    """Generates and rewards samples."""
+def evaluate(job: Job, generation: Generation, samples: Sequence[Sample]) -> dict[str, float]:
+    """Mean greedy reward of held-out prompts."""
+    generate(job, generation, _EVAL, samples)
+    return {"eval/reward": sum(s.reward for s in samples) / len(samples), "eval/samples": float(len(samples))}
 
-    def __init__(
-        self, args: argparse.Namespace, generation: Generation, rewards: RewardProcess, tokenizer: Any
-    ) -> None:
-        self.args = args
-        self.generation = generation
-        self.rewards = rewards
-        self.tokenizer = tokenizer
-        self.context_length = context_length(args)
 
-    def generate(self, rollout_id: int, samples: Sequence[Sample], *, greedy: bool = False) -> list[Sample]:
-        """Fill in responses and rewards of `samples`, in place, and return them.
-
-        A prompt that is longer than the context is not generated: it becomes an empty, truncated sample of reward 0,
-        which the metrics count. Raises GenerationFailed if too many samples failed; RewardError.
-        """
-        params = sampling(self.args)
-        if greedy:
-            params = replace(params, temperature=0.0)
-        requests, waiting = [], []
-        for sample in samples:
-            prompt = prompt_ids(self.tokenizer, sample.prompt)
-            if len(prompt) > self.context_length:
-                self._too_long(sample, prompt)
-                continue
-            seed = sample_seed(self.args.rollout_seed, rollout_id, sample.index)
-            requests.append(
-                GenerationRequest(
-                    request_id=f"{rollout_id}/{sample.index}",
-                    prompt_ids=tuple(prompt),
-                    sampling=replace(params, seed=seed),
-                    group=None if greedy else str(sample.group_index),
-                )
-            )
-            waiting.append(sample)
-        outputs = self.generation.run(requests)
-        self.generation.check_failures(outputs)
-        for sample, output in zip(waiting, outputs, strict=True):
-            self._fill(sample, output)
-        self.rewards.reward([s for s in waiting if s.status != Sample.Status.FAILED])
-        for sample, output in zip(waiting, outputs, strict=True):
-            if output.routed_experts is not None:
-                sample.rollout_routed_experts = b64encode(output.routed_experts).decode()
-        return list(samples)
-
-    def evaluate(self, samples: Sequence[Sample]) -> dict[str, float]:
-        """Mean greedy reward of held-out prompts."""
-        self.generate(_EVAL, samples, greedy=True)
-        rewards = [float(s.reward or 0.0) for s in samples]
-        return {"eval/reward": sum(rewards) / max(1, len(rewards)), "eval/samples": float(len(rewards))}
-
-    def _too_long(self, sample: Sample, prompt: list[int]) -> None:
-        sample.tokens, sample.response, sample.response_length = prompt[: self.context_length], "", 0
-        sample.loss_mask, sample.rollout_log_probs, sample.weight_versions = [], [], []
-        sample.reward, sample.status = 0.0, Sample.Status.TRUNCATED
-        sample.metadata = {**sample.metadata, "prompt_too_long": len(prompt)}
-
-    def _fill(self, sample: Sample, output: GenerationOutput) -> None:
-        sample.cell = -1 if output.cell is None else output.cell
-        sample.tokens = [*output.prompt_ids, *output.output_ids]
-        sample.response_length = len(output.output_ids)
-        sample.response = response_text(self.tokenizer, output.output_ids)
-        sample.rollout_log_probs = list(output.logprobs)
-        sample.weight_versions = [list(span) for span in output.weight_versions]
-        sample.loss_mask = [1] * len(output.output_ids)
-        sample.status = _STATUS[output.finish_reason]
-        if sample.status == Sample.Status.FAILED:  # within --max-failed-fraction: nothing to learn from
-            sample.reward, sample.loss_mask = 0.0, [0] * sample.response_length
+def _fill(sample: Sample, output: GenerationOutput, tokenizer: Any) -> None:
+    sample.cell = -1 if output.cell is None else output.cell
+    sample.tokens = [*output.prompt_ids, *output.output_ids]
+    sample.response_length = len(output.output_ids)
+    sample.response = response_text(tokenizer, output.output_ids)
+    sample.rollout_log_probs = list(output.logprobs)
+    sample.weight_versions = [list(span) for span in output.weight_versions]
+    sample.loss_mask = [1] * len(output.output_ids)
+    sample.status = _STATUS[output.finish_reason]
+    if sample.status == Sample.Status.FAILED:  # within --max-failed-fraction: nothing to learn from
+        sample.reward, sample.loss_mask = 0.0, [0] * sample.response_length
 
 
 # -- samples to a batch ---------------------------------------------------------------------------------------------
@@ -141,24 +102,16 @@ def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sa
     user's own become columns of the same name.
     """
     samples = sorted(samples, key=lambda sample: sample.group_index)
-    sizes = list(Counter(sample.group_index for sample in samples).values())
-    raw = [float(s.reward or 0.0) for s in samples]
-    rollout_ids = [s.index for s in samples]
-    masks = [_loss_mask(s) for s in samples]
     data: Batch = {
         "tokens": [list(s.tokens) for s in samples],
         "response_lengths": [s.response_length for s in samples],
-        "rewards": _shaped_rewards(args, samples, raw, sizes),
-        "raw_reward": raw,
+        "rewards": _shaped_rewards(args, samples),
+        "raw_reward": [s.reward for s in samples],
         "truncated": [int(s.status == Sample.Status.TRUNCATED) for s in samples],
         "sample_indices": [s.index for s in samples],
-        "rollout_ids": rollout_ids,
-        "rollout_mask_sums": [float(sum(m)) for m in masks],
-        "loss_masks": masks,
+        "group_indices": [s.group_index for s in samples],
+        "loss_masks": [_loss_mask(s) for s in samples],
         "rollout_log_probs": [list(s.rollout_log_probs or []) for s in samples],
-        "weight_versions": [s.weight_versions for s in samples],
-        "prompt_group_sizes": sizes,
-        "total_lengths": [len(s.tokens) for s in samples],
     }
     if args.use_rollout_routing_replay:
         data["rollout_routed_experts"] = [_routed_experts(args, s) for s in samples]
@@ -190,33 +143,28 @@ def _routed_experts(args: argparse.Namespace, sample: Sample) -> np.ndarray:
     return found.reshape(shape)
 
 
-def _shaped_rewards(
-    args: argparse.Namespace, samples: Sequence[Sample], raw: list[float], sizes: Sequence[int]
-) -> list[float]:
+def _shaped_rewards(args: argparse.Namespace, samples: Sequence[Sample]) -> list[float]:
+    raw = [s.reward for s in samples]
     if args.advantage_estimator not in ("grpo", "reinforce_plus_plus_baseline"):
         return raw
     std = args.advantage_estimator == "grpo" and not args.disable_grpo_std_normalization
     # a sample that was removed, or that an engine's error ended, says nothing about its prompt: a group of its own
-    groups = [
-        -1 - i if sample.remove_sample or sample.status == Sample.Status.FAILED else group
-        for i, (sample, group) in enumerate(zip(samples, group_ids(sizes), strict=True))
-    ]
+    groups = [object() if s.remove_sample or s.status == Sample.Status.FAILED else s.group_index for s in samples]
     return grpo_rewards(raw, [s.index for s in samples], groups, std_normalization=std).tolist()
 
 
 def rollout_metrics(data: Batch) -> dict[str, float]:
     """Counts of the batch for the log: rewards, groups without signal, truncated and empty responses."""
-    groups = group_ids(data["prompt_group_sizes"])
-    counts = group_statistics(data["raw_reward"], data["rollout_ids"], groups)
-    lengths = data["response_lengths"]
-    n = max(1, len(lengths))
+    groups: dict[int, list[float]] = {}
+    for group, reward in zip(data["group_indices"], data["raw_reward"], strict=True):
+        groups.setdefault(group, []).append(reward)
     return {
-        "rollout/reward": counts["reward_sum"] / max(1, counts["rollouts"]),
-        "rollout/response_length": sum(lengths) / n,
-        "rollout/truncated": sum(data["truncated"]) / n,
-        "rollout/empty_responses": float(sum(length == 0 for length in lengths)),
-        "rollout/groups_without_signal": float(counts["groups_without_signal"]),
-        "rollout/groups_of_one": float(counts["groups_of_one"]),
+        "rollout/reward": fmean(data["raw_reward"]),
+        "rollout/response_length": fmean(data["response_lengths"]),
+        "rollout/truncated": fmean(data["truncated"]),
+        "rollout/empty_responses": float(data["response_lengths"].count(0)),
+        "rollout/groups_without_signal": float(sum(len(x) > 1 and len(set(x)) == 1 for x in groups.values())),
+        "rollout/groups_of_one": float(sum(len(x) == 1 for x in groups.values())),
     }
 
 
@@ -242,7 +190,7 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
         names = ["tokens", "response_lengths"]
         if "rollout_routed_experts" in data and not reference:
             names.append("rollout_routed_experts")
-        batch = {name: _rows(data[name], rows, size) for name in names}
+        batch = {name: [data[name][row] for row in rows] for name in names}
         found = group.logprobs({**batch, "dynamic_global_batch_size": len(rows)}, reference=reference)
         by_row = {row: x.tolist() for row, x in zip(rows, found, strict=True)}
         return [by_row.get(row) for row in range(size)]
@@ -256,35 +204,27 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
 
 
 def optimizer_steps(args: argparse.Namespace, data: Batch) -> Iterator[Batch]:
-    """The batch of each optimizer step of a rollout, with the per-token weights that normalise its loss globally."""
+    """The batch of each optimizer step of a rollout."""
     for rows in plan_steps(args, data):
-        counts = normalisation(data, samples=rows)
-        step = {name: _rows(column, rows, len(data["tokens"])) for name, column in data.items()}
+        step = {name: [column[row] for row in rows] for name, column in data.items()}
         if None in step.get("log_probs", ()):
             del step["log_probs"]
-        step["dynamic_global_batch_size"] = counts.num_rollouts
-        step["weights"] = [
-            w.tolist()
-            for w in loss_weights(
-                step["loss_masks"],
-                calculate_per_token_loss=args.calculate_per_token_loss,
-                global_tokens=counts.num_tokens,
-                global_rollouts=counts.num_rollouts,
-                rollout_mask_sums=counts.rollout_mask_sums,
-            )
-        ]
-        yield step
-
-
-def _rows(column: Any, rows: Sequence[int], size: int) -> Any:
-    if isinstance(column, list) and len(column) == size:
-        return [column[i] for i in rows]
-    return column
+        yield as_step(step, per_token=args.calculate_per_token_loss)
 
 
 def value_batch(data: Batch) -> Batch:
     """The critic's part of a step. The value loss is the mean over the step's tokens, however the policy's is taken."""
-    batch = {name: data[name] for name in _OF_CRITIC if name in data}
-    tokens = float(sum(map(sum, data["loss_masks"])))
-    weights = loss_weights(data["loss_masks"], calculate_per_token_loss=True, global_tokens=tokens)
-    return {**batch, "weights": [w.tolist() for w in weights]}
+    return as_step({name: data[name] for name in _OF_CRITIC}, per_token=True)
+
+
+def as_step(data: Batch, *, per_token: bool) -> Batch:
+    """All of `data` as one optimizer step, with the per-token weights that normalise its loss globally."""
+    counts = normalisation(data)
+    weights = loss_weights(
+        data["loss_masks"],
+        calculate_per_token_loss=per_token,
+        global_tokens=counts.num_tokens,
+        global_rollouts=counts.num_rollouts,
+        rollout_mask_sums=counts.rollout_mask_sums,
+    )
+    return {**data, "weights": [w.tolist() for w in weights], "dynamic_global_batch_size": counts.num_rollouts}

@@ -18,7 +18,7 @@ from megatron_rollout.engine.architecture import read_architecture
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.checkpoint import check_checkpoints, first_day, goes_on
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
-from trainer_hooks.trainer.options import context_length, model_problems, processes, rollout_ranks, validate
+from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.tiny_checkpoint import PPO_RECIPE, RECIPE, make_task
 from trainer_hooks.training.group import OptimizerSpec, TrainSpec
@@ -189,13 +189,14 @@ def check_cells(args: argparse.Namespace) -> None:
 
 
 def add_dimensions(args: argparse.Namespace) -> None:
-    """The model's, under Megatron's names for them: what `--balance-by flops` computes with."""
+    """The model's, under Megatron's names for them: what `--balance-by flops` computes with. And its context."""
     model = read_architecture(args.hf_checkpoint)
     args.num_layers, args.hidden_size, args.ffn_hidden_size = model.num_layers, model.hidden_size, model.active_ffn_size
     args.num_attention_heads, args.num_query_groups = model.num_heads, model.num_kv_heads
     args.kv_channels, args.vocab_size = model.head_dim, model.vocab_size
     args.moe_router_topk = model.experts.chosen if model.experts else 0
     args.group_query_attention = args.swiglu = True
+    args.rollout_max_context_len = args.rollout_max_context_len or model.max_positions
 
 
 def read_tokenizer(args: argparse.Namespace) -> Any:
@@ -234,7 +235,7 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
         raise ValueError(
             f"--hf-checkpoint {args.hf_checkpoint}: its tokenizer is missing or makes no tokens of a prompt"
         )
-    if (limit := context_length(args)) < first and all(limit < length for length in lengths):
+    if (limit := args.rollout_max_context_len) < first and all(limit < length for length in lengths):
         raise ValueError(f"--prompt-data {args.prompt_data}: every prompt is longer than the context of {limit} tokens")
     held_out = read(args.eval_prompt_data, "--eval-prompt-data") if args.eval_prompt_data else None
     warms_up = args.warmup_data and args.warmup_steps and args.num_rollout
@@ -252,7 +253,7 @@ def train_spec(args: argparse.Namespace) -> TrainSpec:
         pp=args.pipeline_model_parallel_size,
         cp=args.context_parallel_size,
         dtype=_dtype(args),
-        max_sequence_length=context_length(args) + 1,
+        max_sequence_length=args.rollout_max_context_len + 1,
         with_reference=args.use_kl_loss or args.kl_loss_coef > 0 or args.kl_coef > 0,
         temperature=args.rollout_temperature,
         loss=PolicyLossConfig(**_same_names(PolicyLossConfig, args)),
@@ -285,7 +286,7 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
     """The rollout side's. Raises ConfigError."""
     engine = EngineConfig.for_device(
         "cuda" if on_gpu() else "cpu",
-        max_sequence_length=context_length(args),
+        max_sequence_length=args.rollout_max_context_len,
         kv_cache_management_mode=args.rollout_kv_mode,
         enable_prefix_caching=args.rollout_prefix_cache,
         attention_backend=args.rollout_attention_backend,

@@ -25,21 +25,6 @@ ADVANTAGE_ESTIMATORS = ("grpo", "reinforce_plus_plus", "reinforce_plus_plus_base
 # --- rewards of a group ----------------------------------------------------------------------------------------------
 
 
-def group_ids(prompt_group_sizes: Sequence[int]) -> list[int]:
-    """Group of each sample, from the number of samples of each prompt (samples of a prompt are contiguous)."""
-    return [group for group, size in enumerate(prompt_group_sizes) for _ in range(size)]
-
-
-def _groups(
-    rewards: Sequence[float], rollout_ids: Sequence[Hashable], groups: Sequence[Hashable]
-) -> dict[Hashable, dict[Hashable, float]]:
-    """group → rollout → mean reward of its segments, which is exact where they are equal."""
-    segments: dict[Hashable, dict[Hashable, list[float]]] = {}
-    for reward, rollout, group in zip(rewards, rollout_ids, groups, strict=True):
-        segments.setdefault(group, {}).setdefault(rollout, []).append(float(reward))
-    return {group: {rollout: mean(own) for rollout, own in members.items()} for group, members in segments.items()}
-
-
 def grpo_rewards(
     rewards: Sequence[float],
     rollout_ids: Sequence[Hashable],
@@ -55,33 +40,19 @@ def grpo_rewards(
     their own: each keeps its own, and the rollout counts once, by their mean. A group of one rollout and a group of equal
     ones give exact zeros.
     """
-    scale: dict[Hashable, tuple[float, float]] = {}  # rollout → (what is subtracted, what it is divided by)
-    for members in _groups(rewards, rollout_ids, groups).values():
-        x = torch.tensor(list(members.values()), dtype=torch.float64)
+    segments: dict[Hashable, dict[Hashable, list[float]]] = {}  # group → rollout → rewards
+    for reward, rollout, group in zip(rewards, rollout_ids, groups, strict=True):
+        segments.setdefault(group, {}).setdefault(rollout, []).append(float(reward))
+    means, divisors = {}, {}
+    for group, rollouts in segments.items():
+        x = torch.tensor([mean(own) for own in rollouts.values()], dtype=torch.float64)  # exact where they are equal
+        means[group] = float(x.mean())
         if bool((x == x[0]).all()):  # also a group of one: no std, and no rounding residue to blow up by 1 / eps
-            divisor = math.inf
+            divisors[group] = math.inf
         else:
-            divisor = float(x.std()) + eps if std_normalization else 1.0
-        scale.update(dict.fromkeys(members, (float(x.mean()), divisor)))
-    relative = [
-        (float(reward) - scale[rollout][0]) / scale[rollout][1]
-        for reward, rollout in zip(rewards, rollout_ids, strict=True)
-    ]
+            divisors[group] = float(x.std()) + eps if std_normalization else 1.0
+    relative = [(float(r) - means[group]) / divisors[group] for r, group in zip(rewards, groups, strict=True)]
     return torch.tensor(relative, dtype=torch.float64)
-
-
-def group_statistics(
-    rewards: Sequence[float], rollout_ids: Sequence[Hashable], groups: Sequence[Hashable]
-) -> dict[str, float]:
-    """Counts for the metrics: groups_of_one, groups_without_signal (equal rewards, more than one rollout),
-    rollouts, reward_sum (over rollouts)."""
-    found = [list(members.values()) for members in _groups(rewards, rollout_ids, groups).values()]
-    return {
-        "groups_of_one": sum(len(x) == 1 for x in found),
-        "groups_without_signal": sum(len(x) > 1 and len(set(x)) == 1 for x in found),
-        "rollouts": sum(len(x) for x in found),
-        "reward_sum": math.fsum(r for x in found for r in x),
-    }
 
 
 # --- per-token rewards, returns, advantages --------------------------------------------------------------------------
@@ -131,14 +102,11 @@ def gae(
 
 
 def compute_advantages(
-    estimator: str,
+    args: argparse.Namespace,
     rewards: Sequence[float],
     loss_masks: Sequence[Tensor],
-    *,
-    penalties: Sequence[Tensor] | None = None,
-    values: Sequence[Tensor] = (),
-    gamma: float = 1.0,
-    lambd: float = 1.0,
+    penalties: Sequence[Tensor] | None,
+    values: Sequence[Tensor],
 ) -> tuple[list[Tensor], list[Tensor]]:
     """(advantages, returns) of each sample, [R] each, by `--advantage-estimator`.
 
@@ -147,17 +115,17 @@ def compute_advantages(
     the loss). reinforce_plus_plus (Hu 2025): discounted returns of reward and penalty; …_baseline: the reward minus the
     token's own penalty. ppo: `gae`, needs values.
     """
-    if estimator == "grpo":
+    if args.advantage_estimator == "grpo":
         advantages = [torch.full(m.shape, float(r)) for m, r in zip(loss_masks, rewards, strict=True)]
         return advantages, advantages
-    if estimator == "reinforce_plus_plus_baseline":
+    if args.advantage_estimator == "reinforce_plus_plus_baseline":
         taken_off = token_rewards([0.0] * len(loss_masks), loss_masks, penalties)
         advantages = [p + float(r) for p, r in zip(taken_off, rewards, strict=True)]
         return advantages, advantages
     per_token = token_rewards(rewards, loss_masks, penalties)
-    if estimator == "reinforce_plus_plus":
-        return gae(per_token, [torch.zeros_like(r) for r in per_token], loss_masks, gamma=gamma)
-    return gae(per_token, values, loss_masks, gamma=gamma, lambd=lambd)
+    if args.advantage_estimator == "reinforce_plus_plus":
+        return gae(per_token, [torch.zeros_like(r) for r in per_token], loss_masks, gamma=args.gamma)
+    return gae(per_token, values, loss_masks, gamma=args.gamma, lambd=args.lambd)
 
 
 # --- over the whole batch --------------------------------------------------------------------------------------------
@@ -200,8 +168,7 @@ def freeze_columns(
         penalties = [
             args.kl_coef * approx_kl(torch.as_tensor(a), torch.as_tensor(b), args.kl_loss_type) for a, b in pairs
         ]
-    options = dict(penalties=penalties, values=old or (), gamma=args.gamma, lambd=args.lambd)
-    advantages, returns = compute_advantages(args.advantage_estimator, data["rewards"], masks, **options)
+    advantages, returns = compute_advantages(args, data["rewards"], masks, penalties, old or ())
     columns = {} if old is None else {"values": old, "returns": returns}
     columns["advantages"] = whiten(advantages, masks) if args.normalize_advantages else advantages
     metrics = {} if old is None else _value_metrics(old, returns, masks)
