@@ -12,10 +12,12 @@ import pytest
 import torch
 
 from megatron_rollout.process import InjectedFault, arm_fault
-from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
 from trainer_hooks.cells.state import CheckpointDamaged, Snapshot, read_state
 from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
+from trainer_hooks.trainer.data import Sample
+from trainer_hooks.trainer.options import parse_args
 
 
 def test_a_snapshot_is_the_state_as_it_was(tmp_path: Path) -> None:
@@ -46,7 +48,8 @@ def test_a_damaged_file_is_not_loaded(tmp_path: Path) -> None:
 class Group:
     """Stands in for a train group: one cell of one rank, whose state is a number."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: EventLog) -> None:
+        self.log, self.arbiter = log, Arbiter(log)
         self.weight, self.version = torch.zeros(4), 0
         self.alive = True
         self.fast = threading.Event()
@@ -72,28 +75,24 @@ class Run:
 
     def __init__(self, directory: Path, **options: Any) -> None:
         plain = dict(save=str(directory), load=None, output_dir=str(directory), save_interval=1, save_retain=2)
-        plain |= dict.fromkeys(("tensor_model_parallel_size", "pipeline_model_parallel_size"), 1)
-        plain |= dict(context_parallel_size=1, sequence_parallel=False, trainer_cell_size=1)
-        self.args = argparse.Namespace(**{**plain, "num_rollout": 9, "use_fault_tolerance": True, **options})
-        self.group = Group()
+        self.args = argparse.Namespace(
+            **{**vars(parse_args([])), **plain, "num_rollout": 9, "use_fault_tolerance": True, **options}
+        )
         self.log = EventLog(directory / "events.jsonl")
-        self.run = "run"
-        self.kept_from = -1
-        self.restored: list[str] = []
+        self.group: Any = Group(self.log)
         self.data = {"next": 0}
-        self.spill = SimpleNamespace(forget_through=lambda rollout_id: setattr(self, "kept_from", rollout_id + 1))
-        self.groups = {"actor": self.group}
-        self.steps: dict[str, tuple[int, int] | None] = {"actor": None}
         prompts: Any = SimpleNamespace(state_dict=lambda: dict(self.data), load_state_dict=self.data.update)
-        self.checkpoints = Checkpoints(self.args, self, prompts)  # type: ignore[arg-type]
+        self.checkpoints = Checkpoints(self.args, "run", {"actor": self.group}, prompts)
 
-    def restore(self, checkpoint: str, state: dict[str, Any]) -> None:
-        self.restored.append(checkpoint)
-        self.group.version = state["version"]
+    @property
+    def restored(self) -> list[str]:
+        return [event["checkpoint"] for event in read_events(self.log.path) if event.kind == "restored"]
 
     def rollout(self, rollout_id: int) -> None:
+        self.checkpoints.keep(rollout_id, [Sample(index=rollout_id)])
         self.group.weight += 1
-        self.group.version, self.data["next"], self.steps["actor"] = rollout_id + 1, rollout_id + 1, (rollout_id, 0)
+        self.group.version = self.data["next"] = rollout_id + 1
+        self.group.arbiter.committed["actor"] = (rollout_id, 0)
         self.checkpoints.maybe_save(rollout_id)
 
     def written(self) -> None:
@@ -111,7 +110,8 @@ def test_the_newest_are_kept_and_rollouts_from_the_oldest_of_them_on(tmp_path: P
         run.rollout(rollout_id)
         assert max(run.names(), default=-1) >= rollout_id - 1, "complete while the next rollout runs"
     assert run.names() == [3, 4], "the last one's is complete before the run ends"
-    assert run.kept_from == 4, "should checkpoint 4 be damaged, rollout 4 need not be generated again"
+    kept = [rollout_id for rollout_id in range(5) if run.checkpoints.kept(rollout_id)]
+    assert kept == [4], "should checkpoint 4 be damaged, rollout 4 need not be generated again"
     assert not list(tmp_path.glob("*.partial"))
 
 

@@ -39,7 +39,7 @@ def sample(index: int, logprob: float = -0.1) -> Sample:
 def test_what_comes_back_is_what_went_in_to_the_last_bit(tmp_path_factory: object, logprob: float) -> None:
     spill = Spill(Path(tmp_path_factory.mktemp("spill")), args())  # type: ignore[attr-defined]
     samples = [sample(0, logprob), sample(1)]
-    assert spill.write(3, samples)
+    spill.write(3, samples)
     assert spill.read(3) == samples
     assert spill.read(4) is None
 
@@ -53,7 +53,7 @@ def test_it_is_not_taken_up_by_a_run_with_other_options(tmp_path: Path) -> None:
 def test_what_json_cannot_hold_is_generated_again(tmp_path: Path) -> None:
     spill, odd = Spill(tmp_path, args()), sample(0)
     odd.metadata = {"tool": object()}
-    assert not spill.write(0, [odd])
+    spill.write(0, [odd])
     assert spill.read(0) is None
 
 

@@ -5,23 +5,23 @@ from __future__ import annotations
 import argparse
 import json
 import logging
+import math
 import os
 import shlex
 import shutil
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from copy import deepcopy
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from trainer_hooks.cells.health import death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.state import CheckpointDamaged
-from trainer_hooks.log import EventLog
 from trainer_hooks.trainer.data import PromptData, Sample
 from trainer_hooks.training.group import ModelGroup
 
@@ -37,21 +37,6 @@ class RunLost(RuntimeError):
     """The run cannot go on by itself; the message ends with the command that does."""
 
 
-class Run(Protocol):
-    """What is saved and restored of a run, see `runtime.Runtime`."""
-
-    run: str
-    group: ModelGroup
-    groups: dict[str, ModelGroup]
-    log: EventLog
-    spill: Spill
-
-    @property
-    def steps(self) -> dict[str, tuple[int, int] | None]: ...
-
-    def restore(self, checkpoint: str, state: dict[str, Any]) -> None: ...
-
-
 class Checkpoints:
     """Saves and restores the state of each role (of one cell; all hold the same), data position and weight version.
 
@@ -59,9 +44,15 @@ class Checkpoints:
     one that fails is made up for after the next rollout.
     """
 
-    def __init__(self, args: argparse.Namespace, runtime: Run, prompts: PromptData) -> None:
+    def __init__(
+        self, args: argparse.Namespace, run: str, groups: Mapping[str, ModelGroup], prompts: PromptData
+    ) -> None:
+        """run: its name in the event log. groups: its trainer cells by role."""
         self.args = args
-        self.runtime = runtime
+        self.run = run
+        self.groups = groups
+        self.actor = groups["actor"]
+        self.log = self.actor.log
         self.prompts = prompts
         self.directory = save_directory(args)
         self._thread = ThreadPoolExecutor(1, "checkpoint")  # waits for the files while the run goes on
@@ -69,6 +60,20 @@ class Checkpoints:
         self._failures = 0
         for unfinished in self.directory.glob("rollout-*.partial"):  # of a driver that died
             shutil.rmtree(unfinished)
+        self.spill = Spill(Path(args.output_dir) / "spill", args)
+        self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
+        if not self._accepted:  # what is there is another run's
+            self.spill.forget_through(math.inf)
+
+    def keep(self, rollout_id: int, samples: Sequence[Sample]) -> None:
+        """A finished rollout, before the log says that it is accepted."""
+        self._accepted.add(rollout_id)
+        if self.args.save or self.args.save_interval:
+            self.spill.write(rollout_id, samples)
+
+    def kept(self, rollout_id: int) -> list[Sample] | None:
+        """A rollout that was finished and accepted before a restore, None if it has to be generated."""
+        return self.spill.read(rollout_id) if rollout_id in self._accepted else None
 
     # -- going back ---------------------------------------------------------------------------------------------
 
@@ -104,14 +109,18 @@ class Checkpoints:
         for checkpoint in reversed(found):
             try:
                 state = _read_state(checkpoint)
-                for role, group in self.runtime.groups.items():
+                for role, group in self.groups.items():
                     group.restart_from(str(checkpoint / role), state["files"][role])
                 break
             except CheckpointDamaged as damage:
                 logger.warning("%s is left out: %s", checkpoint, first_line(damage))
                 if checkpoint == found[0]:
                     raise
-        self.runtime.restore(checkpoint.name, state)
+        self.actor.version = max(self.actor.version, state["version"])  # never back: rollout cells may hold newer ones
+        # rollouts that were accepted after it are taken from the spill; those that are not there are generated again
+        lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
+        self._accepted.difference_update(lost)
+        self.actor.arbiter.restore(checkpoint.name, state["steps"], self.actor.version, lost)
         self.prompts.load_state_dict(state["data"])
         return int(state["rollout_id"]) + 1
 
@@ -127,43 +136,42 @@ class Checkpoints:
             self._settle(wait=True)
             self._begin(rollout_id)
         while last and self._writing is not None:
-            if not self._settle(wait=True):
+            self._settle(wait=True)
+            if self._failures:
                 self._begin(rollout_id)
 
     def _begin(self, rollout_id: int) -> None:
         """Let a cell of each role copy its state and begin to write it."""
-        runtime = self.runtime
         partial = self.directory / f"rollout-{rollout_id:07d}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         began = time.monotonic()
         savings = {}
-        for role, group in runtime.groups.items():
+        for role, group in self.groups.items():
             (partial / role).mkdir(parents=True)
             savings[role] = group.begin_save(str(partial / role))
         state = {
-            "run": runtime.run,
+            "run": self.run,
             "shards": shards(self.args),
             "rollout_id": rollout_id,
-            "version": runtime.group.version,
+            "version": self.actor.version,
             "data": self.prompts.state_dict(),
-            "steps": runtime.steps,
+            "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},  # the last that stand
         }
         self._writing = self._thread.submit(self._complete, partial, state, savings, began)
 
-    def _settle(self, *, wait: bool) -> bool:
-        """Finish the checkpoint that is being written, if it is ready or `wait`. False: it failed.
+    def _settle(self, *, wait: bool) -> None:
+        """Finish the checkpoint that is being written, if it is ready or `wait`.
 
         Raises OSError, CheckpointDamaged: the third in a row, and nobody died of it.
         """
         writing = self._writing
         if writing is None or not (wait or writing.done()):
-            return True
+            return
         self._writing = None
         error = writing.exception()
         self._failures = 0 if error is None else self._failures + 1
         if error is not None and death_of(error) is None and self._failures >= _FAILURES:
             raise error
-        return error is None
 
     def _complete(
         self, partial: Path, state: dict[str, Any], savings: dict[str, Callable[[], dict[str, str]]], began: float
@@ -177,10 +185,10 @@ class Checkpoints:
             os.replace(partial, target)
         except Exception as error:  # whatever it was: the state is still there, and saved again
             shutil.rmtree(partial, ignore_errors=True)
-            self.runtime.log.append("checkpoint_failed", checkpoint=partial.stem, cause=first_line(error))
+            self.log.append("checkpoint_failed", checkpoint=partial.stem, cause=first_line(error))
             logger.warning("checkpoint %s failed: %s", partial.stem, first_line(error))
             raise
-        self.runtime.log.append(
+        self.log.append(
             "checkpoint",
             checkpoint=target.name,
             steps=state["steps"],
@@ -191,7 +199,7 @@ class Checkpoints:
         for old in found[: -self.args.save_retain]:
             shutil.rmtree(old)
         oldest = found[-self.args.save_retain :][0]  # it may have to stand in for the newest
-        self.runtime.spill.forget_through(int(oldest.name.split("-")[1]))
+        self.spill.forget_through(int(oldest.name.split("-")[1]))
 
 
 def _hint(found: list[Path]) -> str:
@@ -315,15 +323,14 @@ class Spill:
         self.directory = directory
         self._shape = {name: getattr(args, name) for name in _SHAPE}
 
-    def write(self, rollout_id: int, samples: Sequence[Sample]) -> bool:
-        """Keep a finished rollout, on disk when this returns. False if its samples cannot be kept."""
+    def write(self, rollout_id: int, samples: Sequence[Sample]) -> None:
+        """Keep a finished rollout, on disk when this returns."""
         try:
             text = "\n".join([json.dumps(self._shape), *(json.dumps(s.to_dict()) for s in samples)])
         except (TypeError, ValueError):
-            return False
+            return
         self.directory.mkdir(parents=True, exist_ok=True)
         _write(self._path(rollout_id), text)
-        return True
 
     def read(self, rollout_id: int) -> list[Sample] | None:
         """The samples of a rollout, None if it is not here or was made with other options."""

@@ -50,7 +50,7 @@ def run(job: Job) -> int:
 def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     args = job.args
-    checkpoints = Checkpoints(args, runtime, job.prompts)
+    checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
     start = checkpoints.resume()
     if start:
         left = max(0, args.num_rollout - start)
@@ -73,7 +73,7 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
                     report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
             if ends:
                 break
-            one_rollout(job, runtime, report, rollout_id)
+            one_rollout(job, runtime, checkpoints, report, rollout_id)
             checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:
@@ -85,17 +85,18 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
     runtime.log.append("run_finished", rollouts=args.num_rollout)
 
 
-def one_rollout(job: Job, runtime: Runtime, report: Report, rollout_id: int) -> None:
+def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int) -> None:
     """One iteration. Raises NoLiveCells: the trainer's state is lost."""
     args = job.args
     runtime.begin(rollout_id)
     report.begin(rollout_id, live_cells=(len(runtime.group.live), len(runtime.generation.live_cells)))
     with report.phase("generate"):
         batch = job.prompts.next_batch(args.rollout_batch_size)
-        samples, tokens = runtime.kept(rollout_id), 0
+        samples, tokens = checkpoints.kept(rollout_id), 0
         if samples is None:
             samples = batch
             generate(job, runtime.generation, rollout_id, samples)
+            checkpoints.keep(rollout_id, samples)
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)
         runtime.finish_generation()

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import groupby
@@ -29,7 +28,6 @@ from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.sync import PairResult, RolloutFleet, WeightSync, pairing
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
-from trainer_hooks.trainer.checkpoint import Spill
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.report import Profile
@@ -69,7 +67,18 @@ class Runtime:
         args = self.args
         host = self._start_ray(started)
         store = started.enter_context(closing(StoreServer(host))).address
-        self._open_log(started)
+        self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
+        first = next(self.log.recovered, None)  # a run goes on under the name that it began with
+        self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
+        self.log.append(
+            "run_started",
+            run=self.run,
+            trainer_cells=args.num_trainer_cells,
+            rollout_cells=args.num_rollout_cells,
+            resumed=args.load is not None,
+            checksums=args.check_weights,
+            colocated=args.colocate,
+        )
         timeouts = CellTimeouts(
             refit_s=args.refit_timeout,
             heartbeat_s=args.heartbeat_interval,
@@ -156,26 +165,6 @@ class Runtime:
         started.callback(ray.shutdown)
         return str(ray.util.get_node_ip_address())
 
-    def _open_log(self, started: ExitStack) -> None:
-        args, output = self.args, Path(self.args.output_dir)
-        self.spill = Spill(output / "spill", args)
-        self.log = started.enter_context(EventLog(output / "events.jsonl"))
-        self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
-        self.run = uuid.uuid4().hex[:12]
-        if first := next(self.log.recovered, None):  # it goes on, under the name that it began with
-            self.run = str(first["run"])
-        else:
-            self.spill.forget_through(math.inf)
-        self.log.append(
-            "run_started",
-            run=self.run,
-            trainer_cells=args.num_trainer_cells,
-            rollout_cells=args.num_rollout_cells,
-            resumed=args.load is not None,
-            checksums=args.check_weights,
-            colocated=args.colocate,
-        )
-
     def _place_cells(self) -> dict[str, list[list[Any]]]:
         """Where the ranks of each cell run, by role. A cell that is replaced starts in the place of the dead one."""
         args = self.args
@@ -224,11 +213,6 @@ class Runtime:
         if not args.colocate:
             started.callback(self.generation.shutdown)
         started.callback(self.generation.dispatcher.close)
-
-    @property
-    def steps(self) -> dict[str, tuple[int, int] | None]:
-        """The last step of each role that stands."""
-        return {role: self.group.arbiter.committed.get(role) for role in self.groups}
 
     def _owner(self, side: str) -> Fleet:
         """Colocated, a pair is one failure unit, the trainer cell's."""
@@ -296,9 +280,6 @@ class Runtime:
 
     def accept(self, rollout_id: int, samples: Sequence[Sample]) -> None:
         """The samples enter the batch of this rollout: each will be trained once."""
-        self._accepted.add(rollout_id)
-        if self.args.save or self.args.save_interval:
-            self.spill.write(rollout_id, samples)
         by_cell = attrgetter("cell")
         for cell, made in groupby(sorted(samples, key=by_cell), by_cell):
             self.log.append("generated", rollout_id=rollout_id, cell=cell, samples=[sample.index for sample in made])
@@ -328,10 +309,6 @@ class Runtime:
             return {
                 name: value for metrics in pool.map(step, self._learning(rollout_id)) for name, value in metrics.items()
             }
-
-    def kept(self, rollout_id: int) -> list[Sample] | None:
-        """A rollout that was finished and accepted before a restore, None if it has to be generated."""
-        return self.spill.read(rollout_id) if rollout_id in self._accepted else None
 
     def finish_generation(self) -> None:
         """Colocated: the engines make room for training until they are woken after the next refit."""
@@ -367,11 +344,3 @@ class Runtime:
             where = dict(side=side, model=model, version=self.group.version)
             for cell, checksum in checksums.items():
                 self.log.append("weights", **where, cell=cell, checksum=checksum)
-
-    def restore(self, checkpoint: str, state: Mapping[str, Any]) -> None:
-        """Take the driver's own state from a checkpoint: the weights' version, the last steps that stand. Rollouts that were
-        accepted after it are taken from the spill; those that are not there are generated again."""
-        self.group.version = max(self.group.version, state["version"])  # never back: rollout cells may hold newer ones
-        lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
-        self._accepted.difference_update(lost)
-        self.group.arbiter.restore(checkpoint, state["steps"], self.group.version, lost)
