@@ -282,7 +282,8 @@ def pairs(count: int, syncs: int = 3) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as directory:
         options = ["--rollout-backend", "megatron", "--num-trainer-cells", str(count), "--output-dir", directory]
         args = parse_args(options)
-        with prepare(args).open, Runtime(args) as runtime:
+        with prepare(args).open as started:
+            runtime = Runtime(args, started)
             runtime.refit()  # forms the groups
             one = max(_delayed_sync(runtime, [0])[0] for _ in range(syncs))
             wall, cpu = max(_delayed_sync(runtime, None) for _ in range(syncs))

@@ -66,7 +66,8 @@ def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trainer_hooks.trainer.runtime.Generation", generation)
-        with prepare(args).open, Runtime(args) as run:
+        with prepare(args).open as started:
+            run = Runtime(args, started)
             run.sync.options = {"window_bytes": 50_000}
             assert all(result.ok for result in run.refit())
             yield run

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 import traceback
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -34,8 +34,8 @@ def run(job: Job) -> int:
     with job.open, report.bar:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout cells; starting")
         try:
-            with Runtime(args) as runtime:
-                train(job, runtime, report)
+            with ExitStack() as started:
+                train(job, Runtime(args, started), report)
         except Exception as error:  # the run is over whatever it was; the whole story goes to a file
             log = Path(args.output_dir) / "error.log"
             with suppress(OSError):  # the disk may be what is full

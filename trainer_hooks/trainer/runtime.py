@@ -14,6 +14,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+import ray
+
 from megatron_rollout.cell import Threads
 from megatron_rollout.config import rollout_spec
 from megatron_rollout.device import on_gpu
@@ -25,6 +27,7 @@ from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Arbiter, Step
+from trainer_hooks.cells.rank import CONCURRENCY
 from trainer_hooks.cells.sync import PairResult, RolloutFleet, WeightSync, pairing
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
@@ -34,6 +37,7 @@ from trainer_hooks.trainer.report import Profile
 from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
 from trainer_hooks.training.group import ModelGroup, TrainSpec
+from trainer_hooks.training.worker import TrainerWorker
 from trainer_hooks.view import ControlServer, shown
 
 _OBJECT_STORE_BYTES = 256 * 2**20
@@ -41,32 +45,46 @@ _OBJECT_STORE_BYTES = 256 * 2**20
 _NOTICE_S = 60.0
 
 
-class Runtime:
-    """Context manager. `groups`, `generation`, `sync` and `log` are there inside it; on exit everything is gone."""
+def _place_cells(args: argparse.Namespace) -> Callable[[str, int], list[Any]]:
+    """Reserve the places of all ranks; returns what starts the actors of (role, cell). A cell that is replaced starts in the
+    place of the dead one."""
+    span = args.tensor_model_parallel_size * args.context_parallel_size
+    cells = {"actor": Cells(args.num_trainer_cells, args.trainer_cell_size, span)}
+    if args.use_critic:
+        cells["critic"] = cells["actor"]
+    if not args.colocate and args.rollout_backend != "sglang":
+        cells["rollout"] = Cells(args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size)
+    gpus = args.num_gpus_per_actor if on_gpu() else 0
+    places = place_cells(cells, gpus=gpus)
+    remote = ray.remote(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
+    worker = remote(TrainerWorker)
+    environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
 
-    def __init__(self, args: argparse.Namespace) -> None:
+    def make_actors(role: str, cell: int) -> list[Any]:
+        if role == "rollout" and args.rollout_backend == "sglang":
+            return [external_engine(args.rollout_external_engine_addrs[cell])]
+        ranks = [worker.options(runtime_env=environment, scheduling_strategy=place) for place in places[role][cell]]
+        return [rank.remote(threads=1, deterministic=args.deterministic) for rank in ranks]
+
+    return make_actors
+
+
+class Runtime:
+    """Starts them all. started: gets what ends each part, so that the last one ends first."""
+
+    def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
         #: trainer cells by role: "actor" (which is `group`) and, where there is one, "critic"
         self.groups: dict[str, ModelGroup] = {}
-        self.fleet: RolloutFleet
         self.tokens_per_s: float | None = None
         self.rollout_id = 0
         self.profile = Profile(args)
-
-    def __enter__(self) -> Runtime:
-        with ExitStack() as started:
-            self._start(started)
-            self._started = started.pop_all()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._started.close()
-
-    def _start(self, started: ExitStack) -> None:
-        """started: gets what ends each part, so that the last one ends first."""
-        args = self.args
-        host = self._start_ray(started)
-        store = started.enter_context(closing(StoreServer(host))).address
+        if args.ray_address:
+            start_ray(address=args.ray_address)
+        else:
+            start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
+        started.callback(ray.shutdown)
+        store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
         self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
         first = next(self.log.recovered, None)  # a run goes on under the name that it began with
         self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
@@ -79,6 +97,24 @@ class Runtime:
             checksums=args.check_weights,
             colocated=args.colocate,
         )
+        self._start_cells(store, started)
+        self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)
+        self.group.on_split = partial(self.faults.point, "split")
+        for role, group in self.groups.items():
+            group.on_heal = partial(self.faults.healing, "trainer" if role == "actor" else role)
+        self.generation.while_waiting = self.maintain
+        if args.control_port is not None:
+            started.enter_context(closing(ControlServer(args, self.faults, self.groups, self._owner, self._facts)))
+        transport = "disk" if args.rollout_backend == "sglang" else args.refit_transport
+        directory = args.update_weight_disk_dir or os.path.join(args.output_dir, "weights")
+        options: dict[str, dict[str, Any]] = {
+            "broadcast": {"stages": self.group.spec.pp},
+            "disk": {"directory": directory, "checkpoint": self.group.spec.hf_checkpoint},
+        }
+        self.sync = WeightSync(self.group, self.generation, transport, options.get(transport, {}))
+
+    def _start_cells(self, store: str, started: ExitStack) -> None:
+        args = self.args
         timeouts = CellTimeouts(
             refit_s=args.refit_timeout,
             heartbeat_s=args.heartbeat_interval,
@@ -86,20 +122,15 @@ class Runtime:
             collective_s=args.cross_cell_timeout,
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        actor, places = self._actor_class(), self._place_cells()
-
-        def make_rollouts(cell: int) -> list[Any]:
-            if args.rollout_backend == "sglang":
-                return [external_engine(args.rollout_external_engine_addrs[cell])]
-            return [actor(place) for place in places["rollout"][cell]]
-
+        make_actors = _place_cells(args)
+        make_rollouts = partial(make_actors, "rollout")
         arbiter = Arbiter(self.log)
 
         def start_trainers(spec: TrainSpec) -> ModelGroup:
             colocated = args.colocate and spec.role == "actor"
             group = ModelGroup(
                 spec,
-                lambda cell: [actor(place) for place in places[spec.role][cell]],
+                partial(make_actors, spec.role),
                 colocated=rollout_spec(rollout_config(args), args.hf_checkpoint) if colocated else None,
                 num_cells=args.num_trainer_cells,
                 args=args,
@@ -133,72 +164,6 @@ class Runtime:
             log=self.log,
         )
         started.callback(self.fleet.close)
-        self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)
-        self.group.on_split = partial(self.faults.point, "split")
-        for role, group in self.groups.items():
-            group.on_heal = partial(self.faults.healing, "trainer" if role == "actor" else role)
-        self.generation.while_waiting = self.maintain
-        if args.control_port is not None:
-            started.enter_context(closing(ControlServer(args, self.faults, self.groups, self._owner, self._facts)))
-        transport = "disk" if args.rollout_backend == "sglang" else args.refit_transport
-        directory = args.update_weight_disk_dir or os.path.join(args.output_dir, "weights")
-        options: dict[str, dict[str, Any]] = {
-            "broadcast": {"stages": self.group.spec.pp},
-            "disk": {"directory": directory, "checkpoint": self.group.spec.hf_checkpoint},
-        }
-        self.sync = WeightSync(
-            self.group,
-            self.generation,
-            transport=transport,
-            options=options.get(transport, {}),
-        )
-
-    def _start_ray(self, started: ExitStack) -> str:
-        """Returns this machine's address."""
-        import ray
-
-        args = self.args
-        if args.ray_address:
-            start_ray(address=args.ray_address)
-        else:
-            start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
-        started.callback(ray.shutdown)
-        return str(ray.util.get_node_ip_address())
-
-    def _place_cells(self) -> dict[str, list[list[Any]]]:
-        """Where the ranks of each cell run, by role. A cell that is replaced starts in the place of the dead one."""
-        args = self.args
-        trainers = Cells(
-            args.num_trainer_cells,
-            args.trainer_cell_size,
-            args.tensor_model_parallel_size * args.context_parallel_size,
-        )
-        cells = {"actor": trainers}
-        if args.use_critic:
-            cells["critic"] = trainers
-        if not args.colocate and args.rollout_backend != "sglang":
-            cells["rollout"] = Cells(
-                args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size
-            )
-        return place_cells(cells, gpus=args.num_gpus_per_actor if on_gpu() else 0)
-
-    def _actor_class(self) -> Any:
-        import ray
-
-        from trainer_hooks.cells.rank import CONCURRENCY
-        from trainer_hooks.training.worker import TrainerWorker
-
-        remote = ray.remote(
-            num_cpus=1,
-            num_gpus=self.args.num_gpus_per_actor if on_gpu() else 0,
-            max_concurrency=8,
-            max_restarts=0,
-            concurrency_groups=CONCURRENCY,
-        )(TrainerWorker)
-        environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
-        return lambda place: remote.options(runtime_env=environment, scheduling_strategy=place).remote(
-            threads=1, deterministic=self.args.deterministic
-        )
 
     def _start_generation(self, make: Callable[[int], list[Any]], started: ExitStack) -> None:
         """make(cell): its actors; colocated, those of the trainer cell."""
