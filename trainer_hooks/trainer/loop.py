@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import sys
 import traceback
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,9 +15,11 @@ from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
-    Rollouts,
+    as_step,
     convert_samples_to_train_data,
+    evaluate,
     freeze,
+    generate,
     optimizer_steps,
     rollout_metrics,
 )
@@ -28,11 +30,12 @@ from trainer_hooks.trainer.setup import Job
 def run(job: Job) -> int:
     """Run the job to its end; the exit status."""
     args = job.args
-    with job.open, Report(args.output_dir, args.num_rollout, append=args.load is not None) as report:
+    report = Report(args.output_dir, args.num_rollout)
+    with job.open, report.bar:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout cells; starting")
         try:
-            with Runtime(args) as runtime:
-                train(job, runtime, report)
+            with ExitStack() as started:
+                train(job, Runtime(args, started), report)
         except Exception as error:  # the run is over whatever it was; the whole story goes to a file
             log = Path(args.output_dir) / "error.log"
             with suppress(OSError):  # the disk may be what is full
@@ -47,8 +50,7 @@ def run(job: Job) -> int:
 def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
     args = job.args
-    rollouts = Rollouts(args, runtime.generation, job.rewards, job.tokenizer)
-    checkpoints = Checkpoints(args, runtime, job.prompts)
+    checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
     start = checkpoints.resume()
     if start:
         left = max(0, args.num_rollout - start)
@@ -68,10 +70,10 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
             due = rollout_id == start or ends or (args.eval_interval and rollout_id % args.eval_interval == 0)
             if due and job.held_out is not None:
                 with report.phase("eval"):
-                    report.evaluation(rollout_id, rollouts.evaluate(job.held_out.all()))
+                    report.evaluation(rollout_id, evaluate(job, runtime.generation, job.held_out.all()))
             if ends:
                 break
-            one_rollout(job, runtime, rollouts, report, rollout_id)
+            one_rollout(job, runtime, checkpoints, report, rollout_id)
             checkpoints.maybe_save(rollout_id)
             rollout_id += 1
         except NoLiveCells as cause:
@@ -83,16 +85,18 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
     runtime.log.append("run_finished", rollouts=args.num_rollout)
 
 
-def one_rollout(job: Job, runtime: Runtime, rollouts: Rollouts, report: Report, rollout_id: int) -> None:
+def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int) -> None:
     """One iteration. Raises NoLiveCells: the trainer's state is lost."""
     args = job.args
     runtime.begin(rollout_id)
     report.begin(rollout_id, live_cells=(len(runtime.group.live), len(runtime.generation.live_cells)))
     with report.phase("generate"):
         batch = job.prompts.next_batch(args.rollout_batch_size)
-        samples, tokens = runtime.kept(rollout_id), 0
+        samples, tokens = checkpoints.kept(rollout_id), 0
         if samples is None:
-            samples = rollouts.generate(rollout_id, batch)
+            samples = batch
+            generate(job, runtime.generation, rollout_id, samples)
+            checkpoints.keep(rollout_id, samples)
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)
         runtime.finish_generation()
@@ -138,16 +142,13 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
     with report.phase("warm-up"):
         for step in range(args.warmup_steps):
             chosen = order.sample(examples, size)
-            tokens = sum(len(answer) for _, answer in chosen)
             data = {
                 "tokens": [[*prompt, *answer] for prompt, answer in chosen],
                 "response_lengths": [len(answer) for _, answer in chosen],
                 "loss_masks": [[1] * len(answer) for _, answer in chosen],
-                "weights": [[1 / tokens] * len(answer) for _, answer in chosen],
-                "dynamic_global_batch_size": len(chosen),
             }
-            # negative rollout ids: before the first rollout
-            metrics = runtime.group.train_step(Step("actor", -1, step), data, objective="supervised")
+            at = Step("actor", -1, step)  # negative rollout ids: before the first rollout
+            metrics = runtime.group.train_step(at, as_step(data, per_token=True), objective="supervised")
     report.note(f"supervised warm-up done: cross entropy {metrics['loss']:.3f}")
     runtime.group.use_optimizer(rl)
     critic = runtime.groups.get("critic")

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import argparse
-import math
 import os
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
+
+import ray
 
 from megatron_rollout.cell import Threads
 from megatron_rollout.config import rollout_spec
@@ -26,16 +27,17 @@ from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Arbiter, Step
+from trainer_hooks.cells.rank import CONCURRENCY
 from trainer_hooks.cells.sync import PairResult, RolloutFleet, WeightSync, pairing
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
-from trainer_hooks.trainer.checkpoint import Spill
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.report import Profile
 from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
 from trainer_hooks.training.group import ModelGroup, TrainSpec
+from trainer_hooks.training.worker import TrainerWorker
 from trainer_hooks.view import ControlServer, shown
 
 _OBJECT_STORE_BYTES = 256 * 2**20
@@ -43,33 +45,76 @@ _OBJECT_STORE_BYTES = 256 * 2**20
 _NOTICE_S = 60.0
 
 
-class Runtime:
-    """Context manager. `groups`, `generation`, `sync` and `log` are there inside it; on exit everything is gone."""
+def _place_cells(args: argparse.Namespace) -> Callable[[str, int], list[Any]]:
+    """Reserve the places of all ranks; returns what starts the actors of (role, cell). A cell that is replaced starts in the
+    place of the dead one."""
+    span = args.tensor_model_parallel_size * args.context_parallel_size
+    cells = {"actor": Cells(args.num_trainer_cells, args.trainer_cell_size, span)}
+    if args.use_critic:
+        cells["critic"] = cells["actor"]
+    if not args.colocate and args.rollout_backend != "sglang":
+        cells["rollout"] = Cells(args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size)
+    gpus = args.num_gpus_per_actor if on_gpu() else 0
+    places = place_cells(cells, gpus=gpus)
+    remote = ray.remote(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
+    worker = remote(TrainerWorker)
+    environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
 
-    def __init__(self, args: argparse.Namespace) -> None:
+    def make_actors(role: str, cell: int) -> list[Any]:
+        if role == "rollout" and args.rollout_backend == "sglang":
+            return [external_engine(args.rollout_external_engine_addrs[cell])]
+        ranks = [worker.options(runtime_env=environment, scheduling_strategy=place) for place in places[role][cell]]
+        return [rank.remote(threads=1, deterministic=args.deterministic) for rank in ranks]
+
+    return make_actors
+
+
+class Runtime:
+    """Starts them all. started: gets what ends each part, so that the last one ends first."""
+
+    def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
         #: trainer cells by role: "actor" (which is `group`) and, where there is one, "critic"
         self.groups: dict[str, ModelGroup] = {}
-        self.fleet: RolloutFleet
         self.tokens_per_s: float | None = None
         self.rollout_id = 0
         self.profile = Profile(args)
+        if args.ray_address:
+            start_ray(address=args.ray_address)
+        else:
+            start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
+        started.callback(ray.shutdown)
+        store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
+        self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
+        first = next(self.log.recovered, None)  # a run goes on under the name that it began with
+        self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
+        self.log.append(
+            "run_started",
+            run=self.run,
+            trainer_cells=args.num_trainer_cells,
+            rollout_cells=args.num_rollout_cells,
+            resumed=args.load is not None,
+            checksums=args.check_weights,
+            colocated=args.colocate,
+        )
+        self._start_cells(store, started)
+        self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)
+        self.group.on_split = partial(self.faults.point, "split")
+        for role, group in self.groups.items():
+            group.on_heal = partial(self.faults.healing, "trainer" if role == "actor" else role)
+        self.generation.while_waiting = self.maintain
+        if args.control_port is not None:
+            started.enter_context(closing(ControlServer(args, self.faults, self.groups, self._owner, self._facts)))
+        transport = "disk" if args.rollout_backend == "sglang" else args.refit_transport
+        directory = args.update_weight_disk_dir or os.path.join(args.output_dir, "weights")
+        options: dict[str, dict[str, Any]] = {
+            "broadcast": {"stages": self.group.spec.pp},
+            "disk": {"directory": directory, "checkpoint": self.group.spec.hf_checkpoint},
+        }
+        self.sync = WeightSync(self.group, self.generation, transport, options.get(transport, {}))
 
-    def __enter__(self) -> Runtime:
-        with ExitStack() as started:
-            self._start(started)
-            self._started = started.pop_all()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._started.close()
-
-    def _start(self, started: ExitStack) -> None:
-        """started: gets what ends each part, so that the last one ends first."""
+    def _start_cells(self, store: str, started: ExitStack) -> None:
         args = self.args
-        host = self._start_ray(started)
-        store = started.enter_context(closing(StoreServer(host))).address
-        self._open_log(started)
         timeouts = CellTimeouts(
             refit_s=args.refit_timeout,
             heartbeat_s=args.heartbeat_interval,
@@ -77,20 +122,15 @@ class Runtime:
             collective_s=args.cross_cell_timeout,
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        actor, places = self._actor_class(), self._place_cells()
-
-        def make_rollouts(cell: int) -> list[Any]:
-            if args.rollout_backend == "sglang":
-                return [external_engine(args.rollout_external_engine_addrs[cell])]
-            return [actor(place) for place in places["rollout"][cell]]
-
+        make_actors = _place_cells(args)
+        make_rollouts = partial(make_actors, "rollout")
         arbiter = Arbiter(self.log)
 
         def start_trainers(spec: TrainSpec) -> ModelGroup:
             colocated = args.colocate and spec.role == "actor"
             group = ModelGroup(
                 spec,
-                lambda cell: [actor(place) for place in places[spec.role][cell]],
+                partial(make_actors, spec.role),
                 colocated=rollout_spec(rollout_config(args), args.hf_checkpoint) if colocated else None,
                 num_cells=args.num_trainer_cells,
                 args=args,
@@ -124,92 +164,6 @@ class Runtime:
             log=self.log,
         )
         started.callback(self.fleet.close)
-        self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)
-        self.group.on_split = partial(self.faults.point, "split")
-        for role, group in self.groups.items():
-            group.on_heal = partial(self.faults.healing, "trainer" if role == "actor" else role)
-        self.generation.while_waiting = self.maintain
-        if args.control_port is not None:
-            started.enter_context(closing(ControlServer(args, self.faults, self.groups, self._owner, self._facts)))
-        transport = "disk" if args.rollout_backend == "sglang" else args.refit_transport
-        directory = args.update_weight_disk_dir or os.path.join(args.output_dir, "weights")
-        options: dict[str, dict[str, Any]] = {
-            "broadcast": {"stages": self.group.spec.pp},
-            "disk": {"directory": directory, "checkpoint": self.group.spec.hf_checkpoint},
-        }
-        self.sync = WeightSync(
-            self.group,
-            self.generation,
-            transport=transport,
-            options=options.get(transport, {}),
-        )
-
-    def _start_ray(self, started: ExitStack) -> str:
-        """Returns this machine's address."""
-        import ray
-
-        args = self.args
-        if args.ray_address:
-            start_ray(address=args.ray_address)
-        else:
-            start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
-        started.callback(ray.shutdown)
-        return str(ray.util.get_node_ip_address())
-
-    def _open_log(self, started: ExitStack) -> None:
-        args, output = self.args, Path(self.args.output_dir)
-        self.spill = Spill(output / "spill", args)
-        self.log = started.enter_context(EventLog(output / "events.jsonl"))
-        self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
-        self.run = uuid.uuid4().hex[:12]
-        if first := next(self.log.recovered, None):  # it goes on, under the name that it began with
-            self.run = str(first["run"])
-        else:
-            self.spill.forget_through(math.inf)
-        self.log.append(
-            "run_started",
-            run=self.run,
-            trainer_cells=args.num_trainer_cells,
-            rollout_cells=args.num_rollout_cells,
-            resumed=args.load is not None,
-            checksums=args.check_weights,
-            colocated=args.colocate,
-        )
-
-    def _place_cells(self) -> dict[str, list[list[Any]]]:
-        """Where the ranks of each cell run, by role. A cell that is replaced starts in the place of the dead one."""
-        args = self.args
-        trainers = Cells(
-            args.num_trainer_cells,
-            args.trainer_cell_size,
-            args.tensor_model_parallel_size * args.context_parallel_size,
-        )
-        cells = {"actor": trainers}
-        if args.use_critic:
-            cells["critic"] = trainers
-        if not args.colocate and args.rollout_backend != "sglang":
-            cells["rollout"] = Cells(
-                args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size
-            )
-        return place_cells(cells, gpus=args.num_gpus_per_actor if on_gpu() else 0)
-
-    def _actor_class(self) -> Any:
-        import ray
-
-        from trainer_hooks.cells.rank import CONCURRENCY
-        from trainer_hooks.training.worker import TrainerWorker
-
-        remote = ray.remote(
-            num_cpus=1,
-            num_gpus=self.args.num_gpus_per_actor if on_gpu() else 0,
-            max_concurrency=8,
-            max_restarts=0,
-            concurrency_groups=CONCURRENCY,
-        )(TrainerWorker)
-        environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
-        return lambda place: remote.options(runtime_env=environment, scheduling_strategy=place).remote(
-            threads=1, deterministic=self.args.deterministic
-        )
 
     def _start_generation(self, make: Callable[[int], list[Any]], started: ExitStack) -> None:
         """make(cell): its actors; colocated, those of the trainer cell."""
@@ -224,11 +178,6 @@ class Runtime:
         if not args.colocate:
             started.callback(self.generation.shutdown)
         started.callback(self.generation.dispatcher.close)
-
-    @property
-    def steps(self) -> dict[str, tuple[int, int] | None]:
-        """The last step of each role that stands."""
-        return {role: self.group.arbiter.committed.get(role) for role in self.groups}
 
     def _owner(self, side: str) -> Fleet:
         """Colocated, a pair is one failure unit, the trainer cell's."""
@@ -296,9 +245,6 @@ class Runtime:
 
     def accept(self, rollout_id: int, samples: Sequence[Sample]) -> None:
         """The samples enter the batch of this rollout: each will be trained once."""
-        self._accepted.add(rollout_id)
-        if self.args.save or self.args.save_interval:
-            self.spill.write(rollout_id, samples)
         by_cell = attrgetter("cell")
         for cell, made in groupby(sorted(samples, key=by_cell), by_cell):
             self.log.append("generated", rollout_id=rollout_id, cell=cell, samples=[sample.index for sample in made])
@@ -328,10 +274,6 @@ class Runtime:
             return {
                 name: value for metrics in pool.map(step, self._learning(rollout_id)) for name, value in metrics.items()
             }
-
-    def kept(self, rollout_id: int) -> list[Sample] | None:
-        """A rollout that was finished and accepted before a restore, None if it has to be generated."""
-        return self.spill.read(rollout_id) if rollout_id in self._accepted else None
 
     def finish_generation(self) -> None:
         """Colocated: the engines make room for training until they are woken after the next refit."""
@@ -367,11 +309,3 @@ class Runtime:
             where = dict(side=side, model=model, version=self.group.version)
             for cell, checksum in checksums.items():
                 self.log.append("weights", **where, cell=cell, checksum=checksum)
-
-    def restore(self, checkpoint: str, state: Mapping[str, Any]) -> None:
-        """Take the driver's own state from a checkpoint: the weights' version, the last steps that stand. Rollouts that were
-        accepted after it are taken from the spill; those that are not there are generated again."""
-        self.group.version = max(self.group.version, state["version"])  # never back: rollout cells may hold newer ones
-        lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
-        self._accepted.difference_update(lost)
-        self.group.arbiter.restore(checkpoint, state["steps"], self.group.version, lost)
