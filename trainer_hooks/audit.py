@@ -22,6 +22,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -42,21 +43,38 @@ class AuditReport:
     counts: dict[str, int]
 
 
-def audit(events: Iterable[Event], *, unfinished: bool = False) -> AuditReport:
+def audit(events: Sequence[Event], *, unfinished: bool = False) -> AuditReport:
     """Checks a whole log (as `read_events` returns it: the chain is already verified).
 
     unfinished: accept a log that does not end with `run_finished`; samples that are not committed yet are then fine.
     """
-    counts: Counter[str] = Counter()
-    problems: list[str] = []
-    groups = [rules(counts) for rules in (RunRules, StepRules, MembershipRules, WeightRules, FaultRules)]
+    counts = Counter(event.kind for event in events)
+    problems = list(_begins_and_ends(events, unfinished))
+    groups = [StepRules(counts), MembershipRules(counts), WeightRules(counts)]
     for event in events:
-        counts[event.kind] += 1
         for rules in groups:
-            problems += [f"event {event.seq} ({event.kind}): {problem}" for problem in rules.see(event)]
+            problems += [f"{event}: {problem}" for problem in rules.see(event)]
     for rules in groups:
         problems += rules.end(unfinished)
+    problems += _faults_and_deaths(events)
     return AuditReport(problems, dict(sorted(counts.items())))
+
+
+def _begins_and_ends(events: Sequence[Event], unfinished: bool) -> Problems:
+    """A log begins with a run's start and ends with its end; what follows is a resumed run."""
+    if not events:
+        yield "the log is empty"
+        return
+    if events[0].kind != "run_started":
+        yield f"{events[0]}: the log must begin with run_started"
+    for before, event in pairwise(events):
+        resumes = event.kind == "run_started" and event.get("resumed", False)
+        if before.kind == "run_finished" and not resumes:
+            yield f"{event}: follows run_finished, and is no resume"
+        elif event.kind == "run_started" and not resumes:
+            yield f"{event}: a second run_started that is not a resume"
+    if not unfinished and events[-1].kind != "run_finished":
+        yield f"the log ends with {events[-1].kind} (event {events[-1].seq}), not with run_finished"
 
 
 class Rules:
@@ -77,28 +95,6 @@ class Rules:
     def end(self, unfinished: bool) -> Iterable[str]:
         """The log is over."""
         return ()
-
-
-class RunRules(Rules):
-    """A log begins with a run's start and ends with its end; what follows is a resumed run."""
-
-    last: Event | None = None
-
-    def see(self, event: Event) -> Problems:
-        last, self.last = self.last, event
-        resumes = event.kind == "run_started" and event.get("resumed", False)
-        if last is None and event.kind != "run_started":
-            yield "the log must begin with run_started"
-        elif last is not None and last.kind == "run_finished" and not resumes:
-            yield "follows run_finished, and is no resume"
-        elif last is not None and event.kind == "run_started" and not resumes:
-            yield "a second run_started that is not a resume"
-
-    def end(self, unfinished: bool) -> Problems:
-        if self.last is None:
-            yield "the log is empty"
-        elif not unfinished and self.last.kind != "run_finished":
-            yield f"the log ends with {self.last.kind} (event {self.last.seq}), not with run_finished"
 
 
 @dataclass
@@ -383,49 +379,37 @@ class WeightRules(Rules):
         return self._unproven.values()
 
 
-class FaultRules(Rules):
+def _faults_and_deaths(events: Sequence[Event]) -> Problems:
     """What was broken on purpose, and who died."""
-
-    def __init__(self, counts: Counter[str]) -> None:
-        super().__init__(counts)
-        self._faults: dict[str, Event] = {}
-        self._observed: set[str] = set()
-        self._deaths: list[Event] = []
-
-    def on_cell_dead(self, event: Event) -> None:
-        self._deaths.append(event)
-
-    def on_fault_injected(self, event: Event) -> Problems:
-        if event["fault"] in self._faults:
-            yield f"fault {event['fault']!r} is injected a second time"
-        self._faults[event["fault"]] = event
-
-    def on_fault_observed(self, event: Event) -> Problems:
-        if event["fault"] not in self._faults:
-            yield f"fault {event['fault']!r} is observed but was never injected"
-        self._observed.add(event["fault"])
-
-    def end(self, unfinished: bool) -> Problems:
-        for name in self._faults:
-            if name not in self._observed:
-                yield f"fault {name!r} was injected and not observed"
-        unexplained = list(self._deaths) if self._faults else []
-        explained = []
-        for name, fault in self._faults.items():
-            if not fault["kills"]:
-                continue
-            death = next((d for d in unexplained if d.seq > fault.seq and _cell(d) == _cell(fault)), None)
-            if death is None:
-                yield f"fault {name!r} should have killed {fault['side']} cell {fault['cell']}, which did not die"
-            else:
-                unexplained.remove(death)
-                explained.append(death)
-        for death in unexplained:
-            other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
-            if self.run.get("colocated") and other is not None:  # the pair is one process
-                explained.remove(other)
-                continue
-            yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without a fault for it"
+    faults: dict[str, Event] = {}
+    for event in events:
+        if event.kind == "fault_injected":
+            if event["fault"] in faults:
+                yield f"{event}: fault {event['fault']!r} is injected a second time"
+            faults[event["fault"]] = event
+        elif event.kind == "fault_observed" and event["fault"] not in faults:
+            yield f"{event}: fault {event['fault']!r} is observed but was never injected"
+    observed = {event["fault"] for event in events if event.kind == "fault_observed"}
+    unexplained = [event for event in events if event.kind == "cell_dead"] if faults else []
+    explained = []
+    for name, fault in faults.items():
+        if name not in observed:
+            yield f"fault {name!r} was injected and not observed"
+        if not fault["kills"]:
+            continue
+        death = next((d for d in unexplained if d.seq > fault.seq and _cell(d) == _cell(fault)), None)
+        if death is None:
+            yield f"fault {name!r} should have killed {fault['side']} cell {fault['cell']}, which did not die"
+        else:
+            unexplained.remove(death)
+            explained.append(death)
+    colocated = next((event.get("colocated") for event in reversed(events) if event.kind == "run_started"), False)
+    for death in unexplained:
+        other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
+        if colocated and other is not None:  # the pair is one process
+            explained.remove(other)
+            continue
+        yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without a fault for it"
 
 
 def main(argv: Sequence[str] | None = None) -> int:

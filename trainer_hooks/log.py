@@ -169,6 +169,9 @@ class Event:
     def get(self, name: str, default: Any = None) -> Any:
         return self.fields.get(name, default)
 
+    def __str__(self) -> str:
+        return f"event {self.seq} ({self.kind})"
+
 
 class EventLog:
     """The writer. Thread-safe; one writer a file, enforced by a lock that the kernel releases with the process.
