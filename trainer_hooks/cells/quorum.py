@@ -8,9 +8,8 @@ to a call: none can be late, doubled or a stranger's, and a death is an answer, 
 from __future__ import annotations
 
 import queue
-import threading
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -65,9 +64,6 @@ class Attempt:
         return cls(step, data["quorum_id"], data["attempt"])
 
 
-COMMIT, DISCARD = "commit", "discard"
-
-
 class Discarded(RuntimeError):
     """The step does not count: its gradient is void, nothing of it was applied."""
 
@@ -94,8 +90,6 @@ class Ballot:
     def __init__(self) -> None:
         self._votes: queue.Queue[Vote] = queue.Queue()
         self._decisions: queue.Queue[bool] = queue.Queue()
-        self._lock = threading.Lock()
-        self._end: Vote | None = None
 
     def vote(self, vote: Vote, timeout_s: float) -> bool:
         """Whether the step counts. Raises TimeoutError: the driver has not said so."""
@@ -112,18 +106,15 @@ class Ballot:
     def next(self, commit: bool | None, timeout_s: float) -> Vote:
         """Hand over the decision on the vote before (None: there was none) and wait for the next one, which is the last
         one again when the work has ended. Raises TimeoutError."""
-        with self._lock:
-            if self._end is not None:
-                return self._end
-            if commit is not None:
-                self._decisions.put(commit)
-            try:
-                vote = self._votes.get(timeout=timeout_s)
-            except queue.Empty:
-                raise TimeoutError(f"no vote within {timeout_s:g} s") from None
-            if vote.position is None:
-                self._end = vote
-            return vote
+        if commit is not None:
+            self._decisions.put(commit)
+        try:
+            vote = self._votes.get(timeout=timeout_s)
+        except queue.Empty:
+            raise TimeoutError(f"no vote within {timeout_s:g} s") from None
+        if vote.position is None:
+            self._votes.put(vote)
+        return vote
 
 
 class Arbiter:
@@ -140,7 +131,7 @@ class Arbiter:
         for event in log.recovered:
             if event.kind == "attempt":
                 self._attempts[Attempt.from_dict(event.fields).step] += 1
-            elif event.kind == "decision" and event["decision"] == COMMIT:
+            elif event.kind == "decision" and event["decision"] == "commit":
                 self.committed[event["role"]] = (event["rollout_id"], event["step_index"])
             elif event.kind == "restored":
                 self._go_back(event["steps"])
@@ -165,7 +156,7 @@ class Arbiter:
         """
         cause = next((f"cell {cell}: {why}" for cell, why in causes.items() if why), "")
         votes = [[cell, why] for cell, why in causes.items()]
-        self._log.append("decision", **attempt.to_dict(), decision=DISCARD if cause else COMMIT, votes=votes)
+        self._log.append("decision", **attempt.to_dict(), decision="discard" if cause else "commit", votes=votes)
         if not cause:
             self.committed[attempt.step.role] = attempt.step.position
         return cause
@@ -173,9 +164,9 @@ class Arbiter:
     def restore(
         self,
         checkpoint: str | None,
-        steps: Mapping[str, Position | None],
+        steps: dict[str, Position | None],
         version: int,
-        lost_rollouts: Iterable[int] = (),
+        lost_rollouts: Sequence[int] = (),
     ) -> None:
         """All trainer state went back to `checkpoint`, whose last step of each role is in `steps` (None: none was
         taken). Later steps are void and may be committed again.
@@ -185,10 +176,7 @@ class Arbiter:
         missing = sorted(set(self.committed) - set(steps))
         if missing:
             raise ValueError(f"restore to {checkpoint!r} does not say where role(s) {', '.join(missing)} stand")
-        plain = {role: None if at is None else list(at) for role, at in steps.items()}
-        self._log.append(
-            "restored", checkpoint=checkpoint, steps=plain, version=version, lost_rollouts=list(lost_rollouts)
-        )
+        self._log.append("restored", checkpoint=checkpoint, steps=steps, version=version, lost_rollouts=lost_rollouts)
         self._go_back(steps)
 
     def _go_back(self, steps: Mapping[str, Sequence[int] | None]) -> None:

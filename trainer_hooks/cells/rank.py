@@ -63,7 +63,6 @@ class CellRank(CellProcess):
         """This is `rank` of `cell`. device: over which NCCL links the cells; None: gloo on the address `host`.
         sketches: votes hold a sketch of the gradient."""
         self.cell = cell
-        self.cell_rank = rank
         self.timeouts = timeouts
         self.applied: Position | None = None
         self.sketches = sketches
