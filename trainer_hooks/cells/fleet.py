@@ -89,6 +89,11 @@ class Cell:
         return self.state in (State.EMPTY, State.READY)
 
     @property
+    def out(self) -> bool:
+        """Whether it will not come back by itself."""
+        return self.state in (State.SUSPENDED, State.GIVEN_UP)
+
+    @property
     def pids(self) -> list[int]:
         """Of the ranks on this host."""
         return processes.local_pids(self.identities)
@@ -193,7 +198,7 @@ class Fleet:
         """Take a cell out until `resume`, from any thread. Raises KeyError; ValueError: it is out, or cannot be spared."""
         with self.changed:
             cell = self.cells[index]
-            if cell.state in (State.SUSPENDED, State.GIVEN_UP):
+            if cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is out already")
             if why := self.needed_for(index):
                 raise ValueError(f"{self._name} cell {index} is the last {why}")
@@ -213,7 +218,7 @@ class Fleet:
             cell = self.cells[index]
             if not self.replaces:
                 raise ValueError("this run does not replace cells (--use-fault-tolerance)")
-            if cell.state not in (State.SUSPENDED, State.GIVEN_UP):
+            if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
             self.restarts[index] = Restarts()
             self._set(cell, State.DEAD)
@@ -271,9 +276,7 @@ class Fleet:
     def start_all(self) -> None:
         """The first start, side by side. Raises the first failure, after all have ended."""
         with Threads(len(self.cells)) as pool:
-            starts = [pool.submit(self._bring_up, cell) for cell in self.cells.values()]
-        for start in starts:
-            start.result()
+            list(pool.map(self._bring_up, self.cells.values()))
 
     def _replace(self, cell: Cell) -> None:
         try:
@@ -352,16 +355,16 @@ class Fleet:
         self.close()
         for cell in self.those(State.EMPTY, State.READY):
             self._kill(cell, self.timeouts.kill_s)
-            with self.changed:
-                self._set(cell, State.DEAD)
+            self._set(cell, State.DEAD)
 
     # -- inside ------------------------------------------------------------------------------------------------------
 
     def _set(self, cell: Cell, state: State) -> None:
-        cell.state = state
-        if state is State.DEAD:
-            cell.retry_at = math.inf
-        self.changed.notify_all()
+        with self.changed:
+            cell.state = state
+            if state is State.DEAD:
+                cell.retry_at = math.inf
+            self.changed.notify_all()
 
     def _note(self, kind: str, cell: Cell, **fields: Any) -> None:
         role = {"role": self.role} if self.role else {}

@@ -50,8 +50,7 @@ class RolloutFleet(Fleet):
                 cell.actors = list(there.actors)
                 cell.identities = get([a.identity.remote() for a in cell.actors], self.timeouts.start_s)
                 cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
-            with self.changed:
-                self._set(cell, State.READY)
+            self._set(cell, State.READY)
         generation.dispatcher.may_recover, generation.dispatcher.on_cell_down = self.may_recover, self.died
 
     def build(self, cell: Cell) -> None:
@@ -63,8 +62,7 @@ class RolloutFleet(Fleet):
     def may_recover(self) -> bool:
         """Whether a cell that serves nothing now may serve again. Takes no lock: the dispatcher asks with its own
         held."""
-        out = (State.SUSPENDED, State.GIVEN_UP)
-        return self.replaces and any(cell.state not in out for cell in tuple(self.cells.values()))
+        return self.replaces and not all(cell.out for cell in tuple(self.cells.values()))
 
     def died(self, index: int, cause: str) -> None:
         """The dispatcher has found a cell dead, or the train group its pair. From any thread."""
@@ -93,8 +91,7 @@ class RolloutFleet(Fleet):
 
     def write_off(self, index: int) -> None:
         """Colocated: the cell will not come back by itself."""
-        with self.changed:
-            self._set(self.cells[index], State.GIVEN_UP)
+        self._set(self.cells[index], State.GIVEN_UP)
         self.gone(index)
 
     def needed_for(self, index: int) -> str:
