@@ -22,6 +22,10 @@ from trainer_hooks.cells.train_group import TrainGroup
 _REFITS = 3
 #: How long ranks may take to come back after their transfer's deadline, or after it was aborted.
 GRACE_S = 3.0
+#: Of a refit's group: the trainer cell, or one of its rollout cells.
+Member = Cell | RolloutCell
+#: Remote calls by member and rank; a rollout cell's leader answers for all of its ranks.
+Calls = dict[tuple[Member, int], Any]
 
 
 class RolloutFleet(Fleet):
@@ -185,10 +189,9 @@ class WeightSync:
     options: Mapping[str, Any] = field(default_factory=dict)
     _colocated_groups: int = 0  # a failed refit costs its group
     #: {trainer cell: the group that it can use again, by name, and its members}
-    _groups: dict[int, tuple[str, list[Cell | RolloutCell]]] = field(default_factory=dict)
-    _numbers: Iterator[int] = field(
-        default_factory=itertools.count
-    )  # a group's name is used once, whatever became of it
+    _groups: dict[int, tuple[str, list[Member]]] = field(default_factory=dict)
+    #: a group's name is used once, whatever became of it
+    _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def sync(self, version: int, only: Sequence[int] | None = None) -> list[PairResult]:
         """Bring `version` into every rollout cell that is there (or those of `only`); one result a cell.
@@ -219,24 +222,24 @@ class WeightSync:
         """One trainer cell and its rollout cells. They keep their group while they are the same processes and nothing
         fails."""
         began = time.monotonic()
-        members: list[Cell | RolloutCell] = [trainer, *targets]
+        members: list[Member] = [trainer, *targets]
         name, joined = self._groups.pop(trainer.index, ("", []))
 
-        def free(failed: tuple[Cell | RolloutCell, int], cause: str) -> None:
+        def free(failed: tuple[Member, int], cause: str) -> None:
             side = "trainer" if failed[0] is trainer else "rollout"
             for member in members:
                 for actor in member.actors:
                     actor.abort_refit.remote(name, f"{side} cell {failed[0].index}: {cause}")
 
-        def errors_of(calls: Mapping[tuple[Cell | RolloutCell, int], Any]) -> dict[Cell | RolloutCell, Exception]:
-            errors: dict[Cell | RolloutCell, Exception] = {}
+        def errors_of(calls: Calls) -> dict[Member, Exception]:
+            errors: dict[Member, Exception] = {}
             for (cell, _), answer in answers_of(calls, deadline, free, grace_s=GRACE_S).items():
                 if isinstance(answer, Exception):
                     errors.setdefault(cell, answer)
                     self._report_death(cell, answer)
             return errors
 
-        errors: dict[Cell | RolloutCell, Exception] = {}
+        errors: dict[Member, Exception] = {}
         if joined != members:
             name = f"refit-{next(self._numbers)}-trainer-{trainer.index}"
             errors = errors_of(self._joins(name, trainer, targets, deadline))
@@ -249,7 +252,7 @@ class WeightSync:
         seconds = time.monotonic() - began
         return [self._end(target, trainer.index, seconds, errors.get(target), version) for target in targets]
 
-    def _report_death(self, cell: Cell | RolloutCell, error: Exception) -> None:
+    def _report_death(self, cell: Member, error: Exception) -> None:
         """A process that turned out to be gone is said so here and now: the next try takes another one. One that did
         not answer is left to whoever watches it."""
         cause = death_of(error)
@@ -271,9 +274,7 @@ class WeightSync:
             self.generation.refit_failed(cell, cause, version=version)
         return PairResult(cell.index, trainer, seconds, cause)
 
-    def _joins(
-        self, name: str, trainer: Cell, targets: Sequence[RolloutCell], deadline: float
-    ) -> dict[tuple[Cell | RolloutCell, int], Any]:
+    def _joins(self, name: str, trainer: Cell, targets: Sequence[RolloutCell], deadline: float) -> Calls:
         """The group's ranks are the trainer's, then those of the rollout cells in their order."""
         left = deadline - time.monotonic()
         host, port = self.group.store.rsplit(":", 1)
@@ -288,7 +289,7 @@ class WeightSync:
         )
         if "directory" in group:
             group["directory"] = os.path.join(group["directory"], f"trainer-{trainer.index}")
-        calls: dict[tuple[Cell | RolloutCell, int], Any] = {}
+        calls: Calls = {}
         first = 0
         for target in targets:
             calls[target, 0] = target.call_async(
@@ -303,12 +304,10 @@ class WeightSync:
             calls[trainer, rank] = actor.join_refit_group.remote(self.transport, rank=rank, **group)
         return calls
 
-    def _transfers(
-        self, trainer: Cell, targets: Sequence[RolloutCell], version: int, deadline: float
-    ) -> dict[tuple[Cell | RolloutCell, int], Any]:
+    def _transfers(self, trainer: Cell, targets: Sequence[RolloutCell], version: int, deadline: float) -> Calls:
         """Destinations first: they suspend and wait for their sources, which may still be at something else."""
         left = deadline - time.monotonic()
-        calls: dict[tuple[Cell | RolloutCell, int], Any] = {}
+        calls: Calls = {}
         for target in targets:
             calls[target, 0] = target.call_async("refit", deadline_s=left + GRACE_S, version=version, within_s=left)
         for rank, actor in enumerate(trainer.actors):
