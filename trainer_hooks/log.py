@@ -110,12 +110,12 @@ KINDS: dict[str, Kind] = {
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
         "quorum. start_seconds: what its process took until it could take the state; seconds, bytes: of the transfer.",
         {"cell": int, "incarnation": int, "source": (int, None), "version": int},
-        {**_ROLE, "start_seconds": float, "seconds": float, "bytes": int},
+        {**_ROLE, "side": SIDES, "start_seconds": float, "seconds": float, "bytes": int},
     ),
     "heal_failed": Kind(
         "A transfer from `source` ended without the state; another source is next.",
         {"cell": int, "incarnation": int, "source": int, "cause": str},
-        _ROLE,
+        {**_ROLE, "side": SIDES},
     ),
     "checkpoint": Kind(
         "A checkpoint is complete and verified.",

@@ -22,7 +22,7 @@ from typing import Any
 
 from megatron_rollout.cell import Threads
 from trainer_hooks.cells.fleet import Cell, Fleet, State
-from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, answers_of, death_of, first_line
+from trainer_hooks.cells.health import DeathCause, DeathKind, answers_of, death_of, first_line
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 
 logger = logging.getLogger(__name__)
@@ -82,7 +82,6 @@ class TrainGroup(Fleet):
         split: Callable[[Any, int], Sequence[Share]],
         arbiter: Arbiter,
         store: str,
-        timeouts: CellTimeouts,
         wait: bool = False,
         **fleet: Any,
     ) -> None:
@@ -108,7 +107,6 @@ class TrainGroup(Fleet):
             "trainer",
             range(num_cells),
             make_actors,
-            timeouts=timeouts,
             step=lambda: max(0, arbiter.committed.get(role, (0, 0))[0]),
             role=role,
             **fleet,
@@ -142,16 +140,9 @@ class TrainGroup(Fleet):
     def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
         """The cell is one of those that train from now on. source: which it has healed from."""
         if self.set_ready(cell):
-            self.log.append(
-                "heal",
-                role=self.role,
-                cell=cell.index,
-                incarnation=cell.incarnation,
-                source=None if source is None else source.index,
-                version=self.version,
-                start_seconds=cell.start_seconds,
-                **transfer,
-            )
+            giver = None if source is None else source.index
+            self._note("heal", cell, source=giver, version=self.version, start_seconds=cell.start_seconds, **transfer)
+            self.on_up(cell)
 
     def heal_replacements(self) -> None:
         """Between two pieces of work: heal the replacements that wait for it, each from a live cell of its own."""
@@ -183,12 +174,10 @@ class TrainGroup(Fleet):
                 self.role, cell.index, source.index, nbytes, seconds,
             )  # fmt: skip
             self.holds_state(cell, source, seconds=seconds, bytes=nbytes)
-            self.on_up(cell)
             return
         cause = "; ".join(f"cell {index}: {first_line(error)}" for index, error in errors.items())
         logger.warning("cell %d did not heal from cell %d: %s", cell.index, source.index, cause)
-        place = dict(role=self.role, cell=cell.index, incarnation=cell.incarnation)
-        self.log.append("heal_failed", **place, source=source.index, cause=cause)
+        self._note("heal_failed", cell, source=source.index, cause=cause)
         cell.misses += 1
         if cell.misses >= _TRIES:
             self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))

@@ -182,4 +182,3 @@ class ModelGroup(TrainGroup):
             for cell in empty:
                 if cell.index in loaded:
                     self.holds_state(cell)
-                    self.on_up(cell)
