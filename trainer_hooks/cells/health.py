@@ -81,16 +81,14 @@ def death_of(error: BaseException) -> DeathCause | None:
     import ray
 
     text = first_line(error)
-    if isinstance(error, ray.exceptions.OutOfMemoryError):
+    exited = isinstance(error, ray.exceptions.RayActorError)
+    why = str(error).lower() if exited else ""
+    # its memory monitor's words; others only suggest the possibility
+    if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
-    if isinstance(error, ray.exceptions.NodeDiedError):
+    if isinstance(error, ray.exceptions.NodeDiedError) or ("node where" in why and ("died" in why or "dead" in why)):
         return DeathCause(DeathKind.NODE_LOST, text)
-    if isinstance(error, ray.exceptions.RayActorError):
-        lowered = str(error).lower()
-        if "running low on memory" in lowered:  # its memory monitor's words; others only suggest the possibility
-            return DeathCause(DeathKind.OUT_OF_MEMORY, text)
-        if "node" in lowered and ("died" in lowered or "dead" in lowered) and "node where" in lowered:
-            return DeathCause(DeathKind.NODE_LOST, text)
+    if exited:
         return DeathCause(DeathKind.EXIT, text)
     return DeathCause(DeathKind.HANG, text) if isinstance(error, TimeoutError) else None
 
