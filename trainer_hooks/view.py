@@ -51,10 +51,6 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
     """The page and the files that it reads. run: the output directory. token: what prompts and answers ask for, if anything;
     the page takes it from the end of its address, `/#TOKEN`."""
 
-    def check(request: Request) -> None:
-        if token is not None and not has_token(request, token):
-            raise HTTPException(401, "samples need this run's token")
-
     def page(request: Request) -> Response:
         return FileResponse(_PAGE, headers={"Content-Security-Policy": _POLICY})
 
@@ -63,11 +59,11 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
 
     def rollouts(request: Request) -> Response:
         """Those whose samples are kept, the newest first."""
-        check(request)
+        _need_token(request, token, "samples need this run's token")
         return JSONResponse(sorted((int(file.stem) for file in (run / "samples").glob("*.jsonl")), reverse=True))
 
     def samples(request: Request) -> Response:
-        check(request)
+        _need_token(request, token, "samples need this run's token")
         return _file(run / "samples" / f"{request.path_params['rollout']}.jsonl")
 
     return [
@@ -78,9 +74,10 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
     ]
 
 
-def has_token(request: Request, token: str) -> bool:
+def _need_token(request: Request, token: str | None, refusal: str) -> None:
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
-    return scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())
+    if token and not (scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())):
+        raise HTTPException(401, refusal)
 
 
 def _file(path: Path) -> Response:
@@ -116,7 +113,7 @@ class ControlServer:
         run = Path(args.output_dir)
         served = [
             *routes(run, None if is_loopback(args.control_host) else self.token),
-            Route("/status", self._show),
+            Route("/status", lambda request: JSONResponse(self.status())),
             Route("/cells", self._cells),
             Route("/metrics", self._metrics),
             Route("/cells/{side}/{cell:int}", self._change, methods=["PATCH"]),
@@ -149,9 +146,6 @@ class ControlServer:
 
     # -- reading: endpoints that are no coroutines run in threads ----------------------------------------------------
 
-    def _show(self, request: Request) -> Response:
-        return JSONResponse(self.status())
-
     def _cells(self, request: Request) -> Response:
         status = self.status()
         return JSONResponse({side: status[side] for side in SIDES})
@@ -182,8 +176,7 @@ class ControlServer:
 
     async def _body(self, request: Request) -> dict[str, Any]:
         """Of a change that is allowed."""
-        if not has_token(request, self.token):
-            raise HTTPException(401, "a change needs this run's token: Authorization: Bearer …")
+        _need_token(request, self.token, "a change needs this run's token: Authorization: Bearer …")
         return await read_json_object(request, _MAX_BODY, _BODY_S)
 
     def _do(self, what: str, side: str, cell: int, change: Callable[[], None]) -> Response:
@@ -245,7 +238,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"error: {options.run} holds no run: neither {' nor '.join(_LOGS)}", file=sys.stderr)
         return 2
     app = Starlette(routes=routes(options.run))
-    app.state.token = None
     server = serve(app, bind_socket("127.0.0.1", options.port))
     print(f"{server.url}  (Ctrl-C ends it)", flush=True)
     with suppress(KeyboardInterrupt):

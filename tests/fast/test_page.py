@@ -178,7 +178,6 @@ def clicked(run: Path) -> Iterator[str]:
     """Address of the page that a user has clicked on."""
     page = Path(view.__file__).with_name("page.html").read_text().replace("</body>", _CLICKS)
     app = Starlette(routes=[Route("/clicked", lambda request: HTMLResponse(page)), *view.routes(run)])
-    app.state.token = None
     server = serve(app, bind_socket("127.0.0.1", 0))
     yield f"{server.url}/clicked"
     server.stop()
