@@ -145,15 +145,14 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
     quick, everything = quick_trials(), all_trials()
     if options.host:
         quick, everything = host_trials(quick, policy="continue"), [*host_trials(everything), *SERVER_TRIALS]
-    if options.quick:
+    if options.only:
+        trials = [t for t in dict.fromkeys(everything + quick) if t.name in options.only]
+        if missing := sorted(set(options.only) - {t.name for t in trials}):
+            raise SystemExit(f"error: no trial is named {', '.join(missing)}")
+    elif options.quick:
         trials = quick
     else:
         trials = everything if options.full else covering(everything, seed=options.seed)
-    if options.only:
-        trials = [t for t in everything + quick if t.name in options.only]
-        if missing := sorted(set(options.only) - {t.name for t in trials}):
-            raise SystemExit(f"error: no trial is named {', '.join(missing)}")
-        trials = list(dict.fromkeys(trials))
     done = set()
     if options.resume and options.resume.exists():
         lines = [json.loads(line) for line in options.resume.read_text().splitlines()]

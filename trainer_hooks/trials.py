@@ -19,6 +19,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -169,10 +170,9 @@ def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
 
 def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
     """Trials of one setup together, `SESSION` a run at most."""
-    by_setup: dict[Setup, list[Trial]] = {}
-    for trial in trials:
-        by_setup.setdefault(trial.setup, []).append(trial)
-    return [(setup, run) for setup, group in sorted(by_setup.items()) for run in itertools.batched(group, SESSION)]
+    by_setup = attrgetter("setup")
+    groups = itertools.groupby(sorted(trials, key=by_setup), by_setup)
+    return [(setup, run) for setup, group in groups for run in itertools.batched(group, SESSION)]
 
 
 @dataclass(frozen=True)
@@ -194,8 +194,16 @@ def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequen
     verdict = survived(trial, rollout, events)
     if not verdict.held:
         return verdict
-    compare = _same_weights if trial.setup.policy == "wait" else _same_gradient
-    return replace(verdict, why=compare(rollout, events, reference))
+    if trial.setup.policy == "wait":
+        version = rollout + 2  # version 1 is the first refit, before rollout 0
+        found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
+        if found is None or found != expected:
+            return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
+    elif rollout == 0:  # later steps do not begin from equal weights: sums over fewer cells round otherwise
+        distance = relative_distance(_commits(events, 0)[0]["gradient"], _commits(reference, 0)[0]["gradient"])
+        if not distance <= GRADIENT_DISTANCE:
+            return replace(verdict, why=f"the gradient differs by {distance:.1e} of its norm")
+    return verdict
 
 
 def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
@@ -207,32 +215,14 @@ def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
             if (kind, fault) not in happened:
                 return Verdict(trial, f"{fault} was not {what}", None)
         seconds = max(seconds, happened["fault_observed", fault]["seconds"])
-    if not any(e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout) for e in events):
+    if not _commits(events, rollout):
         return Verdict(trial, f"rollout {rollout} was not committed", seconds)
     return Verdict(trial, "", seconds)
 
 
-def _same_weights(rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> str:
-    version = rollout + 2  # version 1 is the first refit, before rollout 0
-    found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
-    if found is not None and found == expected:
-        return ""
-    return f"weights of version {version} are {found}, without failure {expected}"
-
-
-def _same_gradient(rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> str:
-    """Later steps do not begin from equal weights: sums over fewer cells round otherwise."""
-    if rollout > 0:
-        return ""
-    distance = relative_distance(_first_gradient(events), _first_gradient(reference))
-    return "" if distance <= GRADIENT_DISTANCE else f"the gradient differs by {distance:.1e} of its norm"
-
-
-def _first_gradient(events: Iterable[Event]) -> list[float]:
-    """Its sketch."""
-    steps = (e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", 0))
-    sketch: list[float] = next(steps)["gradient"]
-    return sketch
+def _commits(events: Iterable[Event], rollout: int) -> list[Event]:
+    """The policy's steps in that rollout."""
+    return [e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout)]
 
 
 def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
@@ -348,18 +338,15 @@ class Chaos:
 
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
         """Run the trainer once through `trials`, one a rollout, and judge them. In the last rollout nothing breaks."""
-        faults = [fault for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
+        faults = [str(fault) for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
         reference: list[Event] = []
-        events: list[Event] = []
-        problem = ""
         try:
             reference = self.reference(replace(setup, policy="wait"))
-            events = self.run(setup, len(trials) + 1, [str(f) for f in faults])
+            events = self.run(setup, len(trials) + 1, faults)
+            found = audit(events).problems
+            problem = f"audit: {found[0]} ({len(found)} in all)" if found else ""
         except SessionFailed as error:
             events, problem = _events(self._output), f"the run failed: {error}"
-        report = audit(events, unfinished=bool(problem))
-        if not problem and report.problems:
-            problem = f"audit: {report.problems[0]} ({len(report.problems)} in all)"
         verdicts = [self.judge(trial, rollout, events, reference) for rollout, trial in enumerate(trials)]
         if problem:
             print(f"{setup}: {problem}")
