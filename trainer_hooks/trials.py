@@ -15,6 +15,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -232,6 +233,7 @@ def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
 
 #: Seconds in which Ray's own processes end after the run.
 _GONE_S = 20.0
+_SHARED = "/dev/shm"
 
 
 #: What a soak finds: problems, none if the run ended as if nothing had happened to it; and figures.
@@ -259,7 +261,7 @@ class TrainerRun:
     ) -> None:
         output.mkdir(parents=True, exist_ok=True)
         self.output = output
-        self._shared_memory = _shared_memory()
+        there_before = set(os.listdir(_SHARED))
         # a replacement imports for 5 s with cached bytecode, three times as long without
         variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
         with open(output / "output.txt", "wb") as file:
@@ -271,6 +273,16 @@ class TrainerRun:
                 preexec_fn=partial(end_with_parent, signal.SIGTERM),  # which ends its cells
                 env=variables,
             )
+        self.shared_memory: set[str] = set()
+        threading.Thread(target=self._watch_shared_memory, args=(there_before,), daemon=True).start()
+
+    def _watch_shared_memory(self, there_before: set[str]) -> None:
+        """Other programs make such files, too, and whose one is can only be seen while its process lives."""
+        while process_stat(self.process.pid):
+            if new := set(os.listdir(_SHARED)) - there_before - self.shared_memory:
+                for pid in self.pids:
+                    self.shared_memory |= _owned_by(pid, new)
+            time.sleep(0.2)
 
     def finish(self, deadline_s: float) -> None:
         """Wait for the end. Raises SessionFailed: late, another status than 0, or something was left behind."""
@@ -295,11 +307,10 @@ class TrainerRun:
         return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
 
     def left_behind(self) -> list[str]:
-        """Processes of the run that are still there, and shared memory that nobody uses. (A port is free when the
-        process that listened is gone.)"""
+        """Processes and shared memory of the run that are still there. (A port is free when its process is gone.)"""
         processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
-        unused = _shared_memory() - self._shared_memory - _in_use()
-        return processes + [f"shared memory {name}" for name in sorted(unused)]
+        files = self.shared_memory.intersection(os.listdir(_SHARED))
+        return processes + [f"shared memory {name}" for name in sorted(files)]
 
     def __enter__(self) -> TrainerRun:
         return self
@@ -390,17 +401,9 @@ def _name(pid: int) -> str:
     return "gone by now"
 
 
-def _shared_memory() -> set[str]:
-    """But for semaphores: a run makes none, and those of other programs come and go."""
-    return {entry.name for entry in Path("/dev/shm").iterdir() if not entry.name.startswith("sem.")}
-
-
-def _in_use() -> set[str]:
-    """Names in /dev/shm that a process has mapped."""
-    found = set()
-    for path in Path("/proc").glob("[0-9]*/maps"):
-        with contextlib.suppress(OSError):
-            found |= {
-                line.split("/dev/shm/")[1].split()[0] for line in path.read_text().splitlines() if "/dev/shm/" in line
-            }
-    return found
+def _owned_by(pid: int, names: set[str]) -> set[str]:
+    """Those files of shared memory that the process has mapped, or that torch has named after it."""
+    mapped = ""
+    with contextlib.suppress(OSError):
+        mapped = Path(f"/proc/{pid}/maps").read_text()
+    return {name for name in names if f" {_SHARED}/{name}\n" in mapped or name.startswith(f"torch_{pid}_")}

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from dist_utils import wait_for
 
 from megatron_rollout.process import InjectedFault, arm_fault, fault_point
 from trainer_hooks import faults
@@ -17,6 +19,7 @@ from trainer_hooks.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trials import (
     Setup,
+    TrainerRun,
     Trial,
     all_trials,
     covering,
@@ -168,6 +171,32 @@ def test_what_a_host_lacks_is_said_at_once(tmp_path: Path) -> None:
     with pytest.raises(SystemExit) as refused:
         Slime.find(str(tmp_path), str(tmp_path / "python"))
     assert "--host-root or $SLIME_ROOT" in str(refused.value) and "--host-python or $SLIME_PYTHON" in str(refused.value)
+
+
+LEAKS = """
+import mmap, os, time
+open(f"/dev/shm/torch_{os.getpid()}_1_0", "wb").close()
+file = open(f"/dev/shm/mapped-{os.getpid()}", "w+b")
+file.truncate(1)
+memory = mmap.mmap(file.fileno(), 1)
+time.sleep(600)
+"""
+
+
+def test_a_run_leaves_behind_its_own_shared_memory_and_not_that_of_other_programs(tmp_path: Path) -> None:
+    with TrainerRun(tmp_path, [], [sys.executable, "-c", LEAKS]) as run:
+        pid = run.process.pid
+        own, foreign = [f"mapped-{pid}", f"torch_{pid}_1_0"], f"torch_{pid}0_1_0"
+        try:
+            Path("/dev/shm", foreign).touch()
+            wait_for(lambda: run.shared_memory.issuperset(own))
+            run.process.kill()
+            run.process.wait()
+            assert run.left_behind() == [f"shared memory {name}" for name in own]
+        finally:
+            for name in (*own, foreign):
+                Path("/dev/shm", name).unlink(missing_ok=True)
+        assert run.left_behind() == []
 
 
 def test_a_sketch_keeps_distances() -> None:
