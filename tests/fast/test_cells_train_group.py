@@ -244,6 +244,23 @@ def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Pa
     assert audit(read_events(tmp_path / "log")).problems == []
 
 
+def test_who_waits_for_all_waits_for_one_that_comes_up_right_after_the_heals(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log", timeouts=PATIENT) as (group, _):
+        may_start, heal = threading.Event(), group.heal_replacements
+
+        def heal_too_early() -> None:
+            heal()
+            may_start.set()
+            wait_for(lambda: group.cells[1].alive)
+
+        group.build = lambda cell: may_start.wait(20.0)
+        group.heal_replacements = heal_too_early
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: group.cells[1].state is State.STARTING)
+        group.gather(wait=True)
+        assert list(weights(group)) == [0, 1]
+
+
 def test_a_cell_that_is_suspended_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
     with group_of(2, tmp_path / "log") as (group, _):
         may_start, made = threading.Event(), []

@@ -190,9 +190,10 @@ class TrainGroup(Fleet):
             self.settle()
             if not self.live:
                 raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
-            if not (self.coming() and (self.wait if wait is None else wait)):
-                return
             with self.changed:
+                missing = self.coming() or self.those(State.EMPTY)  # one may have come up since the heals
+                if not (missing and (self.wait if wait is None else wait)):
+                    return
                 self.changed.wait(0.5)
 
     # -- the quorum --------------------------------------------------------------------------------------------------
