@@ -15,10 +15,12 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -169,10 +171,9 @@ def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
 
 def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
     """Trials of one setup together, `SESSION` a run at most."""
-    by_setup: dict[Setup, list[Trial]] = {}
-    for trial in trials:
-        by_setup.setdefault(trial.setup, []).append(trial)
-    return [(setup, run) for setup, group in sorted(by_setup.items()) for run in itertools.batched(group, SESSION)]
+    by_setup = attrgetter("setup")
+    groups = itertools.groupby(sorted(trials, key=by_setup), by_setup)
+    return [(setup, run) for setup, group in groups for run in itertools.batched(group, SESSION)]
 
 
 @dataclass(frozen=True)
@@ -194,8 +195,16 @@ def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequen
     verdict = survived(trial, rollout, events)
     if not verdict.held:
         return verdict
-    compare = _same_weights if trial.setup.policy == "wait" else _same_gradient
-    return replace(verdict, why=compare(rollout, events, reference))
+    if trial.setup.policy == "wait":
+        version = rollout + 2  # version 1 is the first refit, before rollout 0
+        found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
+        if found is None or found != expected:
+            return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
+    elif rollout == 0:  # later steps do not begin from equal weights: sums over fewer cells round otherwise
+        distance = relative_distance(_commits(events, 0)[0]["gradient"], _commits(reference, 0)[0]["gradient"])
+        if not distance <= GRADIENT_DISTANCE:
+            return replace(verdict, why=f"the gradient differs by {distance:.1e} of its norm")
+    return verdict
 
 
 def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
@@ -207,32 +216,14 @@ def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
             if (kind, fault) not in happened:
                 return Verdict(trial, f"{fault} was not {what}", None)
         seconds = max(seconds, happened["fault_observed", fault]["seconds"])
-    if not any(e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout) for e in events):
+    if not _commits(events, rollout):
         return Verdict(trial, f"rollout {rollout} was not committed", seconds)
     return Verdict(trial, "", seconds)
 
 
-def _same_weights(rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> str:
-    version = rollout + 2  # version 1 is the first refit, before rollout 0
-    found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
-    if found is not None and found == expected:
-        return ""
-    return f"weights of version {version} are {found}, without failure {expected}"
-
-
-def _same_gradient(rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> str:
-    """Later steps do not begin from equal weights: sums over fewer cells round otherwise."""
-    if rollout > 0:
-        return ""
-    distance = relative_distance(_first_gradient(events), _first_gradient(reference))
-    return "" if distance <= GRADIENT_DISTANCE else f"the gradient differs by {distance:.1e} of its norm"
-
-
-def _first_gradient(events: Iterable[Event]) -> list[float]:
-    """Its sketch."""
-    steps = (e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", 0))
-    sketch: list[float] = next(steps)["gradient"]
-    return sketch
+def _commits(events: Iterable[Event], rollout: int) -> list[Event]:
+    """The policy's steps in that rollout."""
+    return [e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout)]
 
 
 def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
@@ -242,6 +233,7 @@ def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
 
 #: Seconds in which Ray's own processes end after the run.
 _GONE_S = 20.0
+_SHARED = "/dev/shm"
 
 
 #: What a soak finds: problems, none if the run ended as if nothing had happened to it; and figures.
@@ -269,7 +261,7 @@ class TrainerRun:
     ) -> None:
         output.mkdir(parents=True, exist_ok=True)
         self.output = output
-        self._shared_memory = _shared_memory()
+        there_before = set(os.listdir(_SHARED))
         # a replacement imports for 5 s with cached bytecode, three times as long without
         variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
         with open(output / "output.txt", "wb") as file:
@@ -281,6 +273,16 @@ class TrainerRun:
                 preexec_fn=partial(end_with_parent, signal.SIGTERM),  # which ends its cells
                 env=variables,
             )
+        self.shared_memory: set[str] = set()
+        threading.Thread(target=self._watch_shared_memory, args=(there_before,), daemon=True).start()
+
+    def _watch_shared_memory(self, there_before: set[str]) -> None:
+        """Other programs make such files, too, and whose one is can only be seen while its process lives."""
+        while process_stat(self.process.pid):
+            if new := set(os.listdir(_SHARED)) - there_before - self.shared_memory:
+                for pid in self.pids:
+                    self.shared_memory |= _owned_by(pid, new)
+            time.sleep(0.2)
 
     def finish(self, deadline_s: float) -> None:
         """Wait for the end. Raises SessionFailed: late, another status than 0, or something was left behind."""
@@ -305,11 +307,10 @@ class TrainerRun:
         return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
 
     def left_behind(self) -> list[str]:
-        """Processes of the run that are still there, and shared memory that nobody uses. (A port is free when the
-        process that listened is gone.)"""
+        """Processes and shared memory of the run that are still there. (A port is free when its process is gone.)"""
         processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
-        unused = _shared_memory() - self._shared_memory - _in_use()
-        return processes + [f"shared memory {name}" for name in sorted(unused)]
+        files = self.shared_memory.intersection(os.listdir(_SHARED))
+        return processes + [f"shared memory {name}" for name in sorted(files)]
 
     def __enter__(self) -> TrainerRun:
         return self
@@ -348,18 +349,15 @@ class Chaos:
 
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
         """Run the trainer once through `trials`, one a rollout, and judge them. In the last rollout nothing breaks."""
-        faults = [fault for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
+        faults = [str(fault) for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
         reference: list[Event] = []
-        events: list[Event] = []
-        problem = ""
         try:
             reference = self.reference(replace(setup, policy="wait"))
-            events = self.run(setup, len(trials) + 1, [str(f) for f in faults])
+            events = self.run(setup, len(trials) + 1, faults)
+            found = audit(events).problems
+            problem = f"audit: {found[0]} ({len(found)} in all)" if found else ""
         except SessionFailed as error:
             events, problem = _events(self._output), f"the run failed: {error}"
-        report = audit(events, unfinished=bool(problem))
-        if not problem and report.problems:
-            problem = f"audit: {report.problems[0]} ({len(report.problems)} in all)"
         verdicts = [self.judge(trial, rollout, events, reference) for rollout, trial in enumerate(trials)]
         if problem:
             print(f"{setup}: {problem}")
@@ -403,17 +401,9 @@ def _name(pid: int) -> str:
     return "gone by now"
 
 
-def _shared_memory() -> set[str]:
-    """But for semaphores: a run makes none, and those of other programs come and go."""
-    return {entry.name for entry in Path("/dev/shm").iterdir() if not entry.name.startswith("sem.")}
-
-
-def _in_use() -> set[str]:
-    """Names in /dev/shm that a process has mapped."""
-    found = set()
-    for path in Path("/proc").glob("[0-9]*/maps"):
-        with contextlib.suppress(OSError):
-            found |= {
-                line.split("/dev/shm/")[1].split()[0] for line in path.read_text().splitlines() if "/dev/shm/" in line
-            }
-    return found
+def _owned_by(pid: int, names: set[str]) -> set[str]:
+    """Those files of shared memory that the process has mapped, or that torch has named after it."""
+    mapped = ""
+    with contextlib.suppress(OSError):
+        mapped = Path(f"/proc/{pid}/maps").read_text()
+    return {name for name in names if f" {_SHARED}/{name}\n" in mapped or name.startswith(f"torch_{pid}_")}
