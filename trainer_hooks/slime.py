@@ -79,6 +79,7 @@ def _group_problems(args: Any) -> Iterable[str]:
     for model in SglangConfig.from_yaml(args.sglang_config).models:
         model.resolve(args)
         for group in model.server_groups:
+            group.overrides = {name.replace("-", "_"): value for name, value in group.overrides.items()}
             yield from (f"{model.name}: {line}" for line in group_problems(args, group))
             if args.colocate and (size := group.overrides.get("ep_size", 1)) > 1:
                 yield f"{model.name}: ep_size {size}: each rank would get some experts only; leave it out"

@@ -261,7 +261,7 @@ class TrainerRun:
     ) -> None:
         output.mkdir(parents=True, exist_ok=True)
         self.output = output
-        there_before = set(os.listdir(_SHARED))
+        self._not_ours = set(os.listdir(_SHARED))
         # a replacement imports for 5 s with cached bytecode, three times as long without
         variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
         with open(output / "output.txt", "wb") as file:
@@ -274,15 +274,20 @@ class TrainerRun:
                 env=variables,
             )
         self.shared_memory: set[str] = set()
-        threading.Thread(target=self._watch_shared_memory, args=(there_before,), daemon=True).start()
+        self._all_pids = {self.process.pid}  # also of those that have ended
+        threading.Thread(target=self._watch_shared_memory, daemon=True).start()
 
-    def _watch_shared_memory(self, there_before: set[str]) -> None:
+    def _watch_shared_memory(self) -> None:
         """Other programs make such files, too, and whose one is can only be seen while its process lives."""
         while process_stat(self.process.pid):
-            if new := set(os.listdir(_SHARED)) - there_before - self.shared_memory:
-                for pid in self.pids:
-                    self.shared_memory |= _owned_by(pid, new)
-            time.sleep(0.2)
+            self._note_shared_memory()
+            time.sleep(1.0)
+
+    def _note_shared_memory(self) -> None:
+        self._all_pids.update(self.pids)
+        if new := set(os.listdir(_SHARED)) - self._not_ours - self.shared_memory:
+            for pid in list(self._all_pids):
+                self.shared_memory |= _owned_by(pid, new)
 
     def finish(self, deadline_s: float) -> None:
         """Wait for the end. Raises SessionFailed: late, another status than 0, or something was left behind."""
@@ -309,6 +314,7 @@ class TrainerRun:
     def left_behind(self) -> list[str]:
         """Processes and shared memory of the run that are still there. (A port is free when its process is gone.)"""
         processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
+        self._note_shared_memory()
         files = self.shared_memory.intersection(os.listdir(_SHARED))
         return processes + [f"shared memory {name}" for name in sorted(files)]
 

@@ -345,6 +345,8 @@ def run_cell(args: argparse.Namespace) -> None:
         if args.gated_launch_port:
             wait_at_gate(args.host, args.gated_launch_port)
     elif args.gated_launch_port:
+        socket.getaddrinfo(*store)  # raises for a name that will never answer
+        logger.warning("waiting for the cell's first machine at %s", args.dist_init_addr)
         while not answers(store):  # the time for the start counts from when the gate opens
             time.sleep(_WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)

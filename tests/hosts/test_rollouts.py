@@ -285,7 +285,7 @@ def test_servers_that_cells_cannot_be_are_refused(dense: Path, tmp_path: Path) -
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}, {worker_type: decode, num_gpus: 1}]}
           - {name: judge, engine_groups: [{worker_type: regular, num_gpus: 1, overrides: {quantization: fp8}}]}
           - {name: reference, server_groups: [{worker_type: regular, num_gpus: 1, overrides: {context_length: 64}}]}
-          - {name: wide, server_groups: [{worker_type: regular, num_gpus: 2, overrides: {dp_size: 2, ep_size: 2}}]}
+          - {name: wide, server_groups: [{worker_type: regular, num_gpus: 2, overrides: {dp_size: 2, ep-size: 2}}]}
     """)
     args = SimpleNamespace(hf_checkpoint=str(dense / "hf"), update_weight_mode="full", sglang_config=str(config))
     args.colocate, args.rollout_num_gpus_per_engine = True, 1

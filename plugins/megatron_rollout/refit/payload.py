@@ -52,9 +52,9 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
     device, handle = given[_CUDA_DEVICE], given[_CUDA_HANDLE] or b""
     # a handle begins with its version and kind. torch 2.13 raised the version, but changed only expandable segments
     # (NVIDIA-NeMo/RL #4080)
-    if handle.startswith(b"\x03e"):
-        raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
-    if handle.startswith(b"\x03c"):
+    if handle.startswith(b"\x03") and torch.__version__ < "2.13":
+        if handle[1:2] == b"e":
+            raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
         arguments[_CUDA_HANDLE] = b"\x02" + handle[1:]
     if isinstance(device, str):
         uuids = {str(torch.cuda.get_device_properties(i).uuid): i for i in range(torch.cuda.device_count())}

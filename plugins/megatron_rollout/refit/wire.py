@@ -260,7 +260,7 @@ class WireUpdates:
         if any_rank(self.cell_group, bool(tensors)):
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
-                synchronize()  # the sender uses its memory again when it has the answer
+        synchronize()  # the sender uses its memory again when it has the answer
         self.updates.arrived([name for name, _ in tensors], version)
 
     # -- an adapter ---------------------------------------------------------------------------------------------
@@ -307,6 +307,7 @@ class WireUpdates:
             pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
         with self.updates.writing(f"adapter {name} is not merged completely"):
             self.adapter.merge(name, pairs, scale)
+        synchronize()  # as in `_update`
         self._adapter_changed()
 
     def _adapter_changed(self) -> None:
