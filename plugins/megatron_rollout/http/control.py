@@ -14,7 +14,6 @@ from pydantic import AfterValidator, BeforeValidator, Field, create_model, model
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
-from megatron_rollout.device import nccl_version
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.sglang import version_name
 from megatron_rollout.http.wire import JSONReply, RequestError, WireModel, bad_field, short
@@ -49,6 +48,8 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
 
 async def facts(frontend: Frontend, request: Request) -> Response:
     """Of model and server, by SGLang's names (one cell has neither data nor expert parallelism inside)."""
+    from megatron_rollout.device import nccl_version  # this module loads without torch
+
     status, spec = frontend.client.status(), frontend.client.spec
     known = {
         "model_path": spec.hf_checkpoint,
