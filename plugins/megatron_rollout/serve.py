@@ -92,7 +92,7 @@ def parser() -> argparse.ArgumentParser:
         help="answers may say which experts each token went through",
     )
     add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
-    add("--tool-call-parser", choices=TOOL_CALL_PARSERS, help="no need: a response tells its own format")
+    add("--tool-call-parser", choices=("auto", *TOOL_CALL_PARSERS), help="no need: a response tells its own format")
     add("--reasoning-parser", choices=REASONING_PARSERS, help="chats have thoughts in `reasoning_content`")
     add("--random-seed", "--seed", type=int, default=1, help="not of samples: to repeat, a request brings its seed")
     add("--base-gpu-id", type=int, default=0, help="the first GPU of this node's ranks, among the visible ones")
@@ -121,7 +121,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     """Raises ConfigError with everything that a cell cannot do, an unsupported model among it."""
     args, rest = parser().parse_known_args(argv)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
-    problems = [f"--{line}" for line in option_problems(dict.fromkeys(names))]
+    problems = [f"--{line}" for line in option_problems(dict.fromkeys(names) | {"chat-template": args.chat_template})]
+    if not 0 <= (args.mem_fraction_static or 0) <= 1:
+        problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: a share is between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
         problems.append(f"--dp-size {args.dp_size}: a rollout cell is one replica; start more servers")
     if args.nnodes > 1 and not args.dist_init_addr:

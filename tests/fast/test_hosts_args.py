@@ -81,10 +81,12 @@ def test_a_server_is_started_with_sglangs_options_and_ours(checkpoints):
 
 def test_what_a_server_cannot_do_is_refused_in_one_error(checkpoints, caplog):
     sglang = "--quantization fp8 --dp-size 2 --context-length 9999 --cuda-graph-max-bs 8"
+    sglang += " --mem-fraction-static 80 --chat-template chatml"
     with pytest.raises(ConfigError) as refused:
         started(checkpoints["qwen3"], sglang=sglang)
     problems = str(refused.value)
     assert all(word in problems for word in ("--quantization: ", "--dp-size 2: ", "--context-length 9999"))
+    assert "--mem-fraction-static 80: " in problems and "--chat-template chatml: " in problems
     assert "cuda-graph-max-bs" not in problems and "cuda-graph-max-bs has no effect" in caplog.text
     with pytest.raises(ValueError, match="starts no sglang.launch_server but vllm serve"):
         replace_sglang(lambda: "vllm serve", ["python"])

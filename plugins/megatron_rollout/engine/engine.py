@@ -157,7 +157,8 @@ class Engine:
             raise ValueError(f"top_logprobs is {top}, the vocabulary has {vocab} tokens")
         blocks = -(-min(limit + 1, request.cost) // self.context.block_size_tokens)
         if blocks > (total := self.context.kv_block_allocator.pool_size - 1):
-            raise ValueError(f"the request needs {blocks} KV blocks, the cache has {total}")
+            room = f"{total * self.context.block_size_tokens} tokens, see --rollout-kv-cache-gb"
+            raise ValueError(f"the request needs {blocks} KV blocks, the cache has {total} ({room})")
 
     def budget(self, request: GenerationRequest) -> int:
         """Tokens this request may still generate: what is left of max_new_tokens, cut at the context's end."""

@@ -10,6 +10,7 @@ import inspect
 import json
 import time
 import uuid
+import warnings
 from itertools import accumulate
 from typing import Any
 
@@ -324,6 +325,8 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         raise bad_field("messages", "is required")
     if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
+    if body.tools and "tools" not in str(template or tokenizer.chat_template):  # the prompt itself may describe them
+        warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
     # What the method takes itself is not the template's: padding alone could fill the memory.
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
     if reserved := sorted(own & body.chat_template_kwargs.keys()):
