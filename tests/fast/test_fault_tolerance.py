@@ -83,7 +83,8 @@ def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) 
 @pytest.mark.slow
 def test_a_dead_driver_is_the_same_command_with_load(tmp_path: Path) -> None:
     output = tmp_path / "run"
-    options = [*RUN.split(), *Setup(2).options, *PATIENT, "--num-rollout", "6"]
+    options = [*RUN.split(), *Setup(2).options, *PATIENT, "--num-rollout", "8"]
+    options += ["--save-interval", "4"]  # however fast it is written, a rollout lies between checkpoint and death
     log = output / "events.jsonl"
 
     def happened(kind: str, **fields: Any) -> bool:
@@ -91,7 +92,7 @@ def test_a_dead_driver_is_the_same_command_with_load(tmp_path: Path) -> None:
         return any(e.kind == kind and all(e[name] == value for name, value in fields.items()) for e in events)
 
     with TrainerRun(output, options) as first:
-        wait_for(lambda: first.process.poll() is not None or happened("accepted", rollout_id=3), SESSION_S)
+        wait_for(lambda: first.process.poll() is not None or happened("accepted", rollout_id=5), SESSION_S)
         first.process.kill()
         first.process.wait()
         wait_for(lambda: not first.left_behind())

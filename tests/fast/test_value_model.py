@@ -104,6 +104,9 @@ def measure(
     """What one cell computes of `batch()` under each cut: values, loss and gradient."""
     from dataclasses import replace
 
+    from megatron.core.inference.utils import InferenceMode
+
+    InferenceMode.unset_active()  # an engine of an earlier test in this process may have left it on
     trainer = build(checkpoint, role, **layout)
     objective = "policy"
     if role == "critic":

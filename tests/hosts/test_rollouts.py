@@ -186,6 +186,7 @@ def test_a_colocated_mixture_with_expert_parallelism_on_both_sides(tmp_path: Pat
     """As slime's scripts for large models have it."""
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --colocate --no-offload-train --trainer-cell-size 2
         --expert-model-parallel-size 2 --rollout-num-gpus-per-engine 2 --sglang-ep-size 2 --check-weight-update-equal"""
+    options += " --update-weight-buffer-size 1000000"  # slime deals out only experts that fit into it
     with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
 
