@@ -196,7 +196,7 @@ class Sides:
         from megatron_rollout.config import RolloutConfig
         from megatron_rollout.device import on_gpu
         from megatron_rollout.generation import Generation
-        from megatron_rollout.worker import RolloutWorker
+        from megatron_rollout.rank.worker import RolloutWorker
 
         actor = ray.remote(num_cpus=1, num_gpus=int(on_gpu()), max_concurrency=8)(RolloutWorker)
         generation = Generation(

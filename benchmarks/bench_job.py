@@ -66,7 +66,7 @@ def main() -> int:
     from shapes import SHAPES
 
     from megatron_rollout.device import gpu_count, on_gpu
-    from trainer_hooks.trials import TrainerRun
+    from trainer_hooks.chaos.trials import TrainerRun
 
     gpu = on_gpu()
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)

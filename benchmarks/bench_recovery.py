@@ -39,8 +39,8 @@ os.environ["PYTHONDONTWRITEBYTECODE"] = ""
 from result_file import commit, machine  # noqa: E402
 
 from trainer_hooks.audit import audit  # noqa: E402
+from trainer_hooks.chaos.trials import TrainerRun  # noqa: E402
 from trainer_hooks.log import Event, read_events  # noqa: E402
-from trainer_hooks.trials import TrainerRun  # noqa: E402
 
 CELLS = 3
 #: Rollouts in which one cell dies, another one, and all.
@@ -69,8 +69,8 @@ class BareActor:
         """Seconds until its model is built."""
         import ray
 
-        from megatron_rollout.cell import kill_actors, start_actors
         from megatron_rollout.device import on_gpu
+        from megatron_rollout.ray_utils import kill_actors, start_actors
         from trainer_hooks.cells.health import CellTimeouts
         from trainer_hooks.training.group import TrainSpec
         from trainer_hooks.training.worker import TrainerWorker

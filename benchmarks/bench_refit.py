@@ -104,7 +104,7 @@ def measure(case: Case, checkpoint: Path, rounds: int) -> dict[str, Any]:
     # a process that was forked cannot use CUDA if its parent has looked at it
     context: Any = multiprocessing.get_context("spawn" if on_gpu() else "forkserver")
     if not on_gpu():
-        context.set_forkserver_preload(["megatron_rollout.rollout_rank"])
+        context.set_forkserver_preload(["megatron_rollout.rank.rollout_rank"])
     with tempfile.TemporaryDirectory() as meeting:
         ranks = []
         for rank in range(case.world):
@@ -163,7 +163,7 @@ def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: in
     import torch.distributed as dist
 
     from megatron_rollout import device
-    from megatron_rollout.engine.parallel import init_megatron, init_world
+    from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.refit.reshard import ReshardTransfer
 
     device.setup_process(local_rank=rank)
@@ -230,9 +230,9 @@ class _ModelPart:
         from megatron.core.process_groups_config import ProcessGroupCollection
 
         from megatron_rollout.device import on_gpu
-        from megatron_rollout.engine.architecture import read_architecture
-        from megatron_rollout.engine.model import build_model, randomize, transformer_config
-        from megatron_rollout.engine.weights import WeightMap
+        from megatron_rollout.model.build import build_model, randomize, transformer_config
+        from megatron_rollout.model.hf_config import read_architecture
+        from megatron_rollout.model.weights import WeightMap
 
         architecture = read_architecture(checkpoint)
         config = transformer_config(architecture, tp=tp, pp=pp, dtype=torch.bfloat16 if on_gpu() else torch.float32)
@@ -292,7 +292,7 @@ def pairs(count: int, syncs: int = 3) -> dict[str, float]:
 
 def _delayed_sync(runtime: Any, only: list[int] | None) -> tuple[float, float]:
     """(seconds, processor seconds of all cells). Raises RuntimeError if a pair fails."""
-    from megatron_rollout.cell import get
+    from megatron_rollout.ray_utils import get
 
     trainers, rollouts = runtime.group.live, runtime.generation.cells
     actors = [a for c in trainers if only is None or c.index in only for a in c.actors]

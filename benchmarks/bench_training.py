@@ -153,7 +153,7 @@ def main() -> None:
 
     warnings.filterwarnings("ignore")
     device.setup_process()  # before megatron-core is imported
-    from megatron_rollout.engine.parallel import init_megatron, init_world
+    from megatron_rollout.distributed.parallel import init_megatron, init_world
     from trainer_hooks.training.group import OptimizerSpec, TrainSpec
     from trainer_hooks.training.rank import TrainerRank
 

@@ -28,9 +28,9 @@ from shapes import SHAPES, hold_all, write_config
 
 from megatron_rollout import device
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine import parallel
-from megatron_rollout.engine.model import Router, SparseMLP
-from megatron_rollout.rollout_rank import RolloutRank
+from megatron_rollout.distributed import parallel
+from megatron_rollout.model.layers.moe import Router, SparseMLP
+from megatron_rollout.rank.rollout_rank import RolloutRank
 from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
 
 

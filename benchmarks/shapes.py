@@ -62,7 +62,7 @@ SHAPES: dict[str, dict[str, Any]] = {
 
 def hold_all(name: str, engine: Any) -> Any:
     """The `EngineConfig` with a KV cache for all requests that it decodes at once, each as long as it may be."""
-    from megatron_rollout.engine.architecture import architecture_from_config
+    from megatron_rollout.model.hf_config import architecture_from_config
 
     a = architecture_from_config(_COMMON | SHAPES[name])
     values, block = 2 * a.num_layers * a.num_kv_heads * a.head_dim, engine.block_size_tokens
@@ -91,8 +91,8 @@ def write_checkpoint(name: str, directory: Path) -> Path:
     import torch
     from safetensors.torch import save_file
 
-    from megatron_rollout.engine.architecture import read_architecture
-    from megatron_rollout.engine.weights import hf_shapes
+    from megatron_rollout.model.hf_config import read_architecture
+    from megatron_rollout.model.weights import hf_shapes
 
     path = write_config(name, directory, tokenizer=True)
     device = "cuda" if torch.cuda.is_available() else "cpu"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.process import HOWS
+from megatron_rollout.fault_injection import HOWS
 from trainer_hooks.cells.fleet import Cell
 from trainer_hooks.log import Event, EventLog
 

@@ -16,29 +16,20 @@ Who is taken out while it works is missed as if it had died there.
 from __future__ import annotations
 
 import argparse
-import json
-import os
 import secrets
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Gauge, generate_latest
 from starlette.applications import Starlette
-from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import FileResponse, JSONResponse, Response
 from starlette.routing import Route
 
+from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
-from megatron_rollout.http.ports import bind_socket, is_loopback
-from megatron_rollout.http.wire import read_json_object
-from trainer_hooks.cells.fleet import Cell, Fleet
-from trainer_hooks.faults import FaultPlan, parse_fault
-from trainer_hooks.log import SIDES
 
 _PAGE = Path(__file__).with_name("page.html")
 #: What a run writes, a JSON object a line.
@@ -59,11 +50,11 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
 
     def rollouts(request: Request) -> Response:
         """Those whose samples are kept, the newest first."""
-        _need_token(request, token, "samples need this run's token")
+        require_token(request, token, "samples need this run's token")
         return JSONResponse(sorted((int(file.stem) for file in (run / "samples").glob("*.jsonl")), reverse=True))
 
     def samples(request: Request) -> Response:
-        _need_token(request, token, "samples need this run's token")
+        require_token(request, token, "samples need this run's token")
         return _file(run / "samples" / f"{request.path_params['rollout']}.jsonl")
 
     return [
@@ -74,7 +65,7 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
     ]
 
 
-def _need_token(request: Request, token: str | None, refusal: str) -> None:
+def require_token(request: Request, token: str | None, refusal: str) -> None:
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if token and not (scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())):
         raise HTTPException(401, refusal)
@@ -82,149 +73,6 @@ def _need_token(request: Request, token: str | None, refusal: str) -> None:
 
 def _file(path: Path) -> Response:
     return FileResponse(path, media_type="application/jsonl") if path.exists() else Response(status_code=404)
-
-
-# -- a live run -----------------------------------------------------------------------------------------------------
-
-#: A change is a few words.
-_MAX_BODY = 64 * 1024
-_BODY_S = 30.0
-
-
-class ControlServer:
-    """Shows a run, and changes its cells. Its address and token go into OUTPUT_DIR/control.json, readable by the
-    run's user alone.
-
-    args: the run's options. trainers: its trainer cells by role. owner(side): whose cells they are. facts(): what the
-    status says beside trainer cells, from any thread: rollout_id, num_rollout, version, tokens_per_s, and the rollout
-    cells as "rollout". Raises OSError: the address cannot be bound.
-    """
-
-    def __init__(
-        self,
-        args: Any,
-        faults: FaultPlan,
-        trainers: Mapping[str, Any],
-        owner: Callable[[str], Fleet],
-        facts: Callable[[], dict[str, Any]],
-    ) -> None:
-        self.token = secrets.token_urlsafe(24)
-        self._faults, self._trainers, self._owner, self._facts = faults, trainers, owner, facts
-        run = Path(args.output_dir)
-        served = [
-            *routes(run, None if is_loopback(args.control_host) else self.token),
-            Route("/status", lambda request: JSONResponse(self.status())),
-            Route("/cells", self._cells),
-            Route("/metrics", self._metrics),
-            Route("/cells/{side}/{cell:int}", self._change, methods=["PATCH"]),
-        ]
-        if args.enable_fault_injection:
-            served.append(Route("/faults", self._fault, methods=["POST"]))
-        app = Starlette(routes=served, exception_handlers={HTTPException: _problem})
-        self._handle = serve(app, bind_socket(args.control_host, args.control_port))
-        self.url = self._handle.url
-        self._file = run / "control.json"
-        self._file.unlink(missing_ok=True)
-        with open(os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            json.dump({"url": self.url, "token": self.token}, file)
-
-    def status(self) -> dict[str, Any]:
-        """The run as it is now, from any thread."""
-        return {
-            **self._facts(),
-            "quorum": self._trainers["actor"].quorum,
-            "trainer": [
-                {**shown(cell), "role": role, "pids": cell.pids, "restarts": len(cells.restarts[cell.index].at_steps)}
-                for role, cells in self._trainers.items()
-                for cell in tuple(cells.cells.values())
-            ],
-        }
-
-    def close(self) -> None:
-        self._handle.stop()
-        self._file.unlink(missing_ok=True)
-
-    # -- reading: endpoints that are no coroutines run in threads ----------------------------------------------------
-
-    def _cells(self, request: Request) -> Response:
-        status = self.status()
-        return JSONResponse({side: status[side] for side in SIDES})
-
-    def _metrics(self, request: Request) -> Response:
-        return Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)
-
-    # -- changing ----------------------------------------------------------------------------------------------------
-
-    async def _change(self, request: Request) -> Response:
-        body = await self._body(request)
-        if body not in ({"action": "suspend"}, {"action": "resume"}):
-            raise HTTPException(400, f'the body must be {{"action": "suspend"}} or "resume", got {body!r:.200}')
-        action, side, cell = body["action"], request.path_params["side"], request.path_params["cell"]
-        return await run_in_threadpool(self._do, action, side, cell, lambda: getattr(self._owner(side), action)(cell))
-
-    async def _fault(self, request: Request) -> Response:
-        body = {"moment": "now", **await self._body(request)}
-        if body.keys() != {"side", "cell", "how", "moment"}:
-            raise HTTPException(
-                400, f"a fault has side, cell, how and, if it is not now, moment; got {', '.join(body)}"
-            )
-        try:
-            fault = parse_fault("{moment}:{how}:{side}:{cell}@".format(**body) + str(self._facts()["rollout_id"]))
-        except ValueError as error:
-            raise HTTPException(400, str(error)) from None
-        return await run_in_threadpool(self._do, str(fault), fault.side, fault.cell, lambda: self._faults.inject(fault))
-
-    async def _body(self, request: Request) -> dict[str, Any]:
-        """Of a change that is allowed."""
-        _need_token(request, self.token, "a change needs this run's token: Authorization: Bearer …")
-        return await read_json_object(request, _MAX_BODY, _BODY_S)
-
-    def _do(self, what: str, side: str, cell: int, change: Callable[[], None]) -> Response:
-        """`change` a cell, if there is such a one."""
-        known = {one["cell"] for one in self.status()[side]} if side in SIDES else set()
-        if cell not in known:
-            cells = ", ".join(map(str, sorted(known)))
-            raise HTTPException(404, f"there is no {side} cell {cell}; {side} cells are {cells}")
-        try:
-            change()
-        except ValueError as error:
-            raise HTTPException(409, str(error)) from error
-        return JSONResponse({"done": f"{what}, {side} cell {cell}"})
-
-
-async def _problem(request: Request, error: Exception) -> Response:
-    assert isinstance(error, HTTPException)
-    return JSONResponse({"error": error.detail}, status_code=error.status_code, headers=error.headers)
-
-
-def prometheus(status: Mapping[str, Any]) -> bytes:
-    """The run's status in Prometheus' text format."""
-    registry = CollectorRegistry()
-
-    def gauge(name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(f"trainer_hooks_{name}", text, labels, registry=registry)
-
-    gauge("rollout_id", "Present rollout").set(status["rollout_id"])
-    gauge("version", "Weight version").set(status["version"])
-    gauge("quorum_id", "Newest quorum").set(status["quorum"]["quorum_id"])
-    gauge("quorum_cells", "Its members").set(len(status["quorum"]["members"]))
-    state = gauge("cell_state", "1 for the state it is in", "side", "cell", "state")
-    incarnation = gauge("cell_incarnation", "Of its processes", "side", "cell")
-    for side in SIDES:
-        for one in status[side]:
-            name = "critic" if one.get("role") == "critic" else side
-            state.labels(name, one["cell"], one["state"]).set(1)
-            incarnation.labels(name, one["cell"]).set(one["incarnation"])
-    return generate_latest(registry)
-
-
-def shown(cell: Cell) -> dict[str, Any]:
-    return {
-        "cell": cell.index,
-        "state": cell.state.value,
-        "incarnation": cell.incarnation,
-        "cause": str(cell.cause or ""),
-    }
 
 
 def main(argv: Sequence[str] | None = None) -> int:

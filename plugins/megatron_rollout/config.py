@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from megatron_rollout.http.ports import is_loopback
+from megatron_rollout.distributed.ports import is_loopback
 from megatron_rollout.types import RolloutSpec
 
 KV_MODES = ("persist", "offload", "recompute")

@@ -12,10 +12,12 @@ from concurrent.futures import wait
 from enum import Enum
 from typing import Any, NamedTuple
 
-from megatron_rollout.cell import MakeActors, RolloutCell, Threads, get
 from megatron_rollout.config import RolloutConfig, rollout_spec
-from megatron_rollout.dispatch import Dispatcher, Router, StaticRouter
-from megatron_rollout.http.ports import FrontendSettings
+from megatron_rollout.distributed.ports import FrontendSettings
+from megatron_rollout.driver.cell import MakeActors, RolloutCell
+from megatron_rollout.driver.dispatch import Dispatcher, Router, StaticRouter
+from megatron_rollout.ray_utils import get
+from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, check_version
 
 #: What can be brought back by name, as in SGLang's memory tags. ["weights"] alone never wakes an engine.

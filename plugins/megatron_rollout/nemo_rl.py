@@ -18,12 +18,13 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from megatron_rollout import nemo_rl_setup as setup
-from megatron_rollout.batches import batch_of, requests_of
-from megatron_rollout.cell import MakeActors, RolloutCell, get
 from megatron_rollout.config import RolloutConfig, raise_if
+from megatron_rollout.driver import nemo_rl_setup as setup
+from megatron_rollout.driver.batches import batch_of, requests_of
+from megatron_rollout.driver.cell import MakeActors, RolloutCell
 from megatron_rollout.generation import Generation, GenerationFailed, describe_failure
 from megatron_rollout.placement import Cluster
+from megatron_rollout.ray_utils import get
 from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 

@@ -217,3 +217,7 @@ def check_version(version: object, newest: int) -> None:
         raise ValueError(f"a weight version is an integer >= 0, got {version!r}")
     if version < newest:
         raise ValueError(f"weight version {version} is below the newest one, {newest}: versions only grow")
+
+
+#: What a cell has for its driver.
+Item = GenerationOutput | TokenDelta | CellFailed

@@ -33,7 +33,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def world() -> Iterator[None]:
     """This process as a cell of one rank."""
     from megatron_rollout import device
-    from megatron_rollout.engine import parallel
+    from megatron_rollout.distributed import parallel
 
     device.setup_process()
     store, _ = parallel.serve_store("127.0.0.1")
@@ -48,7 +48,7 @@ def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
     from shapes import write_config
 
     from megatron_rollout.config import EngineConfig
-    from megatron_rollout.rollout_rank import RolloutRank
+    from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
 
     made: list[Any] = []

@@ -61,7 +61,7 @@ def _logits(model: torch.nn.Module, output: GenerationOutput, vocab: int) -> tor
 @torch.no_grad()
 def full_precision_logits(rank: Any, outputs: list[GenerationOutput]) -> list[torch.Tensor]:
     """As `plain_logits`, of the same weights in float32."""
-    from megatron_rollout.engine.model import build_model, transformer_config
+    from megatron_rollout.model.build import build_model, transformer_config
 
     config = transformer_config(rank.architecture, dtype=torch.float32)
     model = build_model(rank.architecture, config, max_sequence_length=512).eval()

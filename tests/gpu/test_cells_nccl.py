@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
 
 from cells_processes import SIGNALS, MemberError, Members, digest, sample_state  # noqa: E402
 

@@ -19,7 +19,7 @@ def unfused_rotary(x: torch.Tensor, frequencies: torch.Tensor) -> torch.Tensor:
 @pytest.mark.parametrize(("heads", "dim"), [(12, 128), (2, 64), (7, 80)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_rotary_kernels_compute_the_bits_of_the_unfused_path(heads: int, dim: int, dtype: torch.dtype) -> None:
-    from megatron_rollout.engine.triton_attention import RotaryTable
+    from megatron_rollout.kernels.rope import RotaryTable
 
     torch.manual_seed(0)
     half = torch.rand(4096, 1, 1, dim // 2, device="cuda") * 100
@@ -71,13 +71,13 @@ def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dty
 
 
 def test_the_sampling_kernel_follows_the_distribution() -> None:
-    from megatron_rollout.engine import triton_rows
+    from megatron_rollout.kernels import sampling as sampling_kernels
 
     probabilities = torch.tensor([0.5, 0.25, 0.125, 0.0, 0.125], device="cuda")
     n = 40_000
     logits = probabilities.log().expand(n, 5).contiguous()
     tokens = torch.empty(n, dtype=torch.long, device="cuda")
-    triton_rows.sample(
+    sampling_kernels.sample(
         logits,
         torch.arange(n, device="cuda"),
         torch.ones(n, device="cuda"),
@@ -93,17 +93,17 @@ def test_the_sampling_kernel_follows_the_distribution() -> None:
 
 
 def test_a_logprob_has_the_same_bits_whatever_is_beside_it_and_whatever_type_the_logits_have() -> None:
-    from megatron_rollout.engine import triton_rows
+    from megatron_rollout.kernels import logprobs as logprobs_kernels
 
     torch.manual_seed(4)
     n, vocab = 2000, 151_936
     logits = torch.randn(n, vocab, device="cuda").mul_(2).bfloat16()
     tokens, temperature = torch.randint(0, vocab, (n,), device="cuda"), torch.full((n,), 0.7, device="cuda")
-    found = triton_rows.logprobs(logits, tokens, temperature, vocab)
-    assert torch.equal(triton_rows.logprobs(logits.float(), tokens, temperature, vocab), found)
+    found = logprobs_kernels.logprobs(logits, tokens, temperature, vocab)
+    assert torch.equal(logprobs_kernels.logprobs(logits.float(), tokens, temperature, vocab), found)
     for row in range(0, n, 100):
         at = slice(row, row + 1)
-        assert torch.equal(triton_rows.logprobs(logits[at], tokens[at], temperature[at], vocab), found[at])
+        assert torch.equal(logprobs_kernels.logprobs(logits[at], tokens[at], temperature[at], vocab), found[at])
     exact = (logits[:50].double() / 0.7).log_softmax(-1).gather(1, tokens[:50, None])[:, 0]
     assert (found[:50] - exact).abs().max() < 5e-6
 
@@ -128,7 +128,7 @@ def test_logprobs_entropy_and_gradient_of_training_are_those_of_the_cpu(dtype: t
 def test_a_pack_is_rotated_at_once_to_the_bits_of_the_unfused_path(dtype: torch.dtype) -> None:
     from types import SimpleNamespace
 
-    from trainer_hooks.training.forward import _rotate_pack
+    from megatron_rollout.model.layers.rope import _rotate_pack
 
     torch.manual_seed(6)
     half = torch.rand(512, 1, 1, 32, device="cuda") * 100
@@ -151,7 +151,7 @@ def test_a_mixture_of_experts_equals_torch(tokens: int) -> None:
 
 def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: float) -> None:
     """Of 24 experts, this rank has those from 8 on."""
-    from megatron_rollout.engine.triton_experts import choose, experts
+    from megatron_rollout.kernels.moe import choose, experts
 
     torch.manual_seed(0)
     x = torch.randn(tokens, 256, device=device, dtype=dtype)
@@ -172,7 +172,8 @@ def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: fl
 @pytest.mark.parametrize("backend", ["triton", "flash"])
 def test_paged_attention_equals_torch(backend: str) -> None:
     """Decode and prefill through the block table, on requests of different lengths."""
-    from megatron_rollout.engine import paged_attention, triton_attention
+    from megatron_rollout.engine import paged_attention
+    from megatron_rollout.kernels import attention as attention_kernels
 
     torch.manual_seed(3)
     heads, kv_heads, dim, block, blocks = 12, 2, 128, 256, 24
@@ -187,8 +188,8 @@ def test_paged_attention_equals_torch(backend: str) -> None:
     packed = torch.randn(int(queries.sum()), heads, dim, device="cuda", dtype=torch.bfloat16)
     expected_prefill = paged_attention.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
     if backend == "triton":
-        found = triton_attention.kvcache(q, k, v, lengths, block_table=table)
-        found_prefill = triton_attention.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
+        found = attention_kernels.kvcache(q, k, v, lengths, block_table=table)
+        found_prefill = attention_kernels.varlen(packed, k, v, cu_q, cu_k, 256, 700, block_table=table)
     else:
         cute = pytest.importorskip("flash_attn.cute", reason="flash-attn 4 is not installed")
         steps = torch.arange(6, device="cuda", dtype=torch.int32)

@@ -1,4 +1,4 @@
-"""Refits between GPUs and inside one: what tests/fast/test_refit_matrix.py shows of each transport, and CUDA IPC."""
+"""Refits between GPUs and inside one: what tests/fast/refit/test_refit_matrix.py shows of each transport, and CUDA IPC."""
 
 from __future__ import annotations
 
@@ -11,12 +11,16 @@ from typing import Any
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
 
 from dist_utils import RankPool, loopback_store  # noqa: E402
 from refit_cases import Case, Pools, check  # noqa: E402
+from refit_payloads import (
+    _checksums,  # noqa: E402
+    _payload,  # noqa: E402
+    _weights,  # noqa: E402
+)
 from refit_ranks import Layout  # noqa: E402
-from test_refit_wire import _checksums, _payload, _weights  # noqa: E402
 from tiny_models import make_model  # noqa: E402
 
 BACKEND = "cpu:gloo,cuda:nccl"

@@ -10,9 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
 
-from test_main_job import DEADLINE_S, run  # noqa: E402
+from job_support import (
+    DEADLINE_S,  # noqa: E402
+    run,  # noqa: E402
+)
 
 SHORT = ["--colocate", "--warmup-steps", "40", "--rollout-kv-cache-gb", "2"]
 

@@ -23,7 +23,7 @@ def test_ten_thousand_tokens_without_a_difference(world: None, tmp_path: Path) -
     from shapes import write_checkpoint
 
     from megatron_rollout.config import EngineConfig
-    from megatron_rollout.rollout_rank import RolloutRank
+    from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
     from trainer_hooks.training.group import TrainSpec
     from trainer_hooks.training.rank import TrainerRank

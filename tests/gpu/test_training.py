@@ -1,6 +1,6 @@
 """Training on GPUs: the same values and gradients whatever the layout and the cut, and PPO that learns in two layouts.
 
-The cuts are those of tests/fast/test_value_model.py. A rank has a GPU of its own (NCCL refuses two on one).
+The cuts are those of tests/fast/training/test_value_model.py. A rank has a GPU of its own (NCCL refuses two on one).
 """
 
 from __future__ import annotations
@@ -13,12 +13,23 @@ from typing import Any
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
 
 from dist_utils import RankPool  # noqa: E402
-from test_main_job import DEADLINE_S, learned, run  # noqa: E402
-from test_value_model import DYNAMIC, DYNAMIC_PADDED, PACKED, PADDED, measure, relative  # noqa: E402
+from job_support import (
+    DEADLINE_S,  # noqa: E402
+    learned,  # noqa: E402
+    run,  # noqa: E402
+)
 from tiny_models import make_model  # noqa: E402
+from value_model_support import (
+    DYNAMIC,  # noqa: E402
+    DYNAMIC_PADDED,  # noqa: E402
+    PACKED,  # noqa: E402
+    PADDED,  # noqa: E402
+    measure,  # noqa: E402
+    relative,  # noqa: E402
+)
 
 #: (values, absolute: on average, at most; gradient, relative norm). Each cut rounds in another order: in bfloat16 that moves
 #: single values of this model, up to 0.24, by 0.003 (as seen on the CPU), where bfloat16 itself moves them by 0.007.

@@ -21,7 +21,8 @@ from megatron.core.transformer.transformer_block import TransformerBlockSubmodul
 if not hasattr(utils, "InferenceMode"):  # the hosts' megatron-core is older than that of the rollout cells
     utils.InferenceMode = SimpleNamespace(is_active=lambda: False)
 
-from megatron_rollout.engine.attention import RMSNorm, layer_spec  # noqa: E402
+from megatron_rollout.model.layers.attention import layer_spec  # noqa: E402
+from megatron_rollout.model.layers.norm import RMSNorm  # noqa: E402
 
 moe_utils.te_general_gemm = None  # megatron-core forgets it where Transformer Engine is absent
 token_dispatcher.maybe_move_tensor_to_cpu = lambda x, as_numpy=False, record_stream=False: (

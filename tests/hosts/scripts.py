@@ -37,7 +37,7 @@ if __name__ == "__main__":
 from no_gpu import HOST, host_module  # noqa: E402
 
 from megatron_rollout.config import ConfigError  # noqa: E402
-from megatron_rollout.serve import model_problems  # noqa: E402
+from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.hosts.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60

@@ -24,7 +24,7 @@ from no_gpu import host_module
 from test_rollouts import PYTHON
 from train_host import live_options, servers
 
-from megatron_rollout.http.ports import bind_socket
+from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.hosts.args import add_host_arguments
 
 TOOL = {

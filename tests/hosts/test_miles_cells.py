@@ -13,7 +13,7 @@ from job import ROLLOUTS
 from test_rollouts import break_in_update, breakable, wait_until
 
 from trainer_hooks.audit import audit
-from trainer_hooks.hosts.chaos import DISTANCE, MOVED, distance, weights
+from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights
 from trainer_hooks.log import read_events
 
 

@@ -18,7 +18,7 @@ from no_gpu import host_module
 from scripts import alone
 from train_host import live_options
 
-from megatron_rollout import serve
+from megatron_rollout.serve import args as serve_args
 from trainer_hooks import miles
 from trainer_hooks.hosts.launch import install
 
@@ -42,14 +42,17 @@ def understood(spec: Any) -> Namespace:
     """By a server that is started from this specification."""
     addresses = defaultdict(lambda: SimpleNamespace(host="127.0.0.1", port=9))
     words = shlex.split(spec.launch_command(SimpleNamespace(self_addrs=addresses, worker_in_cell_index=0, gpu_ids=[0])))
-    return serve.parse(words[words.index("megatron_rollout.serve") + 1 :])
+    return serve_args.parse(words[words.index("megatron_rollout.serve") + 1 :])
 
 
 def started(job: Path, more: str) -> dict[str, Any]:
     """The options of the last server, and Miles' own beside them."""
     args = parsed(job, more)
     *_, last = map(understood, host_module("ray.specs.inference").specs_inference_engine(args))
-    return vars(last) | {"seeds": args.sglang_enable_deterministic_inference, "settings": serve.make_settings(last)}
+    return vars(last) | {
+        "seeds": args.sglang_enable_deterministic_inference,
+        "settings": serve_args.make_settings(last),
+    }
 
 
 def refusal(start: Any, *arguments: Any) -> str:

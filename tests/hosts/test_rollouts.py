@@ -302,7 +302,7 @@ def test_servers_that_cells_cannot_be_are_refused(dense: Path, tmp_path: Path) -
 @pytest.mark.only("slime")
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """Of two engines of a trainer cell one has died: the other would wait for its bucket as long as it may take."""
-    from trainer_hooks.hosts.slime_cells import SlimeRank
+    from trainer_hooks.hosts.slime_actor import SlimeRank
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)
     with ThreadPoolExecutor(2) as pool:

@@ -24,7 +24,7 @@ import on_ray
 from job import make_job, options
 from no_gpu import HOST
 
-from megatron_rollout.http.ports import bind_socket
+from megatron_rollout.distributed.ports import bind_socket
 
 WORDS = ["abc", "hello", "good day", "what", "where", "tree house", "lake", "mountain"]
 ROLLOUT_CELLS = 2

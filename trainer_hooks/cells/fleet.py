@@ -20,8 +20,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
-from megatron_rollout import cell as processes
-from megatron_rollout.cell import Threads, get
+from megatron_rollout import ray_utils
+from megatron_rollout.ray_utils import get
+from megatron_rollout.threads import Threads
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
 from trainer_hooks.log import EventLog
 
@@ -96,7 +97,7 @@ class Cell:
     @property
     def pids(self) -> list[int]:
         """Of the ranks on this host."""
-        return processes.local_pids(self.identities)
+        return ray_utils.local_pids(self.identities)
 
 
 class Fleet:
@@ -245,7 +246,7 @@ class Fleet:
     def _kill(self, cell: Cell, timeout_s: float) -> bool:
         """False: its processes are still there, and the kernel has yet to end them."""
         try:
-            processes.kill_actors(cell.actors, cell.pids, timeout_s)
+            ray_utils.kill_actors(cell.actors, cell.pids, timeout_s)
         except TimeoutError as error:
             logger.warning("%s cell %d: %s", self._name, cell.index, error)
             return False

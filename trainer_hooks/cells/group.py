@@ -22,8 +22,8 @@ from torch import Tensor
 from torch.distributed import PrefixStore, ProcessGroupGloo, Store, TCPStore
 from torch.distributed.distributed_c10d import AllreduceOptions
 
-from megatron_rollout.cross_world import outlives_peers
-from megatron_rollout.engine.parallel import serve_store
+from megatron_rollout.distributed.cross_world import outlives_peers
+from megatron_rollout.distributed.parallel import serve_store
 from trainer_hooks.cells.health import CellTimeouts
 
 #: The backend's own timeout comes this much later than ours, so that ours decides what is reported.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from megatron_rollout.cell import get, process_stat
+from megatron_rollout.ray_utils import get, process_stat
 
 #: Seconds in which an answer that is there can be fetched, and a heartbeat's.
 _FETCH_S, _BEAT_S = 60.0, 1.0

@@ -14,11 +14,12 @@ from typing import Any, TypeVar
 import ray
 import torch
 
-from megatron_rollout.process import CellProcess, InjectedFault, fault_point
+from megatron_rollout.fault_injection import InjectedFault, fault_point
+from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.group import CrossCellGroup
 from trainer_hooks.cells.health import CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
-from trainer_hooks.cells.state import receive_state, send_state
+from trainer_hooks.cells.state_transfer import receive_state, send_state
 from trainer_hooks.faults import sketch
 
 T = TypeVar("T")

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.cell import Threads
+from megatron_rollout.threads import Threads
 from trainer_hooks.cells.fleet import Cell, Fleet, State
 from trainer_hooks.cells.health import DeathCause, DeathKind, answers_of, death_of, first_line
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote

@@ -13,7 +13,7 @@ import sys
 from typing import Any
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.serve import model_problems, option_problems
+from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range, positive
 
 BACKEND = "megatron"

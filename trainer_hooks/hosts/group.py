@@ -22,7 +22,7 @@ from typing import Any
 
 import ray
 
-from megatron_rollout.cell import kill_actors
+from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells.fleet import RestartPolicy
 from trainer_hooks.cells.group import StoreServer
@@ -68,7 +68,7 @@ class Run:
 
     def steer(self, args: Any) -> None:
         """Start the control server."""
-        from trainer_hooks.view import ControlServer  # it needs httptools
+        from trainer_hooks.control import ControlServer  # it needs httptools
 
         def owner(side: str) -> TrainGroup:
             if side == "rollout":

@@ -14,7 +14,7 @@ import torch
 from miles.backends.megatron_utils.ft.types import TrainStepOutcome
 from miles.utils.replay_base import all_replay_managers
 
-from megatron_rollout.process import fault_point
+from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.hosts import hooks
 from trainer_hooks.hosts.miles_weights import Actor
 from trainer_hooks.hosts.rank import HostRank, cell_actor

@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
 
-from megatron_rollout.engine.architecture import FAMILIES, read_architecture
-from megatron_rollout.serve import option_problems
+from megatron_rollout.model.families import FAMILIES
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import option_problems
 from trainer_hooks.hosts.args import (
     add_host_arguments,
     common_problems,

@@ -21,8 +21,8 @@ from miles.backends.megatron_utils.update_weight.update_weight_from_distributed 
 from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.utils import async_utils
 
-from megatron_rollout.cross_world import in_thread, outlives_peers
 from megatron_rollout.device import on_gpu
+from megatron_rollout.distributed.cross_world import in_thread, outlives_peers
 from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.server import one_ends
 

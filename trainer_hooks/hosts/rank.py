@@ -23,7 +23,7 @@ from megatron.core.distributed.finalize_model_grads import reset_model_temporary
 from megatron.core.distributed.param_and_grad_buffer import shard_buffer
 
 from megatron_rollout.device import synchronize
-from megatron_rollout.process import fault_point
+from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.group import GroupError
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Position

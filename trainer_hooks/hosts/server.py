@@ -13,7 +13,7 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.http.ports import TOKEN_VARIABLE
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 
 logger = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from typing import Any
 
 from trainer_hooks.cells.health import death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.cells.state import CheckpointDamaged
+from trainer_hooks.cells.snapshot import CheckpointDamaged
 from trainer_hooks.trainer.data import PromptData, Sample
 from trainer_hooks.training.group import ModelGroup
 

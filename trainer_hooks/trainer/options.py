@@ -17,8 +17,8 @@ from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
 from megatron_rollout.device import runs_triton
-from megatron_rollout.engine.architecture import read_architecture
-from megatron_rollout.engine.checkpoint import HFReader
+from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.packing import packing_problems
 from trainer_hooks.arguments import (
     Number,

@@ -18,8 +18,9 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from megatron_rollout.cell import RolloutCell, get
-from megatron_rollout.process import Span, span, take_spans
+from megatron_rollout.driver.cell import RolloutCell
+from megatron_rollout.ray_utils import get
+from megatron_rollout.tracing import Span, span, take_spans
 from trainer_hooks.cells.health import first_line
 
 if TYPE_CHECKING:

@@ -16,19 +16,21 @@ from typing import Any
 
 import ray
 
-from megatron_rollout.cell import Threads
 from megatron_rollout.config import rollout_spec
 from megatron_rollout.device import on_gpu
-from megatron_rollout.external import external_engine
+from megatron_rollout.driver.external import external_engine
 from megatron_rollout.generation import Generation
 from megatron_rollout.placement import Cells, place_cells, start_ray
-from megatron_rollout.refit.tensors import combined
+from megatron_rollout.refit.checksums import combined
+from megatron_rollout.threads import Threads
 from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.rank import CONCURRENCY
-from trainer_hooks.cells.sync import PairResult, RolloutFleet, WeightSync, pairing
+from trainer_hooks.cells.rollout_fleet import RolloutFleet
+from trainer_hooks.cells.sync import PairResult, WeightSync, pairing
+from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
 from trainer_hooks.trainer.data import Sample
@@ -38,7 +40,6 @@ from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
 from trainer_hooks.training.group import ModelGroup, TrainSpec
 from trainer_hooks.training.worker import TrainerWorker
-from trainer_hooks.view import ControlServer, shown
 
 _OBJECT_STORE_BYTES = 256 * 2**20
 #: Seconds within which an injected fault is noticed, if it happened at all.

@@ -14,7 +14,7 @@ from typing import Any
 from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig
 from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
-from megatron_rollout.engine.architecture import read_architecture
+from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.checkpoint import check_checkpoints, first_day, goes_on
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from megatron_rollout.cell import get, start_actors
+from megatron_rollout.ray_utils import get, start_actors
 from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.fleet import Cell, State

@@ -227,10 +227,10 @@ def token_logprobs_and_entropy(
     divisor = temperature if temperature >= GREEDY_BELOW else 1.0
     exact = None
     if invariant:
-        from megatron_rollout.engine import triton_rows
+        from megatron_rollout.kernels import logprobs as logprobs_kernels
 
         divisors = torch.full(targets.shape, divisor, dtype=torch.float32, device=logits.device)
-        exact = triton_rows.logprobs(logits.detach(), targets, divisors, logits.shape[1])
+        exact = logprobs_kernels.logprobs(logits.detach(), targets, divisors, logits.shape[1])
     logprobs, entropy = _TokenScores.apply(logits, targets, divisor, group, exact)
     return logprobs, entropy
 
@@ -277,9 +277,9 @@ def _sums(logits: Tensor, column: Tensor, divisor: float) -> tuple[Tensor, Tenso
     """Of x = logits / divisor and z = x - max(x), in each row: max(x) [N], and [3, N]: sum of exp(z), z[column], sum of
     exp(z) z. column: -1 where another rank has it, z is anything then."""
     if logits.is_cuda:
-        from megatron_rollout.engine import triton_rows
+        from megatron_rollout.kernels import logprobs as logprobs_kernels
 
-        return triton_rows.score_sums(logits, column, divisor, _LOG_ZERO)
+        return logprobs_kernels.score_sums(logits, column, divisor, _LOG_ZERO)
     found = []
     for at in _slices(logits):
         z = logits[at].to(torch.promote_types(logits.dtype, torch.float32)).div(divisor)
@@ -297,9 +297,9 @@ def _to_gradient_(
 ) -> None:
     """Write g · d logprob + h · d entropy of each row over its logits."""
     if logits.is_cuda:
-        from megatron_rollout.engine import triton_rows
+        from megatron_rollout.kernels import logprobs as logprobs_kernels
 
-        triton_rows.score_gradient_(logits, column, log_z, entropy, g, h, divisor, _LOG_ZERO)
+        logprobs_kernels.score_gradient_(logits, column, log_z, entropy, g, h, divisor, _LOG_ZERO)
         return
     for at in _slices(logits):
         log_p = logits[at].to(log_z.dtype).div(divisor).sub_(log_z[at, None])

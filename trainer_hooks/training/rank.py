@@ -25,21 +25,17 @@ from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.device import device
-from megatron_rollout.engine.architecture import read_architecture
-from megatron_rollout.engine.model import build_model, transformer_config
-from megatron_rollout.engine.weights import WeightMap, load_hf, save_hf
-from megatron_rollout.refit.tensors import hf_checksums
+from megatron_rollout.model.build import build_model, transformer_config
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.layers.rope import rotate_packs_at_once
+from megatron_rollout.model.weights import WeightMap, load_hf, save_hf
+from megatron_rollout.refit.checksums import hf_checksums
 from trainer_hooks.cells.state import load_optimizer_state, load_random_states, optimizer_state, random_states
-from trainer_hooks.training.forward import (
-    MicroBatch,
-    Shard,
-    forward_backward,
-    forward_only,
-    micro_batches,
-    response_logprobs,
-    rotate_packs_at_once,
-)
+from trainer_hooks.training.forward import forward_backward, forward_only
 from trainer_hooks.training.group import OptimizerSpec, TrainSpec
+from trainer_hooks.training.microbatches import MicroBatch, micro_batches
+from trainer_hooks.training.objectives import response_logprobs
+from trainer_hooks.training.routing_replay import Shard
 
 #: Standard deviation of a critic's first values. The trunk ends in a norm, so hidden states have about unit variance: values
 #: begin near zero whatever the model's width, small against a reward of 1.

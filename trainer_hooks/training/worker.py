@@ -19,15 +19,16 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout import device
-from megatron_rollout.engine.parallel import init_megatron, second_layout
-from megatron_rollout.process import fault_point, span
-from megatron_rollout.refit.tensors import combined
+from megatron_rollout.distributed.parallel import init_megatron, second_layout
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.rank.worker import RolloutWorker
+from megatron_rollout.refit.checksums import combined
+from megatron_rollout.tracing import span
 from megatron_rollout.types import RolloutSpec
-from megatron_rollout.worker import RolloutWorker
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.rank import CellRank
-from trainer_hooks.cells.state import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.snapshot import CheckpointDamaged, Snapshot, read_state
 from trainer_hooks.training.group import OptimizerSpec, TrainSpec
 
 if TYPE_CHECKING:
@@ -137,7 +138,7 @@ class TrainerWorker(CellRank, RolloutWorker):
     def start_colocated_rollout(self, spec: RolloutSpec, *, cell: int) -> None:
         """Generation in this process: with the trainer's own tensors where the layouts are equal, else with a second
         model that refits fill. Collective over the trainer cell."""
-        from megatron_rollout.rollout_rank import RolloutRank
+        from megatron_rollout.rank.rollout_rank import RolloutRank
 
         if spec.releasable_weights:  # a model of its own
             groups = second_layout(tp=spec.tp, pp=spec.pp)

@@ -1,1 +1,1 @@
-"""One rank's engine: model, attention, checkpoint, sampling, requests."""
+"""The inference engine of one rank: scheduling, KV cache and sampling."""

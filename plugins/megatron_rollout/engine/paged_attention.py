@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 
-from megatron_rollout.engine.attention import varlen_attention
+from megatron_rollout.model.layers.attention import varlen_attention
 
 
 def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invariant: bool = False) -> str:
@@ -51,7 +51,7 @@ def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invar
     if backend == "triton":
         if not runs_triton():
             raise ValueError("attention backend 'triton' needs CUDA")
-        from megatron_rollout.engine import triton_attention as kernels
+        from megatron_rollout.kernels import attention as kernels
     else:
         import megatron_rollout.engine.paged_attention as kernels  # type: ignore[no-redef]
     module.is_fa_min_version = lambda *args, **kwargs: True
@@ -88,7 +88,7 @@ def _wrap_flash_attn_4(module: Any, *, own_decode: bool) -> None:
     def varlen_func(q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, **kwargs: Any) -> Any:
         decodes = kwargs["max_seqlen_q"] == 1 and q.shape[0] == kwargs["seqused_k"].shape[0]
         if own_decode and decodes and kwargs["window_size"] == (-1, -1) and k.shape[1] >= 16:
-            from megatron_rollout.engine.triton_attention import decode
+            from megatron_rollout.kernels.attention import decode
 
             return decode(q, k, v, kwargs["seqused_k"], kwargs["page_table"], kwargs["softmax_scale"]), None
         if one_split:

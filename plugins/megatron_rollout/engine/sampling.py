@@ -12,18 +12,12 @@ reports log_softmax(logits).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
-import torch.distributed as dist
-from megatron.core.inference.communication_utils import recv_from_prev_pipeline_rank_, send_to_next_pipeline_rank
 from megatron.core.inference.sampling.base import Sampling
-from megatron.core.inference.utils import InferenceMode
-from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
-from megatron_rollout.device import device
+from megatron_rollout.engine.penalties import Penalties
 from megatron_rollout.types import SamplingParams
 
 _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)  # splitmix64's constants as signed int64
@@ -165,10 +159,12 @@ class RequestSampler(Sampling):
         return output
 
     def _draw_fused(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
-        from megatron_rollout.engine import triton_rows  # Triton is only needed, and only there, on CUDA
+        from megatron_rollout.kernels import (
+            sampling as sampling_kernels,
+        )  # Triton is only needed, and only there, on CUDA
 
         t = self._tables
-        return triton_rows.sample(
+        return sampling_kernels.sample(
             logits, self._slots, t["temperature"], t["greedy"], t["seed"], t["draw"], tokens, self.vocab_size
         )
 
@@ -191,11 +187,11 @@ class RequestSampler(Sampling):
 
     def invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, context: Any) -> torch.Tensor:
         """Logprobs [n] of `tokens`, one for each active request."""
-        from megatron_rollout.engine import triton_rows
+        from megatron_rollout.kernels import logprobs as logprobs_kernels
 
         self._batch(context, tokens.numel())
         temperature = self._tables["temperature"][self._slots]
-        return triton_rows.logprobs(logits, tokens, temperature, self.vocab_size)
+        return logprobs_kernels.logprobs(logits, tokens, temperature, self.vocab_size)
 
     def log_probs_kernel(
         self, logits: torch.Tensor, context: Any, *, token_to_request_index: torch.Tensor | None = None
@@ -220,134 +216,3 @@ def cut(logits: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor) -> torch
     outside |= before >= top_p[:, None]
     outside[:, 0] = False
     return torch.full_like(logits, -torch.inf).scatter_(-1, order, ordered.masked_fill(outside, -torch.inf))
-
-
-# -- penalties -----------------------------------------------------------------------------------------------------------
-
-# For what a sample has said already, and no end before it is long enough. As SGLang has them: on the logits, before the
-# temperature, for generated tokens only. Logprobs do not see them, as they do not see top-k and top-p.
-
-
-@dataclass
-class _Sample:
-    """counts: [vocab], how often it has generated each token; from its first batch on."""
-
-    params: SamplingParams
-    output_ids: Sequence[int]
-    end_ids: Collection[int]
-    counts: torch.Tensor | None = None
-
-
-class Penalties:
-    """Samples are known by their slots, as in `RequestSampler`; those without a penalty cost nothing."""
-
-    def __init__(self, vocab_size: int, device: torch.device) -> None:
-        self._vocab_size = vocab_size
-        self._device = device
-        self._samples: dict[int, _Sample] = {}
-
-    def register(self, slot: int, params: SamplingParams, output_ids: Sequence[int], end_ids: Collection[int]) -> None:
-        """output_ids: what the sample has already. end_ids: the tokens that would end it."""
-        if params.penalised:
-            self._samples[slot] = _Sample(params, output_ids, end_ids)
-
-    def forget(self, slot: int) -> None:
-        self._samples.pop(slot, None)
-
-    def enter(self, slots: Sequence[int]) -> bool:
-        """These are the rows of the batch from now on. Returns whether any of them has a penalty."""
-        found = {i: self._samples[slot] for i, slot in enumerate(slots) if slot in self._samples}
-        if not found:
-            return False
-        self._counts = torch.stack([self._counted(sample) for sample in found.values()])
-        for sample, counts in zip(found.values(), self._counts, strict=True):
-            sample.counts = counts  # a view, which is kept up to date with the batch
-        self._at = torch.tensor(list(found), device=self._device)
-        all_params = [sample.params for sample in found.values()]
-        self._strengths = torch.tensor(
-            [[(p.repetition_penalty, p.frequency_penalty, p.presence_penalty) for p in all_params]], device=self._device
-        ).T
-        ends = [(i, end, sample.params.min_new_tokens) for i, sample in found.items() for end in sample.end_ids]
-        self._ends = torch.tensor(ends, dtype=torch.long, device=self._device).reshape(-1, 3).T
-        return True
-
-    def _counted(self, sample: _Sample) -> torch.Tensor:
-        if sample.counts is not None:
-            return sample.counts
-        tokens = torch.tensor(sample.output_ids, dtype=torch.long)
-        return tokens.bincount(minlength=self._vocab_size).to(self._device, torch.int32)
-
-    def apply(self, logits: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
-        """Logits [n, vocab] of the batch with its penalties, in float32. drawn [n]: how many tokens each sample has."""
-        logits = logits.float().clone()
-        repetition, frequency, presence = self._strengths
-        counts, own = self._counts, logits[self._at]
-        repeated = torch.where(own > 0, own / repetition, own * repetition)
-        logits[self._at] = torch.where(counts > 0, repeated - frequency * counts - presence, own)
-        at, ends, least = self._ends
-        logits[at, ends] = logits[at, ends].masked_fill(drawn[at] < least, -torch.inf)
-        return logits
-
-    def count(self, tokens: torch.Tensor) -> None:
-        """Those that the batch has just drawn."""
-        self._counts.scatter_add_(1, tokens[self._at, None], torch.ones_like(self._counts[:, :1]))
-
-
-# -- prompts -------------------------------------------------------------------------------------------------------------
-
-#: Positions whose logits exist at once: a long prompt times the vocabulary would not fit.
-_POSITIONS = 1024
-
-
-@torch.no_grad()
-def prompt_logprobs(
-    model: torch.nn.Module, ids: tuple[int, ...], *, temperature: float, vocab_size: int, groups: Any
-) -> tuple[float | None, ...]:
-    """log_softmax(logits / temperature) of every token of `ids` given those before it; the first has none.
-
-    One plain forward, beside the paged batch of the engine. model: this rank's part. Collective over the ranks of the
-    cell; all of them get the result.
-    """
-    pipeline, tp = groups.pp, groups.tp
-    width = len(ids) + -len(ids) % (tp.size() if model.config.sequence_parallel else 1)
-    tokens = torch.zeros((1, width), dtype=torch.long, device=device())
-    tokens[0, : len(ids)] = torch.tensor(ids, device=device())
-    positions = torch.arange(width, device=device())[None]
-    scores = torch.zeros(len(ids), device=device())
-
-    def score(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> torch.Tensor:
-        """Instead of the logits of all positions: those of a chunk at a time."""
-        sharded, output_layer.sequence_parallel = output_layer.sequence_parallel, False
-        try:
-            if sharded:
-                hidden_states = gather_from_sequence_parallel_region(hidden_states, group=tp)
-            for start in range(0, len(ids) - 1, _POSITIONS):
-                end = min(start + _POSITIONS, len(ids) - 1)
-                logits, _ = output_layer(hidden_states[start:end], weight=output_weight, runtime_gather_output=True)
-                scaled = logits[:, 0, :vocab_size].float() / temperature
-                target = tokens[0, start + 1 : end + 1, None]
-                scores[start + 1 : end + 1] = scaled.gather(-1, target)[:, 0] - scaled.logsumexp(-1)
-        finally:
-            output_layer.sequence_parallel = sharded
-        return scores
-
-    first, last = pipeline.rank() == 0, pipeline.rank() == pipeline.size() - 1
-    if not first:
-        rows = width // tp.size() if model.config.sequence_parallel else width
-        arriving = torch.empty((rows, 1, model.config.hidden_size), dtype=model.config.params_dtype, device=device())
-        recv_from_prev_pipeline_rank_(arriving, pipeline)
-        model.set_input_tensor(arriving)
-    serving = InferenceMode.is_active()
-    InferenceMode.unset_active()  # as a forward of training: without the paged KV cache
-    try:
-        output = model(tokens, positions, None, output_processor=score)
-    finally:
-        if serving:
-            InferenceMode.set_active()
-    if not last:
-        send_to_next_pipeline_rank(output, pipeline)
-    if pipeline.size() > 1:
-        dist.broadcast(scores, group=pipeline, group_src=pipeline.size() - 1)
-        if not first:
-            model.set_input_tensor(None)
-    return (None, *scores[1:].tolist())

@@ -25,10 +25,11 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
 from megatron_rollout.http import control, openai, sglang
 from megatron_rollout.http.calls import Frontend, LeaderClient
-from megatron_rollout.http.ports import FrontendSettings, base_url, is_loopback
-from megatron_rollout.http.wire import JSONReply, RequestError, as_answer, error_body
+from megatron_rollout.http.errors import RequestError, as_answer, error_body
+from megatron_rollout.http.wire import JSONReply
 
 #: Longer than routers and HTTP clients keep an idle connection (reqwest: 90 s): the side that may send next must not
 #: find it closed under its hands.

@@ -23,14 +23,15 @@ from typing import TYPE_CHECKING, Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http import wire
-from megatron_rollout.http.ports import FrontendSettings
-from megatron_rollout.http.wire import RequestError, bad_field, finite
-from megatron_rollout.process import fault_point
+from megatron_rollout.distributed.ports import FrontendSettings
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.http import errors, tokenization, wire
+from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.wire import finite
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
 
 if TYPE_CHECKING:
-    from megatron_rollout.step_loop import StepLoop
+    from megatron_rollout.rank.step_loop import StepLoop
 
 logger = logging.getLogger(__name__)
 
@@ -192,7 +193,7 @@ class Sample:
     tops: list[list[tuple[int, float | None]]] = field(default_factory=list)
     text: str = ""
     output: GenerationOutput | None = None
-    decoder: wire.TextStream | None = None
+    decoder: tokenization.TextStream | None = None
     begun: bool = False
     sent_tokens: int = 0
     sent_characters: int = 0
@@ -246,7 +247,7 @@ class Frontend:
 
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
         self.client, self.settings = client, settings
-        self.tokens = wire.TokenText(client.tokenizer)
+        self.tokens = tokenization.TokenText(client.tokenizer)
         self.model_name = os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
         self.started = int(time.time())
         #: {id that the client gave (`rid`) or that was made here: {id of each of its samples: its output}}
@@ -268,7 +269,7 @@ class Frontend:
         there = self.client.status().adapter
         if any((name or "") != there for name in (wanted if isinstance(wanted, list) else [wanted])):
             raise bad_field(
-                "lora_path", f"this cell generates with {there or 'no adapter'}, not with {wire.short(wanted)}"
+                "lora_path", f"this cell generates with {there or 'no adapter'}, not with {errors.short(wanted)}"
             )
 
     def version_of(self, sample: Sample) -> int | None:
@@ -293,12 +294,12 @@ class Frontend:
             raise RequestError(504, f"{name}: the engine did not answer within {limit:g} s")
         return result.result()
 
-    async def prompt_ids(self, prompt: wire.Prompt, where: str, add_special_tokens: bool = False) -> list[int]:
+    async def prompt_ids(self, prompt: tokenization.Prompt, where: str, add_special_tokens: bool = False) -> list[int]:
         """Token ids of a text, or the ids given. RequestError 400 if the engine cannot take them; names both numbers."""
         context, vocabulary = self.client.spec.engine.max_sequence_length, self.client.architecture.vocab_size
         ids = prompt
         if isinstance(ids, str):
-            ids = await wire.encode(self.tokens.tokenizer, ids, context, where, add_special_tokens)
+            ids = await tokenization.encode(self.tokens.tokenizer, ids, context, where, add_special_tokens)
         if not ids:
             raise bad_field(where, "the prompt has no tokens")
         if len(ids) > context:
@@ -346,7 +347,7 @@ class Frontend:
             pass
         for sample in samples:
             matched = sample.output.matched_stop if sample.output is not None else None
-            sample.text = wire.response_text(self.tokens, sample.ids, matched, sample.shown)
+            sample.text = tokenization.response_text(self.tokens, sample.ids, matched, sample.shown)
         return wire.JSONReply(reply())
 
     async def stream(
@@ -359,7 +360,7 @@ class Frontend:
     ) -> Response:
         """An event for each sample that has grown (none where `event` gives None), and those of `end` after the last."""
         for sample in samples:
-            sample.decoder = wire.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
+            sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
 
         async def make_events() -> AsyncGenerator[list[Any]]:
             async with contextlib.aclosing(self._generate(request, call_id, samples)) as groups:

@@ -15,8 +15,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.errors import RequestError, bad_field, short
 from megatron_rollout.http.sglang import version_name
-from megatron_rollout.http.wire import JSONReply, RequestError, WireModel, bad_field, short
+from megatron_rollout.http.wire import JSONReply, WireModel
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
 #: (methods, paths, what answers them)

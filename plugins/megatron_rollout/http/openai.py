@@ -20,23 +20,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
+from megatron_rollout.http.errors import RequestError, bad_field, short
 from megatron_rollout.http.sglang import Asked, Experts, check_experts, meta_info
+from megatron_rollout.http.tokenization import LONG_TEXT, Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.http.tools import MessageReader
-from megatron_rollout.http.wire import (
-    LONG_TEXT,
-    JSONReply,
-    Prompt,
-    RequestError,
-    Sampled,
-    TokenText,
-    WireModel,
-    bad_field,
-    finite,
-    is_token_ids,
-    parse,
-    short,
-    split_prompts,
-)
+from megatron_rollout.http.wire import JSONReply, Sampled, WireModel, finite, parse
 
 #: Alternatives a token.
 MAX_TOP_LOGPROBS = 20

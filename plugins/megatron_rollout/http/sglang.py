@@ -14,16 +14,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.wire import (
-    Prompt,
-    RequestError,
-    Sampled,
-    WireModel,
-    bad_field,
-    finite,
-    parse,
-    split_prompts,
-)
+from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.tokenization import Prompt, split_prompts
+from megatron_rollout.http.wire import Sampled, WireModel, finite, parse
 from megatron_rollout.types import GenerationOutput
 
 

@@ -24,10 +24,11 @@ import torch.distributed as dist
 from megatron.core.resharding import refresh_module_caches
 from torch.autograd.graph import increment_version
 
+from megatron_rollout.distributed.parallel import together
 from megatron_rollout.engine.memory import WeightMemory
-from megatron_rollout.engine.parallel import together
-from megatron_rollout.process import fault_point
-from megatron_rollout.refit.tensors import Adapter, listed
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.refit.lora import Adapter
+from megatron_rollout.refit.tensors import listed
 from megatron_rollout.types import check_version
 
 

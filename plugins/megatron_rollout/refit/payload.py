@@ -15,7 +15,8 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.refit.tensors import BadWeights, Entry, Named, take
+from megatron_rollout.refit.buckets import take
+from megatron_rollout.refit.tensors import BadWeights, Entry, Named
 
 #: Everything that a payload may name: what torch and multiprocessing use to rebuild tensors, and plain containers.
 _ALLOWED = {

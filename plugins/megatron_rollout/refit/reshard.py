@@ -21,10 +21,11 @@ from megatron.core.resharding.execution import _get_execution_batches
 from megatron.core.resharding.planner import _extract_module_metadata
 from megatron.core.resharding.utils import ParameterMetadata, named_persistent_buffers, named_refit_tensors
 
-from megatron_rollout.cross_world import CrossWorldGroup
 from megatron_rollout.device import synchronize
-from megatron_rollout.process import fault_point
-from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, flatten, listed, unflatten
+from megatron_rollout.distributed.cross_world import CrossWorldGroup
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.refit.buckets import flatten, unflatten
+from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
 
 #: What a rank sends and receives in one window, of which two are under way: bounds what is staged.
 WINDOW_BYTES = 64 << 20

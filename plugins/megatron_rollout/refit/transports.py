@@ -14,26 +14,16 @@ from typing import Any, Protocol
 import torch
 from safetensors import SafetensorError
 
-from megatron_rollout.cross_world import CrossWorldGroup, TransferFailed
 from megatron_rollout.device import device
 from megatron_rollout.directories import directory_of, remove_old, versions
-from megatron_rollout.engine.checkpoint import HFReader
-from megatron_rollout.engine.parallel import together
-from megatron_rollout.engine.weights import save_hf
-from megatron_rollout.process import fault_point
+from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFailed
+from megatron_rollout.distributed.parallel import together
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.weights import ModelPart, save_hf, whole_tensors
+from megatron_rollout.refit.buckets import BUCKET_BYTES, cut, flatten, unflatten
 from megatron_rollout.refit.reshard import ReshardTransfer
-from megatron_rollout.refit.tensors import (
-    BUCKET_BYTES,
-    BadWeights,
-    Entry,
-    HFLoader,
-    ModelPart,
-    cut,
-    entries,
-    flatten,
-    unflatten,
-    whole_tensors,
-)
+from megatron_rollout.refit.tensors import BadWeights, Entry, HFLoader, entries
 
 _POLL_S = 0.01
 

@@ -17,26 +17,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.cross_world import CrossWorldGroup, TransferTimeout, in_thread
 from megatron_rollout.device import device, on_gpu, synchronize
-from megatron_rollout.engine.parallel import together
-from megatron_rollout.process import fault_point
+from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
+from megatron_rollout.distributed.parallel import together
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.refit.buckets import unflatten
+from megatron_rollout.refit.checksums import hf_checksums
+from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale
 from megatron_rollout.refit.order import WeightUpdates, any_rank
 from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
-from megatron_rollout.refit.tensors import (
-    Adapter,
-    Entry,
-    HFLoader,
-    Named,
-    adapter_pairs,
-    adapter_scale,
-    dequantised_all,
-    hf_checksums,
-    listed,
-    split_incomplete,
-    unflatten,
-    unfused,
-)
+from megatron_rollout.refit.tensors import Entry, HFLoader, Named, dequantised_all, listed, split_incomplete, unfused
 from megatron_rollout.refit.transports import VersionGone, open_version
 
 #: Seconds that forming a group, or one bucket, may take; the wire has no word for it.

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from api_snapshot import defined_names
 
+from trainer_hooks.compat import moved
+
 API = json.loads(Path(__file__).with_name("api_e1b3eb7.json").read_text())
 
 
@@ -25,6 +27,10 @@ def has_name(module, name):
     except ModuleNotFoundError as error:
         if error.name.partition(".")[0] not in ("slime", "miles", "sglang"):
             raise
+    module = moved.MODULES.get(module, module)
+    if target := moved.NAMES.get(module, {}).get(name):
+        module, _, new_name = target.partition(":")
+        name = new_name or name
     return name in ["__name__", *defined_names(ast.parse(source_of(module)))]
 
 
@@ -54,4 +60,5 @@ def test_released_calls_still_bind(module):
         positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
         bound = signature.bind(*positional, **{word: word for word in keywords})
         assert bound.arguments == {word: word for word in positional + keywords}, name
-        signature.bind(**{word: word for word in words.split() if word.isidentifier()})  # no new required argument
+        required = [word for word in words.split() if word.isidentifier()]
+        signature.bind(*(w for w in positional if w in required), **{w: w for w in keywords if w in required})

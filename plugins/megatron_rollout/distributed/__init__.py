@@ -1,0 +1,1 @@
+"""Process groups within and across cells, and the ports that they listen on."""

@@ -1,0 +1,1 @@
+"""Code that runs in the driver process: handles to rollout cells, and request routing."""

@@ -1,0 +1,235 @@
+"""An SGLang server in the place of a rollout cell: `ExternalEngine` answers as a cell's leader does.
+
+So everything that drives rollout cells (dispatch, heartbeats, refits, the event log) drives external servers too, and
+`--rollout-backend` is the only difference. Weights come through a directory that both sides see, as the server's
+`/update_weights_from_disk` wants them.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+from typing import Any
+
+import httpx
+
+from megatron_rollout.directories import directory_of
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.threads import take_all
+from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
+
+_POLL_S = 0.05
+_CONTROL_S = 600.0
+#: A server that generates and has finished nothing for so long is asked how it is, and has so long to answer.
+_QUIET_S, _HEALTH_S = 60.0, 30.0
+#: That wait for their answers at once, a thread each; a driver sends fewer (`Generation`).
+_SAMPLES = 4096
+
+
+class ServerRefused(RuntimeError):
+    """The server answered with an error; the message has the call, the status and its words."""
+
+
+class ExternalEngine:
+    """A Ray actor for the server at `url` ("host:port" will do), with the methods of `worker.RolloutWorker` that a
+    driver calls. token: bearer token of the server."""
+
+    def __init__(self, url: str, token: str | None = None) -> None:
+        self.url = url if "://" in url else f"http://{url}"
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        limits = httpx.Limits(max_connections=None)
+        self._client = httpx.Client(base_url=self.url, headers=headers, trust_env=False, limits=limits)
+        self._samples = ThreadPoolExecutor(_SAMPLES)
+        self._outbox: SimpleQueue[Item] = SimpleQueue()
+        self._directory = ""
+        self._completed = 0
+        self._generating: set[str] = set()
+        self._heard = time.monotonic()
+        self._wants_experts = False
+
+    # -- life ---------------------------------------------------------------------------------------------------
+
+    def identity(self) -> tuple[str, int]:
+        return socket.gethostname(), os.getpid()
+
+    def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:
+        """The server has its world already."""
+        return "", 0
+
+    def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
+        pass
+
+    def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
+        """Wait until the server generates: one whose engine hangs still answers all else. Raises TimeoutError."""
+        self._wants_experts = spec.engine.return_routed_experts
+        deadline = time.monotonic() + timeout_s
+        while True:
+            try:
+                answer = self._client.get("/health_generate", timeout=_HEALTH_S)
+                if answer.status_code == 200:
+                    return
+                found = f"{answer.status_code}: {answer.text[:200]}"
+            except httpx.TransportError as error:
+                found = f"{type(error).__name__}: {error}"
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"the SGLang server at {self.url} did not answer within {timeout_s:g} s: {found}")
+            time.sleep(0.5)
+
+    def beat(self) -> tuple[int, str, str]:
+        """Progress is a finished sample. `collect` tells the server's death."""
+        return self._completed, "idle", ""
+
+    # -- samples ------------------------------------------------------------------------------------------------
+
+    def submit(self, requests: list[GenerationRequest], stream: bool = False) -> None:
+        """Queue samples; `stream` is not supported: whole outputs come, and no deltas."""
+        for request in requests:
+            self._generating.add(request.request_id)
+            self._samples.submit(self._generate, request)
+
+    def _generate(self, request: GenerationRequest) -> None:
+        try:
+            experts = {"return_routed_experts": True} if self._wants_experts else {}
+            output = output_of(request, self._post("/generate", payload(request) | experts, timeout_s=None))
+            if self._wants_experts and output.routed_experts is None:
+                raise ServerRefused("it does not say routed_experts; start it with --enable-return-routed-experts")
+            self._completed += 1
+            item: Item = output
+        except httpx.TransportError as cause:
+            item = self._failed(cause)
+        except (KeyError, TypeError, ValueError, ServerRefused) as cause:
+            item = request.ended("error", error=f"{self.url}: no sample: {type(cause).__name__}: {cause}")
+        finally:
+            self._generating.discard(request.request_id)
+        self._outbox.put(item)
+
+    def _failed(self, cause: Exception) -> CellFailed:
+        return CellFailed(f"the SGLang server at {self.url}: {type(cause).__name__}: {cause}")
+
+    def collect(self, max_wait_s: float = 5.0) -> list[Item]:
+        """What came; a server that hangs, its connections open, is told as a death."""
+        items = take_all(self._outbox, max_wait_s)
+        if items or not self._generating:
+            self._heard = time.monotonic()
+        elif time.monotonic() - self._heard > _QUIET_S:
+            try:
+                self._client.get("/health_generate", timeout=_HEALTH_S).raise_for_status()
+            except httpx.HTTPError as cause:
+                return [self._failed(cause)]
+            self._heard = time.monotonic()
+        return items
+
+    def abort(self, request_ids: list[str]) -> None:
+        """What was generated so far comes back through `collect`."""
+        for request_id in request_ids:
+            self._post("/abort_request", {"rid": request_id})
+
+    # -- commands -----------------------------------------------------------------------------------------------
+
+    def call(self, command: str, deadline_s: float = 120.0, **arguments: Any) -> Any:
+        """The commands of `rollout_rank` that make sense here. Raises ValueError for another one."""
+        known: dict[str, Callable[..., Any]] = {
+            "join_refit_group": self._join_refit_group,
+            "refit": self._refit,
+            "checksum": lambda: self._post("/weights_checker", {"action": "checksum"})["checksums"],
+            # it has its memory for itself, and stops by itself while it takes weights
+            **dict.fromkeys(("pause", "resume", "suspend", "resume_memory", "drop_prefix_cache"), lambda **_: None),
+        }
+        if command not in known:
+            raise ValueError(f"an external SGLang server has no command {command!r}")
+        return known[command](**arguments)
+
+    def _join_refit_group(self, *, transport: str, group: Mapping[str, Any], **_: Any) -> None:
+        if transport != "disk":
+            raise ValueError(f"external SGLang servers take weights from a directory, not by {transport}")
+        self._directory = group["directory"]
+
+    def _refit(self, version: int, within_s: float = _CONTROL_S) -> None:
+        """Wait for this version of the trainer's weights and let the server read them."""
+        path = directory_of(self._directory, version)
+        began = time.monotonic()
+        while not path.is_dir():
+            if time.monotonic() - began > within_s:
+                raise TimeoutError(f"version {version} was not in {self._directory} within {within_s:g} s")
+            time.sleep(_POLL_S)
+        body = {"model_path": str(path), "weight_version": str(version)}
+        answer = self._post("/update_weights_from_disk", body)
+        if answer.get("success") is False:
+            raise ServerRefused(f"/update_weights_from_disk on {self.url}: {answer.get('message')}")
+
+    def abort_refit(self, name: str, reason: str) -> None:
+        """Nothing to abort: a directory has no peers that wait."""
+
+    def _post(self, path: str, body: dict[str, Any], timeout_s: float | None = _CONTROL_S) -> dict[str, Any]:
+        answer = self._client.post(path, json=body, timeout=timeout_s)
+        if answer.is_error:
+            raise ServerRefused(f"{path} on {self.url}: {answer.status_code}: {answer.text[:500]}")
+        return answer.json() if answer.content else {}  # SGLang answers an abort with nothing
+
+
+def external_engine(address: str) -> Any:
+    """A Ray actor for the server at `address`; the token, if the server wants one, is in $MEGATRON_ROLLOUT_TOKEN."""
+    import ray
+
+    actor = ray.remote(num_cpus=0, max_concurrency=8, max_restarts=0, concurrency_groups={"health": 2})(ExternalEngine)
+    return actor.remote(address, os.environ.get(TOKEN_VARIABLE) or None)
+
+
+def payload(request: GenerationRequest) -> dict[str, Any]:
+    """The sample as a body of SGLang's `/generate`. A resumed one sends what it has as part of its prompt."""
+    sampling = request.sampling
+    return {
+        "rid": request.request_id,
+        "input_ids": [*request.prompt_ids, *request.output_ids],
+        "sampling_params": {
+            "temperature": sampling.temperature,
+            "top_p": sampling.top_p,
+            "top_k": sampling.top_k or -1,
+            "max_new_tokens": sampling.max_new_tokens - len(request.output_ids),
+            "stop": list(sampling.stop),
+            "stop_token_ids": list(sampling.stop_token_ids),
+            "ignore_eos": sampling.ignore_eos,
+            "repetition_penalty": sampling.repetition_penalty,
+            "frequency_penalty": sampling.frequency_penalty,
+            "presence_penalty": sampling.presence_penalty,
+            "min_new_tokens": max(sampling.min_new_tokens - len(request.output_ids), 0),
+            "no_stop_trim": True,
+            **({} if sampling.seed is None else {"sampling_seed": sampling.seed % (1 << 31)}),
+        },
+        "return_logprob": True,
+    }
+
+
+def output_of(request: GenerationRequest, answer: dict[str, Any]) -> GenerationOutput:
+    """SGLang's answer as the output of `request`.
+
+    Raises KeyError for an answer without logprobs: training could not use it.
+    """
+    meta = answer["meta_info"]
+    entries = meta["output_token_logprobs"]
+    finish = meta["finish_reason"] or {"type": "abort"}
+    start = len(request.output_ids)
+    experts = meta.get("routed_experts")
+    spans = meta.get("weight_versions")  # of our own servers; SGLang says one version for the whole sample
+    if spans is None:
+        version = str(meta.get("weight_version", ""))
+        spans = [{"start": 0, "version": version if version.isdecimal() else "0"}]
+    return GenerationOutput(
+        request_id=request.request_id,
+        prompt_ids=request.prompt_ids,
+        output_ids=(*request.output_ids, *(int(entry[1]) for entry in entries)),
+        logprobs=(*request.logprobs, *(float(entry[0]) for entry in entries)),
+        weight_versions=(
+            *request.weight_versions,
+            *((start + int(span["start"]), int(span["version"])) for span in spans if entries),
+        ),
+        finish_reason=finish["type"],
+        matched_stop=finish.get("matched"),
+        cached_tokens=int(meta.get("cached_tokens", 0)),
+        routed_experts=None if experts is None else base64.b64decode(experts),
+    )

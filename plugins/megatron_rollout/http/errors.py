@@ -1,0 +1,52 @@
+"""Request errors and their JSON responses."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
+
+from megatron_rollout.types import EngineFailed
+
+logger = logging.getLogger(__name__)
+
+
+class RequestError(HTTPException):
+    """A call that is answered with `status_code` and `detail`. param: the field that it is about."""
+
+    def __init__(self, status_code: int, detail: str, param: str | None = None) -> None:
+        super().__init__(status_code, detail)
+        self.param = param
+
+
+def bad_field(name: str, problem: str) -> RequestError:
+    return RequestError(400, f"{name}: {problem}", name)
+
+
+def as_answer(error: Exception) -> HTTPException:
+    """What a client is told of `error`: that it was wrong, that it may try again, or that something here is broken."""
+    if isinstance(error, HTTPException):
+        return error
+    if isinstance(error, ClientDisconnect):
+        return RequestError(400, "the client went away before its body was complete")
+    for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
+        if isinstance(error, kind):
+            logger.info("answered with %d", status, exc_info=error)  # it may be a fault of ours all the same
+            return RequestError(status, str(error))
+    logger.error("a call failed", exc_info=error)
+    return RequestError(500, f"{type(error).__name__}: {error}")
+
+
+def error_body(error: HTTPException) -> dict[str, Any]:
+    """`{"error": {...}}` as OpenAI clients read it; `message` is also at the top, where SGLang's clients look."""
+    kind = "invalid_request_error" if error.status_code < 500 else "api_error"
+    about = {"message": error.detail, "type": kind, "param": getattr(error, "param", None), "code": error.status_code}
+    return {"error": about, "message": error.detail}
+
+
+def short(value: Any) -> str:
+    """What a client sent, as a message may repeat it."""
+    text = repr(value)
+    return text if len(text) <= 80 else text[:77] + "..."

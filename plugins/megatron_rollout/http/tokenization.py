@@ -1,0 +1,190 @@
+"""Tokenize prompts and detokenize responses, including streamed ones."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import functools
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from megatron_rollout.http.errors import RequestError, bad_field, short
+from megatron_rollout.http.tools import held_back
+from megatron_rollout.http.wire import Sampled
+
+#: Longer texts (characters) are tokenised beside the event loop: about a millisecond of work.
+LONG_TEXT = 16384
+#: Characters a token in the first part of a long text that is tokenised alone, to see whether more is worth it.
+_CHARACTERS_A_TOKEN = 8
+_REPLACEMENT = "\ufffd"
+
+Prompt = str | list[int]
+
+
+class TokenText:
+    """A tokenizer's texts, and those of its single tokens, each looked up once.
+
+    tokenizer: a `transformers` one; None for a checkpoint without one, then every text is empty.
+    """
+
+    def __init__(self, tokenizer: Any) -> None:
+        self.tokenizer = tokenizer
+        #: what `skip_special_tokens` leaves out
+        self.special: frozenset[int] = frozenset()
+        if tokenizer is not None:
+            added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
+            self.special = frozenset(added | set(tokenizer.all_special_ids))
+        self.utf8 = functools.cache(self._utf8)
+
+    def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
+        """The text of `ids`, without the tokenizer's own clean-up of spaces (it would make text depend on what
+        follows)."""
+        if self.tokenizer is None or not ids:
+            return ""
+        backend = getattr(self.tokenizer, "backend_tokenizer", None)
+        if backend is not None:  # without the checks around it, which take longer than the decoding
+            return backend.decode(list(ids), skip_special_tokens=skip_special_tokens)
+        return self.tokenizer.decode(
+            list(ids), skip_special_tokens=skip_special_tokens, clean_up_tokenization_spaces=False
+        )
+
+    def _utf8(self, token_id: int, first: bool = False) -> bytes:
+        """UTF-8 of a token inside a text, special tokens shown; first: at the beginning of one, where SentencePiece
+        drops a space. May be a part of a character."""
+        alone = self.decode((token_id,), skip_special_tokens=False)
+        if _REPLACEMENT in alone:
+            return _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id)) or alone.encode()
+        if first:
+            return alone.encode()
+        twice = self.decode((token_id, token_id), skip_special_tokens=False)
+        return twice[len(alone) :].encode()
+
+    def text(self, token_id: int) -> str:
+        """The token alone; bytes that are no character become the replacement character."""
+        return self.utf8(token_id).decode(errors="replace")
+
+
+def _raw_bytes(piece: str) -> bytes | None:
+    """Bytes of a vocabulary entry that is part of a character: `<0xNN>` (byte fallback) or GPT-2's printable bytes."""
+    if len(piece) == 6 and piece.startswith("<0x"):
+        return bytes.fromhex(piece[3:5])
+    table = _byte_of_character()
+    return bytes(table[character] for character in piece) if table.keys() >= set(piece) else None
+
+
+@functools.cache
+def _byte_of_character() -> dict[str, int]:
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+    return {character: byte for byte, character in bytes_to_unicode().items()}
+
+
+def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: Sampled) -> str:
+    """Text of a response. What ended it is left out (or, with no_stop_trim, is the last thing kept): a stop string is cut
+    where it first appears, in the middle of a token if need be; a stop token is the last id."""
+    if isinstance(matched_stop, int) and not shown.no_stop_trim and ids and ids[-1] == matched_stop:
+        ids = ids[:-1]
+    return cut_at_stop(tokens.decode(ids, shown.skip_special_tokens), shown.stop, shown.no_stop_trim)[0]
+
+
+def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool) -> tuple[str, bool]:
+    """`text` up to the stop string that appears first (the longer of two at one place), and whether one appeared."""
+    found = [(text.find(s), -len(s)) for s in stop if s in text]
+    if not found:
+        return text, False
+    start, negative_length = min(found)
+    return text[: start - negative_length if keep_stop else start], True
+
+
+class TextStream:
+    """Text of a response while it grows, in pieces that never hold half a character and add up to `response_text`.
+
+    It goes by the tokens' bytes: tokenizers' own `DecodeStream` shows nothing from the first byte on that is no text, and
+    a model with random weights emits such. They become replacement characters; their number differs from that of the
+    whole where the tokenizer decides a run of bytes as one (SentencePiece).
+
+    Text that may begin a stop string is kept back until the next token decides, and so is a token that may end the response
+    (one of eos_token_ids, say): only `finish` tells whether it did.
+    """
+
+    def __init__(self, tokens: TokenText, shown: Sampled, eos_token_ids: Collection[int] = ()) -> None:
+        self._tokens, self._shown = tokens, shown
+        self._hidden = tokens.special if shown.skip_special_tokens else frozenset()
+        self._characters = codecs.getincrementaldecoder("utf-8")("replace")
+        ends = [*shown.stop_token_ids, *(() if shown.ignore_eos else eos_token_ids)]
+        self._stop_token_ids = frozenset(() if shown.no_stop_trim else ends)
+        self._pending: list[int] = []
+        self._tail = ""
+        self._begun = self._ended = False
+
+    def push(self, ids: Sequence[int]) -> str:
+        """The text that may be shown after `ids` were sampled."""
+        ids = [*self._pending, *ids]
+        self._pending = [ids.pop()] if ids and ids[-1] in self._stop_token_ids else []
+        text = self._cut(self._decode(ids))
+        shown = len(text) if self._ended else len(text) - held_back(text, self._shown.stop)
+        self._tail = text[shown:]
+        return text[:shown]
+
+    def finish(self, matched_stop: str | int | None) -> str:
+        """The rest of the text, now that it is known what ended the response."""
+        rest = [token_id for token_id in self._pending if token_id != matched_stop]
+        return self._cut(self._decode(rest) + self._characters.decode(b"", final=True))
+
+    def _decode(self, ids: Sequence[int]) -> str:
+        data = []
+        for token_id in ids:
+            if token_id not in self._hidden:
+                data.append(self._tokens.utf8(token_id, first=not self._begun))
+                self._begun = True
+        return self._characters.decode(b"".join(data))
+
+    def _cut(self, piece: str) -> str:
+        if self._ended:
+            return ""
+        text, self._ended = cut_at_stop(self._tail + piece, self._shown.stop, self._shown.no_stop_trim)
+        return text
+
+
+def is_token_ids(value: Any) -> bool:
+    """A non-empty list of ints (bool is not one)."""
+    return isinstance(value, list) and bool(value) and set(map(type, value)) == {int}
+
+
+def split_prompts(value: Any, param: str) -> list[Prompt]:
+    """The prompts of one call: a text, a list of ids, or a list of texts and lists of ids. RequestError 400 else."""
+    if isinstance(value, str) or is_token_ids(value):
+        return [value]
+    if not isinstance(value, list):
+        kind = type(value).__name__
+        raise bad_field(param, f"must be a string, a list of token ids, or a list of those, got {kind}")
+    if not value:
+        raise bad_field(param, "is empty")
+    for position, item in enumerate(value):
+        if not (isinstance(item, str) or is_token_ids(item)):
+            problem = f"must be a string or a non-empty list of token ids, got {short(item)}"
+            raise RequestError(400, f"{param}[{position}]: {problem}", param)
+    return value
+
+
+async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_tokens: bool = False) -> list[int]:
+    """Token ids of `text`, which says all that the model is to see: no BOS is added unless asked for, as in training.
+
+    Raises RequestError 400 if there is no tokenizer, and for a long text as soon as it is known to have more than
+    `limit` tokens.
+    """
+    if tokenizer is None:
+        raise RequestError(400, "this model has no tokenizer: prompts must be token ids", where)
+
+    def ids_of(part: str) -> list[int]:
+        return tokenizer.encode(part, add_special_tokens=add_special_tokens)
+
+    if len(text) <= LONG_TEXT:
+        return ids_of(text)
+    size = max(LONG_TEXT, _CHARACTERS_A_TOKEN * limit)
+    while size < len(text):
+        # The end of a part may be cut inside a word, which then has more tokens than in the whole.
+        if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_A_TOKEN:
+            raise bad_field(where, f"the prompt of {len(text)} characters has more than {limit} tokens")
+        size *= 4
+    return await asyncio.to_thread(ids_of, text)

@@ -1,0 +1,139 @@
+"""Triton kernels for logprobs, entropy and their gradients."""
+
+from __future__ import annotations
+
+import torch
+import triton
+import triton.language as tl
+
+#: Of a row of logits in one go.
+VOCAB_CHUNK = 4096
+
+
+# torch chooses how to reduce by the shape of the whole tensor; here the order within a row is always the same.
+
+#: Of sums between 1 and the vocabulary's size: finer than float32 there, and they fit into 64 bits.
+_FIXED_POINT = 2.0**40
+
+
+@triton.jit
+def _logprob(
+    LOGITS, TOKEN, TEMPERATURE, OUT, row_stride, VOCAB: tl.constexpr, CHUNK: tl.constexpr, FIXED_POINT: tl.constexpr
+):  # fmt: skip
+    row = tl.program_id(0).to(tl.int64)
+    temperature = tl.load(TEMPERATURE + row)
+    top = tl.full([CHUNK], -float("inf"), tl.float32)
+    for start in range(0, VOCAB, CHUNK):
+        column = start + tl.arange(0, CHUNK)
+        x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
+        top = tl.maximum(top, tl.div_rn(x, temperature))
+    largest = tl.max(top, 0)
+    total = tl.zeros([CHUNK], tl.float32)
+    for start in range(0, VOCAB, CHUNK):
+        column = start + tl.arange(0, CHUNK)
+        x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
+        total += tl.exp(tl.div_rn(x, temperature) - largest)
+    # As integers, whose sum has no order: how a row is spread over threads depends on the type of the logits, which is
+    # the model's own in the rollout and may be float32 in training.
+    whole = tl.sum((total * FIXED_POINT).to(tl.int64), 0).to(tl.float32) / FIXED_POINT
+    chosen = tl.load(LOGITS + row * row_stride + tl.load(TOKEN + row)).to(tl.float32)
+    tl.store(OUT + row, tl.div_rn(chosen, temperature) - largest - tl.log(whole))
+
+
+def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tensor, vocab_size: int) -> torch.Tensor:
+    """log_softmax(logits[:, :vocab_size] / temperature) of one token a row: float32 [n].
+
+    logits: [n, ≥ vocab_size], rows contiguous. tokens: int64 [n], valid ones. temperature: float32 [n].
+    """
+    out = torch.empty(tokens.shape[0], dtype=torch.float32, device=logits.device)
+    if out.numel():
+        _logprob[(out.numel(),)](
+            logits, tokens, temperature, out, logits.stride(0),
+            VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, FIXED_POINT=_FIXED_POINT, enable_fp_fusion=False,
+        )  # fmt: skip
+    return out
+
+
+# One pass over the logits for what a row sums up to, one for its gradient (`trainer_hooks.training.losses`).
+
+
+@triton.jit
+def _score_sums(
+    LOGITS, TARGET, PEAK, SUMS, rows, row_stride, divisor,
+    COLUMNS: tl.constexpr, LOG_ZERO: tl.constexpr, CHUNK: tl.constexpr,
+):  # fmt: skip
+    """Each lane sums up its own columns relative to its own peak, rescaled where that rises; the lanes meet at the end."""
+    row = tl.program_id(0).to(tl.int64)
+    peak = tl.full([CHUNK], -1e30, tl.float32)
+    total = tl.zeros([CHUNK], tl.float32)
+    weighted = tl.zeros([CHUNK], tl.float32)
+    for start in range(0, COLUMNS, CHUNK):
+        column = start + tl.arange(0, CHUNK)
+        x = tl.load(LOGITS + row * row_stride + column, mask=column < COLUMNS, other=-float("inf")).to(tl.float32)
+        x = x / divisor
+        higher = tl.maximum(peak, x)
+        fall = tl.maximum(peak - higher, LOG_ZERO)
+        z = tl.maximum(x - higher, LOG_ZERO)
+        kept, e = tl.exp(fall), tl.exp(z)
+        weighted = kept * (weighted + fall * total) + e * z
+        total = kept * total + e
+        peak = higher
+    top = tl.max(peak, 0)
+    fall = tl.maximum(peak - top, LOG_ZERO)
+    kept = tl.exp(fall)
+    place = tl.load(TARGET + row)
+    target = tl.load(LOGITS + row * row_stride + place, mask=place >= 0, other=0.0).to(tl.float32) / divisor
+    tl.store(PEAK + row, top)
+    tl.store(SUMS + row, tl.sum(kept * total, 0))
+    tl.store(SUMS + rows + row, target - top)
+    tl.store(SUMS + 2 * rows + row, tl.sum(kept * (weighted + fall * total), 0))
+
+
+def score_sums(
+    logits: torch.Tensor, column: torch.Tensor, divisor: float, log_zero: float
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Of x = logits / divisor and z = x - max(x): max(x) [n], and [3, n]: sum of exp(z), z[column], sum of exp(z) z.
+    z is at least log_zero. column: -1 where there is none."""
+    n, columns = logits.shape
+    peak = torch.empty(n, dtype=torch.float32, device=logits.device)
+    sums = torch.empty((3, n), dtype=torch.float32, device=logits.device)
+    if n:
+        _score_sums[(n,)](
+            logits, column, peak, sums, n, logits.stride(0), divisor,
+            COLUMNS=columns, LOG_ZERO=log_zero, CHUNK=VOCAB_CHUNK, num_warps=8,
+        )  # fmt: skip
+    return peak, sums
+
+
+@triton.jit
+def _score_gradient(
+    LOGITS, TARGET, LOG_Z, ENTROPY, G, H, row_stride, divisor,
+    COLUMNS: tl.constexpr, LOG_ZERO: tl.constexpr, CHUNK: tl.constexpr,
+):  # fmt: skip
+    row = tl.program_id(0).to(tl.int64)
+    column = tl.program_id(1) * CHUNK + tl.arange(0, CHUNK)
+    g, h = tl.load(G + row), tl.load(H + row)
+    x = tl.load(LOGITS + row * row_stride + column, mask=column < COLUMNS, other=0.0).to(tl.float32)
+    log_p = x / divisor - tl.load(LOG_Z + row)
+    chosen = tl.where(column == tl.load(TARGET + row), g, 0.0)
+    d = chosen - tl.exp(log_p) * (g + h * (tl.maximum(log_p, LOG_ZERO) + tl.load(ENTROPY + row)))
+    tl.store(LOGITS + row * row_stride + column, (d / divisor).to(LOGITS.dtype.element_ty), mask=column < COLUMNS)
+
+
+def score_gradient_(
+    logits: torch.Tensor,
+    column: torch.Tensor,
+    log_z: torch.Tensor,
+    entropy: torch.Tensor,
+    g: torch.Tensor,
+    h: torch.Tensor,
+    divisor: float,
+    log_zero: float,
+) -> None:
+    """Write g · d logp[column] + h · d entropy of each row over its logits. column: -1 where another rank has it."""
+    n, columns = logits.shape
+    if n:
+        _score_gradient[(n, triton.cdiv(columns, VOCAB_CHUNK))](
+            logits, column, log_z, entropy, g.contiguous(), h.contiguous(), logits.stride(0), divisor,
+            COLUMNS=columns, LOG_ZERO=log_zero, CHUNK=VOCAB_CHUNK, num_warps=8,
+        )  # fmt: skip

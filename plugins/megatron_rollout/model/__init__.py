@@ -1,0 +1,1 @@
+"""The model that training and generation share: configuration, layers, weights and checkpoints."""

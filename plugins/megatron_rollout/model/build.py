@@ -1,0 +1,194 @@
+"""Builds the megatron-core model of an `Architecture`: the one place that chooses the model class, and the sparse layers of
+mixtures of experts.
+
+Upstream deprecates `GPTModel` for `HybridModel`; whoever moves does it here.
+"""
+
+from __future__ import annotations
+
+import functools
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.models.gpt import GPTModel
+from megatron.core.process_groups_config import ProcessGroupCollection
+from megatron.core.transformer.attention import Attention
+from megatron.core.transformer.spec_utils import ModuleSpec
+from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
+from megatron.core.transformer.transformer_config import TransformerConfig
+from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
+from torch import Tensor
+
+from megatron_rollout.device import device, on_gpu
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.batch_invariant import make_invariant
+from megatron_rollout.model.layers.attention import (
+    GatedAttention,
+    NormedProjection,
+    PairedAttention,
+    ValueProjection,
+    layer_spec,
+)
+from megatron_rollout.model.layers.gated_delta import GatedDelta
+from megatron_rollout.model.layers.mla import LatentAttention
+from megatron_rollout.model.layers.moe import SparseMLP
+from megatron_rollout.model.layers.norm import RMSNorm
+
+
+def transformer_config(
+    architecture: Architecture,
+    *,
+    tp: int = 1,
+    pp: int = 1,
+    cp: int = 1,
+    sequence_parallel: bool = False,
+    dtype: torch.dtype = torch.float32,
+    **overrides: Any,
+) -> TransformerConfig:
+    """TransformerConfig of `architecture` in a TP·PP·CP layout; `overrides` win over every field.
+
+    Fused SwiGLU on CUDA; activations in `dtype`, which is also the parameters' dtype.
+    """
+    a = architecture
+    fields: dict[str, Any] = dict(
+        num_layers=a.num_layers,
+        hidden_size=a.hidden_size,
+        ffn_hidden_size=a.ffn_hidden_size,
+        num_attention_heads=a.num_heads,
+        num_query_groups=a.num_kv_heads * a.kv_copies,
+        kv_channels=a.head_dim,
+        softmax_scale=None if a.attention_scale == 1 else a.attention_scale * a.head_dim**-0.5,
+        layernorm_epsilon=a.norm_eps,
+        add_qkv_bias=a.qkv_bias,
+        qk_layernorm=a.qk_norm,
+        normalization="RMSNorm",
+        layernorm_zero_centered_gamma=a.delta is not None,
+        attention_output_gate=a.delta is not None,
+        gated_linear_unit=True,
+        activation_func=F.silu,
+        add_bias_linear=False,
+        hidden_dropout=0.0,
+        attention_dropout=0.0,
+        tensor_model_parallel_size=tp,
+        pipeline_model_parallel_size=pp,
+        context_parallel_size=cp,
+        sequence_parallel=sequence_parallel and tp > 1,
+        params_dtype=dtype,
+        pipeline_dtype=dtype,
+        bf16=dtype == torch.bfloat16,
+        variable_seq_lengths=pp > 1,
+        moe_token_dispatcher_type="alltoall",  # asked for by variable_seq_lengths, for dense models too
+        use_cpu_initialization=not on_gpu(),
+        perform_initialization=False,  # every weight is loaded
+        bias_dropout_fusion=False,
+        bias_activation_fusion=on_gpu(),
+        masked_softmax_fusion=False,
+        gradient_accumulation_fusion=False,
+        persist_layer_norm=False,
+        apply_rope_fusion=False,
+        attention_softmax_in_fp32=True,
+    )
+    if a.num_layers % pp:
+        first, *_, last = map(len, a.stages(pp))
+        fields.update(num_layers_in_first_pipeline_stage=first, num_layers_in_last_pipeline_stage=last)
+    fields.update(overrides)
+    return TransformerConfig(**fields)
+
+
+def build_model(
+    architecture: Architecture,
+    config: TransformerConfig,
+    *,
+    max_sequence_length: int,
+    pg_collection: ProcessGroupCollection | None = None,
+    invariant: bool = False,
+) -> GPTModel:
+    """The model part of this rank, parameters uninitialised, on this process' device.
+
+    invariant: a token's logprobs have the same bits in every batch, see `make_invariant`.
+    pg_collection: explicit process groups (a second layout in one process); default: megatron-core's global ones.
+    Raises ValueError where the layout does not divide the model.
+    """
+    from megatron.core.pipeline_parallel.utils import is_pp_first_stage, is_pp_last_stage
+
+    groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
+    architecture.check_parallel(
+        tp=config.tensor_model_parallel_size,
+        pp=config.pipeline_model_parallel_size,
+        cp=config.context_parallel_size,
+    )
+    first = get_transformer_layer_offset(config, pp_rank=groups.pp.rank())
+    layers = range(first, first + get_num_layers_to_build(config, pp_rank=groups.pp.rank()))
+    model = GPTModel(
+        config=config,
+        transformer_layer_spec=TransformerBlockSubmodules(
+            layer_specs=[_layer_spec(architecture, number) for number in layers], layer_norm=RMSNorm
+        ),
+        vocab_size=architecture.vocab_size,
+        max_sequence_length=max_sequence_length,
+        pre_process=is_pp_first_stage(groups.pp),
+        post_process=is_pp_last_stage(groups.pp),
+        parallel_output=True,
+        share_embeddings_and_output_weights=architecture.tied_embeddings,
+        position_embedding_type="rope",
+        rotary_percent=architecture.rotary_share,
+        rotary_base=architecture.rope_theta,  # type: ignore[arg-type]
+        pg_collection=groups,
+    )
+    if architecture.rope_scaling:
+        model.rotary_pos_emb.inv_freq = _scaled_frequencies(architecture)
+    for module in model.modules():
+        if isinstance(module, Attention):
+            module.softmax_scale = config.softmax_scale  # generation looks for it here
+    if invariant:
+        make_invariant(model)
+    return model.to(device())
+
+
+def _scaled_frequencies(a: Architecture) -> Tensor:
+    """[rotated / 2], as transformers computes them for the scaling that the config asks for."""
+    from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
+
+    scaling = dict(a.rope_scaling)
+    config: Any = SimpleNamespace(
+        rope_parameters=scaling | {"rope_theta": a.rope_theta, "partial_rotary_factor": 1.0},
+        head_dim=int(a.head_dim * a.rotary_share),
+        hidden_size=a.hidden_size,
+        num_attention_heads=a.num_heads,
+        max_position_embeddings=a.max_positions,
+        standardize_rope_params=lambda: None,
+    )
+    return ROPE_INIT_FUNCTIONS[scaling["rope_type"]](config)[0]
+
+
+def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
+    layer = layer_spec(qk_layernorm=a.qk_norm)
+    attention = layer.submodules.self_attention
+    if a.delta is not None:
+        attention.module = GatedAttention
+        if number in a.delta.layers:
+            layer.submodules.self_attention = ModuleSpec(module=GatedDelta, params={"delta": a.delta})
+    if a.latent is not None:
+        attention.module, attention.params["latent"] = LatentAttention, a.latent
+        attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.value)
+    if a.family.rotates_pairs:
+        attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
+    if a.family.norms_after:
+        attention.submodules.linear_proj = NormedProjection
+        layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection
+    if a.experts is not None and number in a.experts.layers:
+        layer.submodules.mlp = functools.partial(SparseMLP, experts=a.experts, dense=layer.submodules.mlp)
+    return layer
+
+
+@torch.no_grad()
+def randomize(model: torch.nn.Module, *, seed: int, std: float = 0.02) -> None:
+    """Normal matrices, norms of one, biases of zero, drawn on the model's own device."""
+    generator = torch.Generator(device()).manual_seed(seed)
+    for name, parameter in model.named_parameters():
+        if parameter.ndim > 1:
+            parameter.normal_(0.0, std, generator=generator)
+        else:
+            parameter.fill_(0.0 if name.endswith("bias") else 1.0)

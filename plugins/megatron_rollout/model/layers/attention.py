@@ -1,0 +1,279 @@
+"""Core attention on torch alone: dense, packed (`thd`), grouped-query and context parallel.
+
+Without Transformer Engine megatron-core's own local attention refuses context parallelism and packed sequences, and its
+RMSNorm refuses sequence parallelism; the classes here take their places in the layer spec. Packed sequences run
+through torch's varlen flash kernel on CUDA and through padded SDPA elsewhere.
+
+Multi-head latent attention is here an ordinary one, over keys and values that are made for every head before they enter
+the KV cache: it then runs on every kernel, with a cache that is larger than need be.
+
+Context parallelism is by zigzag: of 2·CP chunks of a sequence rank r holds r and 2·CP−1−r; keys and values are
+all-gathered, and each of the two chunks attends to its own prefix.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
+from megatron.core.tensor_parallel import (
+    RowParallelLinear,
+    gather_from_sequence_parallel_region,
+)
+from megatron.core.transformer.attention import SelfAttention
+from megatron.core.transformer.module import MegatronModule
+from megatron.core.transformer.spec_utils import ModuleSpec
+
+from megatron_rollout.config import INVARIANT_TILE as TILE
+from megatron_rollout.model.layers.exact_forward import ExactForward
+from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.model.layers.rope import deinterleave
+from megatron_rollout.packing import zigzag_indices
+
+
+def varlen_attention(
+    q: torch.Tensor,
+    k: torch.Tensor,
+    v: torch.Tensor,
+    q_lens: list[int],
+    k_lens: list[int],
+    scale: float | None = None,
+) -> torch.Tensor:
+    """Causal attention of packed pieces; the last query of a piece is aligned with its last key.
+
+    q: [sum(q_lens), heads, d]; k, v: [sum(k_lens), kv_heads, d]. Returns [sum(q_lens), heads, d].
+    """
+    if q.is_cuda and q.dtype in (torch.bfloat16, torch.float16):
+        return _varlen_flash(q, k, v, q_lens, k_lens, scale)
+    return _varlen_padded(q, k, v, q_lens, k_lens, scale)
+
+
+def _varlen_flash(
+    q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, q_lens: list[int], k_lens: list[int], scale: float | None
+) -> torch.Tensor:
+    from torch.nn.attention.varlen import varlen_attn
+
+    bounds = [_bounds(tuple(lens), q.device) for lens in (q_lens, k_lens)]
+    out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(-1, 0))
+    return out[0] if isinstance(out, tuple) else out
+
+
+@functools.lru_cache(maxsize=16)  # the same in every layer
+def _bounds(lens: tuple[int, ...], device: torch.device) -> torch.Tensor:
+    with torch.inference_mode(False):  # what an engine of this process cached, a backward pass may keep
+        return torch.tensor([0, *lens]).cumsum(0, dtype=torch.int32).to(device)
+
+
+def _size_class(length: int) -> int:
+    """Lengths of one class differ by a fifth at most, the shortest ones by less than a call costs."""
+    return 0 if length <= 32 else math.ceil(4 * math.log2(length / 32))
+
+
+def _padded_rows(lens: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Index [n, longest] into the packed rows (any row where padded) and the mask of real places."""
+    place = torch.arange(int(lens.max()), device=lens.device)
+    real = place < lens[:, None]
+    return torch.where(real, starts[:, None] + place, torch.zeros_like(place)), real
+
+
+def _varlen_padded(
+    q: torch.Tensor,
+    k: torch.Tensor,
+    v: torch.Tensor,
+    q_lens: list[int],
+    k_lens: list[int],
+    scale: float | None,
+) -> torch.Tensor:
+    """Pieces of like lengths are padded to each other: attention is quadratic, one long piece must not stretch all."""
+    groups: dict[tuple[int, int], list[int]] = {}
+    for piece, lens in enumerate(zip(q_lens, k_lens, strict=True)):
+        groups.setdefault((_size_class(lens[0]), _size_class(lens[1])), []).append(piece)
+    q_len, k_len = (torch.tensor(lens, device=q.device) for lens in (q_lens, k_lens))
+    q_start, k_start = (lens.cumsum(0) - lens for lens in (q_len, k_len))
+    outputs, rows = [], []
+    for pieces in groups.values():
+        at = torch.tensor(pieces, device=q.device)
+        q_rows, q_real = _padded_rows(q_len[at], q_start[at])
+        k_rows, k_real = _padded_rows(k_len[at], k_start[at])
+        mask: dict[str, Any] = {"is_causal": True}
+        if q_lens != k_lens:
+            row = torch.arange(q_rows.shape[1], device=q.device)[:, None] + (k_len - q_len)[at, None, None]
+            visible = torch.arange(k_rows.shape[1], device=q.device) <= row
+            mask = {"attn_mask": (visible & (k_real[:, None] | ~q_real[:, :, None]))[:, None]}
+        out = F.scaled_dot_product_attention(
+            q[q_rows].transpose(1, 2),
+            k[k_rows].transpose(1, 2),
+            v[k_rows].transpose(1, 2),
+            scale=scale,
+            enable_gqa=q.shape[1] != k.shape[1],
+            **mask,
+        )
+        outputs.append(out.transpose(1, 2)[q_real])
+        rows.append(q_rows[q_real])
+    if len(outputs) == 1:  # already in order
+        return outputs[0]
+    return torch.cat(outputs)[torch.cat(rows).argsort()]
+
+
+@functools.lru_cache(maxsize=256)  # the same in every layer, forward and backward
+def _zigzag_pieces(
+    lens: tuple[int, ...], cp: int, rank: int, device: torch.device
+) -> tuple[list[int], list[int], torch.Tensor]:
+    """How this rank's tokens attend: query lengths, key lengths, and the gathered rows of each piece's keys.
+
+    lens: full (padded) lengths. Keys were gathered rank by rank, each with its two chunks of every sequence.
+    """
+    gathered = torch.cat([zigzag_indices(lens, cp, other) for other in range(cp)])  # positions, in that order
+    row_of = gathered.argsort()
+    q_lens, k_lens, rows = [], [], []
+    start = 0
+    for length in lens:
+        chunk = length // (2 * cp)
+        for number in (rank, 2 * cp - 1 - rank):
+            q_lens.append(chunk)
+            k_lens.append((number + 1) * chunk)
+            rows.append(row_of[start : start + k_lens[-1]])
+        start += length
+    return q_lens, k_lens, torch.cat(rows).to(device)
+
+
+def padded_lengths(params: Any) -> list[int]:
+    """Of a pack's segments. Read from the device once a pack, not once a layer."""
+    if (lens := getattr(params, "segment_lengths", None)) is None:
+        cu = params.cu_seqlens_q if params.cu_seqlens_q_padded is None else params.cu_seqlens_q_padded
+        lens = params.segment_lengths = [n for n in (cu[1:] - cu[:-1]).tolist() if n]
+    return lens
+
+
+class CoreAttention(MegatronModule):
+    """Causal core attention: q [s, b, heads, d] or packed [t, heads, d] → [s, b, heads·d] or [t, heads·d].
+
+    invariant: see `make_invariant`; without context parallelism.
+    """
+
+    invariant = False
+
+    def __init__(self, *, config: Any, softmax_scale: float | None, pg_collection: Any, **_: Any) -> None:
+        super().__init__(config=config)
+        self.softmax_scale = softmax_scale
+        self.cp_group = pg_collection.cp
+
+    def forward(
+        self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
+    ) -> torch.Tensor:
+        """What else megatron-core passes is a mask, which is always the causal one."""
+        cp = self.cp_group.size()
+        if packed_seq_params is not None and packed_seq_params.qkv_format == "thd":
+            out = self._packed(query, key, value, padded_lengths(packed_seq_params), cp)
+            return out.reshape(out.shape[0], -1)
+        s, b = query.shape[:2]
+        q, k, v = (x.transpose(0, 1).flatten(0, 1) for x in (query, key, value))
+        return self._packed(q, k, v, [s * cp] * b, cp).reshape(b, s, -1).transpose(0, 1)
+
+    def _packed(self, q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], cp: int) -> torch.Tensor:
+        if self.invariant:
+            return ExactForward.apply(
+                lambda q, k, v: _paged_attention(q, k, v, lens, self.softmax_scale),
+                lambda q, k, v: varlen_attention(q, k, v, lens, lens, self.softmax_scale),
+                q,
+                k,
+                v,
+            )
+        if cp == 1:
+            return varlen_attention(q, k, v, lens, lens, self.softmax_scale)
+        k, v = (gather_from_sequence_parallel_region(x, group=self.cp_group) for x in (k, v))  # backward adds up
+        q_lens, k_lens, index = _zigzag_pieces(tuple(lens), cp, self.cp_group.rank(), q.device)
+        return varlen_attention(q, k[index], v[index], q_lens, k_lens, self.softmax_scale)
+
+
+class GatedAttention(SelfAttention):
+    """Attention whose output is gated. Each head's gate lies beside its query, as checkpoints have it."""
+
+    def get_query_key_value_tensors(
+        self, hidden_states: torch.Tensor, *_: Any, **__: Any
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, torch.Tensor]:
+        size = self.hidden_size_per_attention_head
+        groups = self.linear_qkv(hidden_states)[0].unflatten(-1, (self.num_query_groups_per_partition, -1))
+        pairs, key, value = groups.split([groups.shape[-1] - 2 * size, size, size], -1)
+        query, gate = pairs.unflatten(-1, (-1, 2, size)).flatten(2, 3).unbind(-2)
+        return self.q_layernorm(query), self.k_layernorm(key), value, gate
+
+
+class PairedAttention(SelfAttention):
+    """Attention whose first `rotated` numbers of a head are pairs of neighbours."""
+
+    def __init__(self, *args: Any, rotated: int, **rest: Any) -> None:
+        super().__init__(*args, **rest)
+        self.rotated = rotated
+
+    def get_query_key_value_tensors(self, *args: Any, **rest: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        query, key, value = super().get_query_key_value_tensors(*args, **rest)
+        return self._reordered(query), self._reordered(key), value
+
+    def _reordered(self, x: torch.Tensor) -> torch.Tensor:
+        return torch.cat([deinterleave(x[..., : self.rotated]), x[..., self.rotated :]], -1)
+
+
+class NormedProjection(RowParallelLinear):
+    """Projection back to the hidden size, and a norm after it."""
+
+    def __init__(self, input_size: int, output_size: int, *, config: Any, **rest: Any) -> None:
+        super().__init__(input_size, output_size, config=config, **rest)
+        self.norm = RMSNorm(config, output_size, config.layernorm_epsilon)
+
+    def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+        output, bias = super().forward(input_)
+        return self.norm(output), bias
+
+
+class ValueProjection(RowParallelLinear):
+    """Output projection of latent attention, for values of `size` that come filled up to the size of a key."""
+
+    def __init__(self, input_size: int, output_size: int, *, config: Any, size: int, **rest: Any) -> None:
+        super().__init__(config.num_attention_heads * size, output_size, config=config, **rest)
+        self.padded, self.size = input_size // config.num_attention_heads, size
+
+    def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+        return super().forward(input_.unflatten(-1, (-1, self.padded))[..., : self.size].flatten(-2))
+
+
+def layer_spec(*, qk_layernorm: bool) -> ModuleSpec:
+    """Of a dense decoder layer with the classes above."""
+    layer: ModuleSpec = get_gpt_layer_local_spec(normalization="RMSNorm", qk_layernorm=qk_layernorm)
+    parts = layer.submodules
+    attention = parts.self_attention.submodules
+    attention.core_attention = CoreAttention
+    parts.input_layernorm = parts.pre_mlp_layernorm = RMSNorm
+    if qk_layernorm:
+        attention.q_layernorm = attention.k_layernorm = RMSNorm
+    return layer
+
+
+def _paged_attention(
+    q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], scale: float | None
+) -> torch.Tensor:
+    """The rollout's kernel, on keys laid out as in its cache: each sequence begins a block."""
+    from megatron_rollout.kernels import attention as attention_kernels
+
+    blocks, places, table, bounds = _blocks(tuple(lens), q.device)
+    cache = k.new_zeros(2, blocks * TILE, *k.shape[1:])
+    cache[0, places], cache[1, places] = k, v
+    keys, values = cache.view(2, -1, TILE, *k.shape[1:])
+    return attention_kernels.invariant_varlen(
+        q, keys, values, bounds, bounds, max(lens), max(lens), softmax_scale=scale, block_table=table
+    )
+
+
+@functools.lru_cache(maxsize=8)  # the same in every layer
+def _blocks(lens: tuple[int, ...], device: torch.device) -> tuple[int, torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Sequences as blocks of a cache: how many, the place of each token, the block table, and the sequences' bounds."""
+    counts = [-(-n // TILE) for n in lens]
+    first = [0, *accumulate(counts)]
+    places = torch.cat([torch.arange(n) + block * TILE for n, block in zip(lens, first, strict=False)])
+    table = torch.tensor(first[:-1])[:, None] + torch.arange(max(counts))
+    return first[-1], places.to(device), table.int().to(device), torch.tensor([0, *accumulate(lens)]).int().to(device)

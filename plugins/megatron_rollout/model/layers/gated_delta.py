@@ -1,0 +1,251 @@
+"""Gated delta layers (Yang et al. 2024, arXiv:2412.06464), which take attention's place in three of four layers of
+Qwen3-Next and Qwen3.5: a head keeps one matrix, its state, instead of keys and values.
+
+megatron-core's own layers need flash-linear-attention, which runs on GPUs only. These need torch alone; its context keeps
+the states of the requests, as it does for those.
+
+Everything that belongs to a key head lies together, in the parameters as in the activations: so tensor parallelism deals
+out whole heads.
+"""
+
+from __future__ import annotations
+
+import functools
+from itertools import accumulate
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.tensor_parallel import (
+    ColumnParallelLinear,
+    RowParallelLinear,
+    copy_to_tensor_model_parallel_region,
+    set_tensor_model_parallel_attributes,
+)
+from megatron.core.transformer.module import MegatronModule
+from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
+from torch import Tensor
+from torch.utils.checkpoint import checkpoint
+
+from megatron_rollout.device import device
+from megatron_rollout.model.architecture import Delta
+from megatron_rollout.model.layers.attention import padded_lengths
+
+#: Tokens whose updates of the state are condensed into matrix products.
+_CHUNK = 64
+
+
+class GatedDelta(MegatronModule):
+    """hidden [S, B, H] → (hidden [S, B, H], None), as megatron-core calls a layer's attention."""
+
+    def __init__(self, *, delta: Delta, config: Any, layer_number: int, pg_collection: Any, **_: Any) -> None:
+        super().__init__(config=config)
+        self.delta, self.tp = delta, pg_collection.tp
+        self.number = layer_number - get_transformer_layer_offset(config, pp_rank=pg_collection.pp.rank())
+        heads, values = delta.key_heads // self.tp.size(), delta.value_heads // self.tp.size()
+        linear = dict(config=config, init_method=config.init_method, bias=False, tp_group=self.tp)
+        self.in_proj = ColumnParallelLinear(config.hidden_size, delta.key_heads * sum(delta.rows), **linear)
+        self.conv = _sharded(heads * sum(delta.rows[:3]), 1, delta.window, dtype=config.params_dtype)
+        self.A_log = _sharded(values, dtype=config.params_dtype)
+        self.dt_bias = _sharded(values, dtype=config.params_dtype)
+        self.norm = torch.nn.Parameter(torch.empty(delta.value, dtype=config.params_dtype, device=device()))
+        self.out_proj = RowParallelLinear(
+            delta.value_heads * delta.value, config.hidden_size, input_is_parallel=True, skip_bias_add=True, **linear
+        )
+
+    def forward(
+        self, hidden_states: Tensor, *, inference_context: Any = None, packed_seq_params: Any = None, **_: Any
+    ) -> tuple[Tensor, Tensor | None]:
+        projected = self.in_proj(hidden_states)[0]
+        s, b = projected.shape[:2]
+        tokens = projected.transpose(0, 1).flatten(0, 1)  # sequence after sequence
+        if inference_context is not None:
+            out = self._generate(tokens, inference_context)
+        else:
+            packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
+            out, _, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
+        output, bias = self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
+        return output, bias
+
+    # -- generation ---------------------------------------------------------------------------------------------
+
+    def _generate(self, tokens: Tensor, context: Any) -> Tensor:
+        """One engine step: first a token of each request that decodes, then whole prompts, then padding."""
+        inputs, states = context.mamba_states_cache(self.number)
+        slots, dimensions = context.mamba_metadata, context.padded_batch_dimensions
+        out = tokens.new_zeros(len(tokens), states.shape[1] * states.shape[3])
+        decoding = dimensions.decode_req_count
+        if dimensions.prefill_req_count:
+            bounds = slots.cu_seqlens_list
+            decoding = context.active_token_count - bounds[-1]
+            lens = [end - start for start, end in zip(bounds, bounds[1:], strict=False)]
+            prompts, at = slice(decoding, context.active_token_count), slots.batch_indices_prefill[: len(lens)].long()
+            out[prompts], inputs[at], states[at] = self._sequences(tokens[prompts], lens)
+        if decoding:
+            out[:decoding] = self._next(tokens[:decoding], slots.batch_indices_decode[:decoding].long(), inputs, states)
+        return out
+
+    def _next(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
+        """One more token of each request. slots: where its state is, -1 for padding."""
+        # padding does what the first request does, so that nothing is written but what belongs there
+        rows = torch.arange(len(slots), device=slots.device).where(slots >= 0, 0)
+        tokens, slots = tokens[rows], slots[rows]
+        mixed, rest = self._split(tokens)
+        recent = torch.cat([inputs[slots], mixed[:, None]], 1)
+        inputs[slots] = recent[:, 1:]
+        mixed = F.silu((recent * self.conv[:, 0].t()).sum(1))
+        query, key, value, decay, beta = self._heads(mixed, rest)
+        state = states[slots] * decay.exp()[..., None, None]
+        change = (value - (state * key[..., None]).sum(-2)) * beta[..., None]
+        state = state + key[..., None] * change[..., None, :]
+        states[slots] = state
+        return self._output((state * query[..., None]).sum(-2), rest)
+
+    # -- whole sequences ----------------------------------------------------------------------------------------
+
+    def _sequences(self, tokens: Tensor, lens: list[int]) -> tuple[Tensor, Tensor, Tensor]:
+        """tokens: [T, …], sequences of these lengths end to end. → [T, value heads · value], and what the next token of
+        each needs: the last inputs [n, window - 1, …] of the convolution, and the state [n, value heads, key, value]."""
+        mixed, rest = self._split(tokens)
+        back = self.delta.window - 1
+        place, last = _places(tuple(lens), back, tokens.device)
+        before = F.pad(mixed, (0, 0, back, 0))
+        weight = self.conv[:, 0].t()
+        convolved = mixed * weight[back]
+        for distance in range(1, back + 1):
+            shifted = before[back - distance : back - distance + len(mixed)]
+            convolved = convolved + shifted * (place >= distance)[:, None] * weight[back - distance]
+        # its chunks hold several GB a layer, which a backward pass computes again; to keep the random state, of which it has
+        # no use, would wait for the GPU
+        heads = self._heads(F.silu(convolved), rest)
+        out, states = checkpoint(delta_rule, *heads, lens, use_reentrant=False, preserve_rng_state=False)
+        return self._output(out, rest), F.pad(mixed, (0, 0, 0, 1))[last], states
+
+    def _split(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
+        """What is convolved, [T, …], and the gates, [T, key heads, …]."""
+        rows = self.delta.rows
+        mixed, rest = tokens.unflatten(-1, (-1, sum(rows))).split([sum(rows[:3]), sum(rows[3:])], -1)
+        return mixed.flatten(1), rest
+
+    def _heads(self, mixed: Tensor, rest: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
+        """query, key [T, value heads, key], value [T, value heads, value], decay (its logarithm) and beta [T, value heads],
+        in float32."""
+        delta, rows = self.delta, self.delta.rows
+        query, key, value = mixed.unflatten(-1, (-1, sum(rows[:3]))).split(rows[:3], -1)
+        query, key = (
+            (x.float() * (x.float().square().sum(-1, keepdim=True) + 1e-6).rsqrt()).repeat_interleave(delta.group, 1)
+            for x in (query, key)
+        )
+        _, beta, step = rest.split(rows[3:], -1)
+        decay = -self.A_log.float().exp() * F.softplus(step.flatten(1).float() + self.dt_bias.float())
+        value = value.unflatten(-1, (-1, delta.value)).flatten(1, 2).float()
+        return query * delta.key**-0.5, key, value, decay, beta.flatten(1).float().sigmoid()
+
+    def _output(self, out: Tensor, rest: Tensor) -> Tensor:
+        """[T, value heads, value], normalised and gated → [T, value heads · value]."""
+        gate = rest[..., : self.delta.rows[3]].unflatten(-1, (-1, self.delta.value)).flatten(1, 2)
+        weight = copy_to_tensor_model_parallel_region(
+            self.norm, group=self.tp
+        )  # each rank has only its heads' gradient
+        normed = F.rms_norm(out, (self.delta.value,), weight.float(), self.config.layernorm_epsilon)
+        return (normed * F.silu(gate.float())).to(rest.dtype).flatten(1)
+
+
+def _sharded(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
+    parameter = torch.nn.Parameter(torch.empty(shape, dtype=dtype, device=device()))
+    set_tensor_model_parallel_attributes(parameter, is_parallel=True, dim=0, stride=1)
+    return parameter
+
+
+def delta_rule(
+    query: Tensor, key: Tensor, value: Tensor, decay: Tensor, beta: Tensor, lens: list[int]
+) -> tuple[Tensor, Tensor]:
+    """The gated delta rule over sequences of these lengths, end to end: what is read [T, heads, value], and the last state
+    of each sequence [n, heads, key, value]. Arguments: see `GatedDelta._heads`.
+
+    With the state S, S_t = e^decay_t S_{t-1} + k_t ⊗ beta_t (v_t - k_t · e^decay_t S_{t-1}). All updates of a chunk are one
+    triangular system; only from chunk to chunk there is a loop, over the sequences that have as many.
+    """
+    rows, place, widths, order = _chunks(tuple(lens), query.device)
+
+    def cut(x: Tensor) -> Tensor:
+        """[T, heads, …] → [chunks, heads, tokens, …]; padding is 0, which changes no state."""
+        return F.pad(x, (0, 0) * (x.ndim - 1) + (0, 1))[rows].transpose(1, 2)
+
+    query, key, value, decay, beta = map(cut, (query, key, value, decay, beta))
+    since = decay.cumsum(-1)
+    between = since[..., None] - since[..., None, :]
+    later = torch.ones(_CHUNK, _CHUNK, dtype=torch.bool, device=rows.device).triu(1)
+    between = between.masked_fill(later, float("-inf")).exp()
+    beta, faded = beta[..., None], since.exp()[..., None]
+    written = torch.linalg.solve_triangular(
+        key * beta @ key.mT * between,
+        torch.cat([value * beta, key * beta * faded], -1),
+        upper=False,
+        unitriangular=True,
+    )
+    own, known = written.split([value.shape[-1], key.shape[-1]], -1)
+    left = since[..., -1:]
+    steps = zip(
+        *(
+            x.split(widths)
+            for x in (
+                own,
+                known,
+                query * faded,
+                query @ key.mT * between,
+                (key * (left - since).exp()[..., None]).mT,
+                left.exp()[..., None],
+            )
+        ),
+        strict=True,
+    )
+    state = query.new_zeros(widths[0], *key.shape[1:2], key.shape[-1], value.shape[-1])
+    found, ended = [], []
+    for own, known, read, within, keys, kept in steps:
+        ended.append(state[len(own) :])
+        state = state[: len(own)]
+        change = own - known @ state
+        found.append(read @ state + within @ change)
+        state = state * kept + keys @ change
+    ended.append(state)
+    return torch.cat(found).transpose(1, 2).flatten(0, 1)[place], torch.cat(ended[::-1])[order]
+
+
+# What follows is the same in every layer, generating and training.
+
+
+@functools.lru_cache(maxsize=8)
+@torch.inference_mode(False)
+def _places(lens: tuple[int, ...], back: int, where: torch.device) -> tuple[Tensor, Tensor]:
+    """[T]: where each token stands in its sequence. [n, back]: the last tokens of each sequence, T where it has fewer."""
+    ends = torch.tensor([*accumulate(lens)])
+    starts = ends - torch.tensor(lens)
+    last = ends[:, None] + torch.arange(-back, 0)
+    last = last.where(last >= starts[:, None], sum(lens))
+    return torch.cat([torch.arange(n) for n in lens]).to(where), last.to(where)
+
+
+@functools.lru_cache(maxsize=8)
+@torch.inference_mode(False)
+def _chunks(lens: tuple[int, ...], where: torch.device) -> tuple[Tensor, Tensor, list[int], Tensor]:
+    """Sequences as chunks: the first one of each, then the second ones, longest sequences first.
+
+    rows [chunks, 64]: the tokens of each, T for padding. place [T]: where a token is among all of these. widths: how many
+    first, second, … chunks there are. order [n]: where each sequence is among the sorted ones.
+    """
+    starts = [0, *accumulate(lens)]
+    counts = [-(-n // _CHUNK) for n in lens]
+    longest_first = sorted(range(len(lens)), key=lambda i: -counts[i])
+    widths = [sum(count > number for count in counts) for number in range(max(counts))]
+    rows = torch.full((sum(counts), _CHUNK), sum(lens))
+    at = 0
+    for number, width in enumerate(widths):
+        for i in longest_first[:width]:
+            tokens = torch.arange(starts[i] + number * _CHUNK, min(starts[i] + (number + 1) * _CHUNK, starts[i + 1]))
+            rows[at, : len(tokens)] = tokens
+            at += 1
+    flat = rows.flatten()
+    place = flat.argsort(stable=True)[: sum(lens)]
+    order = torch.tensor(longest_first).argsort()
+    return rows.to(where), place.to(where), widths, order.to(where)

@@ -1,0 +1,79 @@
+"""Multi-head latent attention (MLA)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.tensor_parallel import (
+    ColumnParallelLinear,
+    copy_to_tensor_model_parallel_region,
+    gather_from_sequence_parallel_region,
+)
+from megatron.core.transformer.attention import Attention
+
+from megatron_rollout.model.architecture import Latent
+from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.model.layers.rope import deinterleave
+
+
+class LatentAttention(Attention):
+    """Multi-head latent attention (DeepSeek-V2, arXiv:2405.04434, section 2.1) with megatron-core's names for its parts.
+
+    A head's first numbers are those that are rotated, as the rotary embedding wants them; checkpoints have them last.
+    """
+
+    def __init__(self, config: Any, submodules: Any, layer_number: int, *, latent: Latent, **rest: Any) -> None:
+        super().__init__(config, submodules, layer_number, attention_type="self", **rest)
+        self.latent = latent
+        self.k_layernorm = self.q_layernorm = None
+        heads, hidden, tp = config.num_attention_heads, config.hidden_size, self.pg_collection.tp
+
+        def shared(size: int) -> torch.nn.Linear:
+            """Of all heads, so every tensor-parallel rank has it."""
+            linear = torch.nn.Linear(hidden, size, bias=False, dtype=config.params_dtype)
+            linear.weight.sequence_parallel = config.sequence_parallel  # type: ignore[assignment]
+            return linear
+
+        def of_heads(rank: int, size: int) -> ColumnParallelLinear:
+            """`size` for each head."""
+            return ColumnParallelLinear(
+                rank, heads * size, config=config, init_method=config.init_method, bias=False, tp_group=tp
+            )
+
+        if latent.q_rank is not None:
+            self.linear_q_down_proj = shared(latent.q_rank)
+            self.q_layernorm = RMSNorm(config, latent.q_rank, _LATENT_EPS)
+        self.linear_q_up_proj = of_heads(latent.q_rank or hidden, latent.key)
+        self.linear_kv_down_proj = shared(latent.kv_rank + latent.rotated)
+        self.kv_layernorm = RMSNorm(config, latent.kv_rank, _LATENT_EPS)
+        self.linear_kv_up_proj = of_heads(latent.kv_rank, latent.content + latent.value)
+
+    def get_query_key_value_tensors(
+        self, hidden_states: torch.Tensor, *_: Any, **__: Any
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """[s, b, H] → three of [s, b, heads, d]; values are filled up with zeros."""
+        latent, tp = self.latent, self.pg_collection.tp
+        compressed = hidden_states
+        if self.q_layernorm is not None:
+            compressed = self.q_layernorm(self.linear_q_down_proj(hidden_states))
+        query = self.linear_q_up_proj(compressed)[0].unflatten(-1, (-1, latent.key))
+        content, rotated = query.split([latent.content, latent.rotated], -1)
+        query = torch.cat([deinterleave(rotated), content], -1)
+
+        compressed, rotated = self.linear_kv_down_proj(hidden_states).split([latent.kv_rank, latent.rotated], -1)
+        if self.config.sequence_parallel:
+            rotated = gather_from_sequence_parallel_region(rotated, group=tp)
+        else:
+            rotated = copy_to_tensor_model_parallel_region(rotated, group=tp)
+        pairs = self.linear_kv_up_proj(self.kv_layernorm(compressed))[0].unflatten(
+            -1, (-1, latent.content + latent.value)
+        )
+        content, value = pairs.split([latent.content, latent.value], -1)
+        key = torch.cat([deinterleave(rotated)[:, :, None].expand(-1, -1, content.shape[2], -1), content], -1)
+        return query, key, F.pad(value, (0, key.shape[-1] - value.shape[-1]))
+
+
+#: Of the norms inside latent attention, whatever the model's others have: transformers takes its default there.
+_LATENT_EPS = 1e-6

@@ -1,0 +1,40 @@
+"""RMSNorm with support for sequence parallelism."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from megatron.core.inference.utils import InferenceMode
+
+from megatron_rollout.device import on_gpu
+from megatron_rollout.model.layers.exact_forward import ExactForward
+
+
+class RMSNorm(torch.nn.Module):
+    """RMSNorm that is legal under sequence parallelism: its weight is marked, so its gradient is summed over TP. A centred
+    one (`layernorm_zero_centered_gamma`) multiplies by 1 + weight, in float32."""
+
+    invariant = False  # see `make_invariant`
+
+    def __init__(self, config: Any, hidden_size: int, eps: float = 1e-5, **_: Any) -> None:
+        super().__init__()
+        self.eps, self.centred = eps, config.layernorm_zero_centered_gamma
+        self.weight = torch.nn.Parameter(torch.ones(hidden_size, dtype=config.params_dtype))
+        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if self.invariant or (on_gpu() and InferenceMode.is_active()):  # torch's takes twice as long for a few rows
+            return ExactForward.apply(self._norm_rows, self._norm, x, self.weight)
+        return self._norm(x, self.weight)
+
+    def _norm_rows(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+        from megatron_rollout.kernels import rmsnorm as rmsnorm_kernels
+
+        return rmsnorm_kernels.rms_norm(x, 1 + weight.float() if self.centred else weight, self.eps)
+
+    def _norm(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+        if self.centred:
+            return F.rms_norm(x.float(), (x.shape[-1],), 1 + weight.float(), self.eps).to(x.dtype)
+        return F.rms_norm(x, (x.shape[-1],), weight, self.eps)

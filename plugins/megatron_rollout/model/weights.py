@@ -1,0 +1,427 @@
+"""Weights: Hugging Face names and files on one side, a megatron-core shard on the other.
+
+One table of names and shapes serves loading, saving and every refit that speaks Hugging Face names. Reading, every rank
+opens the files and reads its own slices only; writing goes layer by layer, one file a layer: no rank ever holds all of it.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import shutil
+import uuid
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from safetensors.torch import save_file
+
+from megatron_rollout.directories import STAGING, publish, stage
+from megatron_rollout.distributed.parallel import together
+from megatron_rollout.model.architecture import Architecture, Delta, Experts, Latent
+from megatron_rollout.model.checkpoint import INDEX, HFReader
+
+Shape = tuple[int, ...]
+#: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
+ReadSlice = Callable[[str, int, int, int], torch.Tensor]
+
+
+@dataclass(frozen=True)
+class Mapping:
+    """The Hugging Face tensors {name: shape} that one megatron-core parameter is made of, in order.
+
+    dim: the dimension of each that tensor parallelism shards, None for a replicated parameter. whole: it deals the tensors
+    out instead, and each is whole on one rank. parts: sizes in `dim` of what a tensor consists of, end to end, if that is
+    sharded each for itself. groups: the parameter keeps together what belongs to a group of heads; rows of a group in each
+    tensor or part. copies: how many ranks, one after the other, have the same part of a tensor.
+    """
+
+    tensors: dict[str, Shape]
+    dim: int | None = None
+    whole: bool = False
+    parts: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    groups: tuple[int, ...] = ()
+    copies: dict[str, int] = field(default_factory=dict)
+
+
+@functools.cache
+def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
+    """{parameter: its mapping}, of what is not in a layer."""
+    rows = (a.vocab_size, a.hidden_size)
+    embeddings = f"{a.family.prefix}embed_tokens.weight"
+    output = Mapping({embeddings if a.tied_embeddings else a.family.head: rows}, 0)
+    return {
+        "embedding.word_embeddings.weight": Mapping({embeddings: rows}, 0),
+        "decoder.final_layernorm.weight": Mapping({f"{a.family.prefix}norm.weight": (a.hidden_size,)}),
+        "output_layer.weight": Mapping({"score.weight": (1, a.hidden_size)}) if value_head else output,
+    }
+
+
+@functools.cache
+def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
+    """{parameter: its mapping}, below the layer."""
+    hidden = a.hidden_size
+    at = f"{a.family.prefix}layers.{number}."
+    table = {
+        "input_layernorm.weight": Mapping({f"{at}input_layernorm.weight": (hidden,)}),
+        "pre_mlp_layernorm.weight": Mapping({f"{at}post_attention_layernorm.weight": (hidden,)}),
+    }
+    if a.latent is not None:
+        table |= _latent_attention(a, a.latent, at)
+    elif a.delta is not None and number in a.delta.layers:
+        table |= _gated_delta(a.delta, a.family.delta, hidden, f"{at}linear_attn.")
+    else:
+        table |= _attention(a, at)
+    if a.family.norms_after:
+        table |= {
+            f"{part}.norm.weight": Mapping({f"{at}{norm}.weight": (hidden,)})
+            for part, norm in (
+                ("self_attention.linear_proj", "post_self_attn_layernorm"),
+                ("mlp.linear_fc2", "post_mlp_layernorm"),
+            )
+        }
+    if a.experts is not None and number in a.experts.layers:
+        return table | _sparse(a.experts, hidden, at)
+    return table | _dense("mlp", f"{at}mlp", hidden, a.ffn_hidden_size, joint=a.family.joint_gate_up)
+
+
+def _attention(a: Architecture, at: str) -> dict[str, Mapping]:
+    hidden, size = a.hidden_size, a.head_dim
+    queries = a.num_heads * size * (1 if a.delta is None else 2)  # with their gates
+    heads = {"q": queries, "k": a.num_kv_heads * size, "v": a.num_kv_heads * size}
+    groups = (queries // (a.num_kv_heads * a.kv_copies), size, size)
+
+    def joint(kind: str, *columns: int) -> Mapping:
+        names = {x: f"{at}self_attn.{x}_proj.{kind}" for x in heads}
+        copies = {names[x]: a.kv_copies for x in "kv"}
+        return Mapping({names[x]: (rows, *columns) for x, rows in heads.items()}, 0, groups=groups, copies=copies)
+
+    table = {
+        "self_attention.linear_qkv.weight": joint("weight", hidden),
+        "self_attention.linear_proj.weight": Mapping({f"{at}self_attn.o_proj.weight": (hidden, a.num_heads * size)}, 1),
+    }
+    if a.qkv_bias:
+        table["self_attention.linear_qkv.bias"] = joint("bias")
+    if a.qk_norm:
+        norms = {x: Mapping({f"{at}self_attn.{x}_norm.weight": (size,)}) for x in "qk"}
+        table |= {f"self_attention.{x}_layernorm.weight": norm for x, norm in norms.items()}
+    return table
+
+
+def _latent_attention(a: Architecture, latent: Latent, at: str) -> dict[str, Mapping]:
+    """Under megatron-core's names for the parts."""
+    hidden, heads = a.hidden_size, a.num_heads
+    parts: dict[str, tuple[str, Shape, int | None]] = {
+        "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_rank + latent.rotated, hidden), None),
+        "kv_layernorm": ("kv_a_layernorm", (latent.kv_rank,), None),
+        "linear_kv_up_proj": ("kv_b_proj", (heads * (latent.content + latent.value), latent.kv_rank), 0),
+        "linear_proj": ("o_proj", (hidden, heads * latent.value), 1),
+    }
+    if latent.q_rank is None:
+        parts["linear_q_up_proj"] = ("q_proj", (heads * a.head_dim, hidden), 0)
+    else:
+        parts |= {
+            "linear_q_down_proj": ("q_a_proj", (latent.q_rank, hidden), None),
+            "q_layernorm": ("q_a_layernorm", (latent.q_rank,), None),
+            "linear_q_up_proj": ("q_b_proj", (heads * a.head_dim, latent.q_rank), 0),
+        }
+    return {
+        f"self_attention.{ours}.weight": Mapping({f"{at}self_attn.{theirs}.weight": shape}, dim)
+        for ours, (theirs, shape, dim) in parts.items()
+    }
+
+
+def _gated_delta(delta: Delta, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
+    """names: of the input's projections, each of some of `delta.rows` for all heads, in order."""
+    sizes = [rows * delta.key_heads for rows in delta.rows]
+    convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
+    if len(names) == 2:  # head by head
+        inputs = Mapping(
+            {f"{at}{names[0]}.weight": (sum(sizes[:4]), hidden), f"{at}{names[1]}.weight": (sum(sizes[4:]), hidden)},
+            0,
+            groups=(sum(delta.rows[:4]), sum(delta.rows[4:])),
+        )
+    else:
+        rows = [sum(convolved), *sizes[3:]]
+        tensors: dict[str, Shape] = {
+            f"{at}{name}.weight": (size, hidden) for name, size in zip(names, rows, strict=True)
+        }
+        inputs = Mapping(tensors, 0, parts={f"{at}{names[0]}.weight": convolved}, groups=delta.rows)
+    table = {
+        "in_proj.weight": inputs,
+        "conv": Mapping({conv: (sum(convolved), 1, delta.window)}, 0, parts={conv: convolved}, groups=delta.rows[:3]),
+        "A_log": Mapping({f"{at}A_log": (delta.value_heads,)}, 0),
+        "dt_bias": Mapping({f"{at}dt_bias": (delta.value_heads,)}, 0),
+        "norm": Mapping({f"{at}norm.weight": (delta.value,)}),
+        "out_proj.weight": Mapping({f"{at}out_proj.weight": (hidden, delta.value_heads * delta.value)}, 1),
+    }
+    return {f"self_attention.{name}": mapping for name, mapping in table.items()}
+
+
+def _dense(ours: str, theirs: str, hidden: int, size: int, *, joint: bool = False) -> dict[str, Mapping]:
+    first = Mapping({f"{theirs}.{x}_proj.weight": (size, hidden) for x in ("gate", "up")}, 0)
+    if joint:
+        name = f"{theirs}.gate_up_proj.weight"
+        first = Mapping({name: (2 * size, hidden)}, 0, parts={name: (size, size)})
+    return {
+        f"{ours}.linear_fc1.weight": first,
+        f"{ours}.linear_fc2.weight": Mapping({f"{theirs}.down_proj.weight": (hidden, size)}, 1),
+    }
+
+
+def _sparse(experts: Experts, hidden: int, at: str) -> dict[str, Mapping]:
+    names, size = experts.names, experts.ffn_hidden_size
+    *first, down = names.parts
+    each = [f"{at}{names.experts}.{i}" for i in range(experts.count)]
+    table = {
+        "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.count, hidden)}),
+        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, hidden) for e in each for part in first}, whole=True),
+        "mlp.fc2": Mapping({f"{e}.{down}.weight": (hidden, size) for e in each}, whole=True),
+    }
+    if experts.sigmoid:
+        table["mlp.router.bias"] = Mapping({f"{at}{names.router}.e_score_correction_bias": (experts.count,)})
+    if names.shared:
+        table |= _dense("mlp.shared", f"{at}{names.shared}", hidden, experts.shared_size)
+    if names.shared_gate:
+        table["mlp.shared_gate"] = Mapping({f"{at}{names.shared_gate}.weight": (1, hidden)})
+    return table
+
+
+def hf_shapes(a: Architecture) -> dict[str, Shape]:
+    """{name: shape} of every tensor of a whole policy's checkpoint."""
+    tables = [_outside(a, False), *(_layer(a, number) for number in range(a.num_layers))]
+    return {name: shape for table in tables for mapping in table.values() for name, shape in mapping.tensors.items()}
+
+
+@dataclass(frozen=True)
+class Slice:
+    """What a rank has of one Hugging Face tensor: [start, stop) of dimension `dim`.
+
+    shape: of the whole tensor. view: of the rank's parameter, with the slice's elements in its order, but of a joint QKV
+    parameter with one dimension more, [query groups, rows, ...].
+    """
+
+    name: str
+    shape: Shape
+    dim: int
+    start: int
+    stop: int
+    view: torch.Tensor
+
+    @property
+    def own_shape(self) -> Shape:
+        return (*self.shape[: self.dim], self.stop - self.start, *self.shape[self.dim + 1 :])
+
+    def read(self, read: ReadSlice) -> None:
+        """Overwrite it, converted to the model's dtype. Raises ValueError for another shape, and what `read` raises."""
+        piece = read(self.name, self.dim, self.start, self.stop)
+        if tuple(piece.shape) != self.own_shape:
+            raise ValueError(f"{self.name}: the slice has shape {tuple(piece.shape)}, the model needs {self.own_shape}")
+        self.view.copy_(piece.reshape(self.view.shape))
+
+
+@dataclass(frozen=True)
+class WeightMap:
+    """Weights of one rank's shard: tensor-parallel rank `tp_rank` of `tp`, layers from `layer_offset` on.
+
+    value_head: the output layer is one row, a value. transformers calls such a tensor score.weight.
+    """
+
+    architecture: Architecture
+    tp: int
+    tp_rank: int
+    layer_offset: int
+    value_head: bool = False
+
+    @classmethod
+    def of(cls, architecture: Architecture, config: Any, groups: Any, *, value_head: bool = False) -> WeightMap:
+        """Of this rank, in a model of the `TransformerConfig` `config` over the process groups `groups`."""
+        from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
+
+        offset = get_transformer_layer_offset(config, pp_rank=groups.pp.rank())
+        return cls(architecture, groups.tp.size(), groups.tp.rank(), offset, value_head)
+
+    def mapping(self, name: str) -> Mapping:
+        """Mapping of the megatron-core parameter `name` (as `named_parameters` of the bare model says it).
+
+        Raises KeyError for a name that no Hugging Face tensor belongs to.
+        """
+        table = _outside(self.architecture, self.value_head)
+        rest = name
+        if name.startswith("decoder.layers."):
+            _, _, layer, rest = name.split(".", 3)
+            table = _layer(self.architecture, int(layer) + self.layer_offset)
+        if rest not in table:
+            raise KeyError(f"no Hugging Face tensor is known for the parameter {name!r}")
+        return table[rest]
+
+    def slices(self, name: str, local: torch.Tensor) -> list[Slice]:
+        """This rank's slices of the Hugging Face tensors behind parameter `name`, whose shard is `local`, in order."""
+        mapping = self.mapping(name)
+        tensors = list(mapping.tensors.items())
+        if mapping.whole:
+            count = len(tensors) // self.tp
+            tensors = tensors[self.tp_rank * count : (self.tp_rank + 1) * count]
+            local = local.flatten(0, 1)
+        dim = mapping.dim or 0
+        places = []  # (tensor, its shape, first row and size of the part)
+        for hf_name, shape in tensors:
+            sizes = mapping.parts.get(hf_name, (shape[dim],))
+            starts = itertools.accumulate(sizes, initial=0)
+            places += [(hf_name, shape, start, size) for start, size in zip(starts, sizes, strict=False)]
+        if mapping.groups:
+            views = local.unflatten(0, (-1, sum(mapping.groups))).split(mapping.groups, 1)
+        else:
+            views = local.chunk(len(places))
+        found = []
+        for (hf_name, shape, start, size), view in zip(places, views, strict=True):
+            copies = self.tp if mapping.dim is None else mapping.copies.get(hf_name, 1)
+            share = size * copies // self.tp
+            first = start + self.tp_rank // copies * share
+            found.append(Slice(hf_name, shape, dim, first, first + share, view))
+        return found
+
+    def slices_of_all(self, name: str, local: torch.Tensor) -> list[tuple[Slice, ...]]:
+        """As `slices`, each with those that the other tensor-parallel ranks have at its place; only shapes and names of
+        theirs count."""
+        ranks = [replace(self, tp_rank=rank).slices(name, local) for rank in range(self.tp)]
+        return list(zip(*ranks, strict=True))
+
+
+class ModelPart(Protocol):
+    """One rank's part of a model, on either side: a `TrainerRank` and a `RolloutRank` are ones.
+
+    groups: process groups of the cell (`tp`, `pp`, and of a trainer cell `dp_cp`).
+    """
+
+    @property
+    def model(self) -> torch.nn.Module: ...
+
+    @property
+    def weight_map(self) -> WeightMap: ...
+
+    @property
+    def groups(self) -> Any: ...
+
+
+def own_parameters(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
+    """Without the tied output layer, which is the embedding once more."""
+    tied = part.weight_map.architecture.tied_embeddings
+    return ((n, p.detach()) for n, p in part.model.named_parameters() if not (tied and n == "output_layer.weight"))
+
+
+def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
+    """(name, tensor), contiguous, of this pipeline stage. Collective over its tensor-parallel ranks; each gets them."""
+    for name, parameter in own_parameters(part):
+        yield from gathered(part, name, parameter)
+
+
+def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
+    """The whole Hugging Face tensors behind parameter `name`, whose shard is `local`. Collective as `whole_tensors`."""
+    rank, group = part.weight_map.tp_rank, part.groups.tp
+    places = part.weight_map.slices_of_all(name, local)
+    for names, of_tensor in itertools.groupby(places, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
+        pieces: list[torch.Tensor] = []  # of a tensor in parts those of all ranks for each part
+        for ranks in of_tensor:
+            mine = ranks[rank]
+            pieces.append(mine.view.reshape(mine.own_shape).contiguous())
+            if len(names) > 1 or mine.own_shape != mine.shape:
+                everyone = zip(ranks, _from_all(pieces[-1], group), strict=True)
+                pieces[-1:] = {(place.name, place.start): piece for place, piece in everyone}.values()  # copies once
+        if len(names) > 1:
+            yield from zip(names, pieces, strict=True)
+        else:
+            yield names[0], pieces[0] if len(pieces) == 1 else torch.cat(pieces, mine.dim)
+
+
+def _from_all(piece: torch.Tensor, group: dist.ProcessGroup) -> list[torch.Tensor]:
+    pieces = [torch.empty_like(piece) for _ in range(group.size())]
+    dist.all_gather(pieces, piece, group=group)
+    return pieces
+
+
+# -- files ---------------------------------------------------------------------------------------------------------------
+
+_DESCRIBING = (".json", ".jinja", ".model", ".tiktoken", ".bpe", ".txt", ".md", ".py", "")
+
+
+def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -> None:
+    """Load this rank's shard of `model` (the bare megatron-core model) from a Hugging Face checkpoint. A value head is in no
+    policy's, and keeps what it was initialised with."""
+    read = HFReader(directory)
+    for name, parameter in model.named_parameters():
+        if weights.value_head and name == "output_layer.weight" and "score.weight" not in read:
+            continue
+        for piece in weights.slices(name, parameter.detach()):
+            piece.read(read)
+
+
+def _layer_key(hf_name: str) -> str:
+    """File of a tensor: one a layer, one each for what is outside the layers."""
+    before, _, layer = hf_name.partition(".layers.")
+    return f"layer-{int(layer.split('.')[0]):05d}" if layer else before.split(".")[-2]
+
+
+def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict[str, str]:
+    """Write the tensors of `source` that are not `known` into the file `path`; {tensor: file}."""
+    read = HFReader(source)
+    others = {name: read(name, 0, 0, read.shape(name)[0]) for name in read.files if name not in known}
+    save_file(others, path, metadata={"format": "pt"})
+    return dict.fromkeys(others, path.name)
+
+
+def _describes(name: str) -> bool:
+    """Whether a file of a checkpoint is config, tokenizer, code or text. Weights, in whatever format, are the old ones."""
+    return Path(name).suffix in _DESCRIBING and not name.startswith(".") and not name.endswith(".index.json")
+
+
+def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, writes: bool = True) -> None:
+    """Write the model as a Hugging Face checkpoint: collective over the cell's TP and PP ranks.
+
+    The index is switched when every file is there, so that a reader never sees half a model. A rank that cannot write
+    raises its error, the others OtherRankFailed. directory: empty, or written by this function, whose earlier files are
+    replaced; ValueError otherwise. source: the checkpoint it began as, whose config and tokenizer files are copied.
+    writes: False on data-parallel replicas, which only take part in the collectives.
+    """
+    directory = Path(directory)
+    staged = directory / STAGING
+    save = uuid.uuid4().hex[:8]  # files of two saves lie side by side until the index is switched
+    tp, pp = part.groups.tp, part.groups.pp
+    leads = writes and tp.rank() == 0
+    with together(pp, tp):
+        if leads and pp.rank() == 0:
+            stage(directory)
+    files: dict[str, str] = {}
+    tensors = whole_tensors(part)
+    with together(pp, tp):
+        try:
+            for layer, found in itertools.groupby(tensors, lambda item: _layer_key(item[0])):
+                whole = {name: tensor.cpu() for name, tensor in found if leads}
+                if leads:
+                    target = staged / f"{layer}-{save}.safetensors"
+                    save_file(whole, target, metadata={"format": "pt"})
+                    files |= dict.fromkeys(whole, target.name)
+        finally:  # whatever became of it: the other ranks of the stage wait for this one's slices
+            for _ in tensors:
+                pass
+    everyone: list[dict[str, str]] = [{} for _ in range(pp.size())]
+    dist.all_gather_object(everyone, files, group=pp)
+    with together(pp, tp):
+        if leads and pp.rank() == 0:
+            weight_map = {k: v for stage in everyone for k, v in stage.items()}
+            if not part.weight_map.architecture.family.text_only:
+                weight_map |= _copy_others(source, weight_map, staged / f"others-{save}.safetensors")
+            index = {"metadata": {}, "weight_map": weight_map}
+            (staged / INDEX).write_text(json.dumps(index, indent=1, sort_keys=True))
+            for file in Path(source).iterdir():
+                if file.is_file() and _describes(file.name):
+                    shutil.copyfile(file, staged / file.name)  # writable, which the source may not be
+            config = json.loads((staged / "config.json").read_text())
+            for level in (config, config.get("text_config", {})):
+                level.pop("quantization_config", None)  # these weights are numbers
+            (staged / "config.json").write_text(json.dumps(config, indent=2))
+            publish(directory, last=INDEX)

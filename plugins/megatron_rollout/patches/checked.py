@@ -1,0 +1,99 @@
+"""Replace attributes of other packages, and fail if the target is missing or has changed.
+
+A plain assignment still succeeds after upstream renames its target, and the patch then silently has no effect.
+docs/patches.md is generated from the calls to these functions, so write each `reason` as a string literal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import pkgutil
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+
+class PatchError(RuntimeError):
+    """The installed version of a package does not have what a patch expects."""
+
+
+def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = ()) -> Any:
+    """Check an attribute of another package and return it, for example a private method that a subclass overrides.
+
+    Args:
+        owner: A module, class, instance or dict, or its dotted import path.
+        name: The attribute, or the key if `owner` is a dict.
+        reason: One sentence that says why the patch is needed.
+        params: Parameter names that the target must have, in this order. It may have others too.
+
+    Raises:
+        PatchError: The target is missing, or its parameters do not match.
+    """
+    owner = _resolve(owner, reason)
+    try:
+        target = owner[name] if isinstance(owner, dict) else getattr(owner, name)
+    except (AttributeError, KeyError):
+        raise _error(f"{_describe(owner)}.{name} does not exist", reason) from None
+    if params:
+        found = list(inspect.signature(target).parameters) if callable(target) else []
+        if [param for param in found if param in params] != list(params):
+            problem = f"takes ({', '.join(found)}), but the patch expects ({', '.join(params)})"
+            raise _error(f"{_describe(owner)}.{name} {problem}", reason)
+    return target
+
+
+def patch(owner: Any, name: str, replacement: Any, *, reason: str, params: Sequence[str] = ()) -> Any:
+    """Check an attribute as `require` does, set it to `replacement` and return its previous value.
+
+    If a target with `params` can be patched twice in a process, keep those parameters visible in the replacement, for
+    example with `functools.wraps`.
+    """
+    owner = _resolve(owner, reason)
+    original = require(owner, name, reason=reason, params=params)
+    _assign(owner, name, replacement)
+    return original
+
+
+@contextlib.contextmanager
+def patched(owner: Any, name: str, replacement: Any, *, reason: str, params: Sequence[str] = ()) -> Iterator[Any]:
+    """Apply `patch` for the duration of a `with` block, and yield the previous value."""
+    owner = _resolve(owner, reason)
+    before = dict(getattr(owner, "__dict__", {}))  # Unlike getattr, this preserves staticmethod and classmethod.
+    original = patch(owner, name, replacement, reason=reason, params=params)
+    try:
+        yield original
+    finally:
+        if name not in before and name in getattr(owner, "__dict__", {}):
+            delattr(owner, name)  # The attribute was inherited.
+        else:
+            _assign(owner, name, before.get(name, original))
+
+
+def _resolve(owner: Any, reason: str) -> Any:
+    if not isinstance(owner, str):
+        return owner
+    try:
+        return pkgutil.resolve_name(owner)
+    except (ImportError, AttributeError) as error:
+        raise _error(f"{owner} cannot be imported ({error})", reason) from error
+
+
+def _assign(owner: Any, name: str, value: Any) -> None:
+    if isinstance(owner, dict):
+        owner[name] = value
+    else:
+        setattr(owner, name, value)
+
+
+def _describe(owner: Any) -> str:
+    if inspect.ismodule(owner):
+        return owner.__name__
+    cls = owner if inspect.isclass(owner) else type(owner)
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _error(problem: str, reason: str) -> PatchError:
+    return PatchError(
+        f"Cannot apply a patch: {problem}. Purpose of the patch: {reason.rstrip('.')}. "
+        "Install a version of that package that docs/compatibility.md lists."
+    )

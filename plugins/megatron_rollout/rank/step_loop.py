@@ -1,0 +1,268 @@
+"""The thread that drives one rank's engine, in lockstep with the other ranks of its cell.
+
+The leader drains its queue of commands, broadcasts them inside the cell, every rank executes them, then every rank
+takes one engine step. No extra process: it starts at once and dies with its rank, visibly. Commands therefore happen
+between two steps, in the order of the calls; requests that arrive meanwhile join the next step (continuous batching).
+
+A failure of any rank ends the cell: the leader fails what is in flight with the first cause, a follower leaves its
+cause in the cell's store and exits, and whoever owns the cell replaces it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from datetime import timedelta
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from megatron_rollout.device import device, enter_thread
+from megatron_rollout.threads import take_all
+from megatron_rollout.tracing import add_span, span
+from megatron_rollout.types import (
+    CommandError,
+    EngineFailed,
+    GenerationOutput,
+    GenerationRequest,
+    OtherRankFailed,
+    TokenDelta,
+)
+
+if TYPE_CHECKING:
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+
+logger = logging.getLogger(__name__)
+
+#: An idle leader tells its followers that it lives this often; it must stay well below the world's collective timeout.
+HEARTBEAT_S = 20.0
+
+
+@dataclass
+class _Command:
+    name: str
+    arguments: dict[str, Any]
+    future: Future[Any] | None = None
+
+
+class StepLoop(threading.Thread):
+    """Drives `rank`, whose methods `do_…` are the commands; one that returns a future goes on beside the loop.
+
+    store: the cell's, where a failing follower leaves its cause. The public methods belong to the leader.
+    """
+
+    def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell") -> None:
+        super().__init__(name=f"step-loop-{name}", daemon=True)
+        self.rank = rank
+        self.group = rank.cell_group
+        self.store = store
+        self.is_leader = self.group.rank() == 0
+        self._alone = self.group.size() == 1
+        self._device = device()  # of the thread that built the engine
+        self.turns = 0
+        #: since the engine got work: (when that was, end of the last step, steps)
+        self._busy: tuple[float, float, int] | None = None
+        self.error: EngineFailed | None = None
+        self._commands: SimpleQueue[_Command] = SimpleQueue()
+        self._taken: deque[_Command] = deque()  # from the queue, not executed yet
+        #: of what is in flight, on the leader: (its outcome, who wants its tokens meanwhile)
+        self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
+        self._lock = threading.Lock()
+
+    # -- called from any thread of the leader's process ---------------------------------------------------------
+
+    def submit(
+        self, requests: Sequence[GenerationRequest], on_delta: Callable[[TokenDelta], None] | None = None
+    ) -> list[Future[GenerationOutput]]:
+        """Queue samples that the engine is to admit together, before its next step; one future each. At once it has the
+        ValueError of a sample that this engine can never run, or EngineFailed after a failure."""
+        futures: list[Future[GenerationOutput]] = [Future() for _ in requests]
+        admitted = []
+        for request, future in zip(requests, futures, strict=True):
+            try:
+                self.rank.engine.check(request)
+                with self._lock:
+                    if self.error is not None:
+                        raise self.error
+                    if request.request_id in self._samples:
+                        raise ValueError(f"request id {request.request_id!r} is in flight already")
+                    self._samples[request.request_id] = future, on_delta
+                admitted.append(request)
+            except (ValueError, EngineFailed) as error:
+                future.set_exception(error)
+        if admitted:
+            self._commands.put(_Command("add", {"requests": admitted, "streams": on_delta is not None}))
+        return futures
+
+    def abort(self, request_ids: list[str] | None) -> None:
+        """End samples (all for None) keeping what they have; unknown ids are ignored."""
+        self._commands.put(_Command("abort", {"request_ids": request_ids}))
+
+    def call(self, command: str, /, **arguments: Any) -> Future[Any]:
+        """Queue a command for every rank; the future has the leader's result."""
+        future: Future[Any] = Future()
+        with self._lock:
+            if self.error is not None:
+                future.set_exception(self.error)
+                return future
+            self._commands.put(_Command(command, arguments, future))  # before a failure empties the queue
+        return future
+
+    def outstanding(self) -> int:
+        return len(self._samples)
+
+    # -- the loop -----------------------------------------------------------------------------------------------
+
+    def run(self) -> None:
+        enter_thread(self._device)
+        try:
+            while True:
+                if not self._has_step():
+                    self._note_idle()
+                if self.is_leader:  # it waits for a command while there is nothing to step
+                    self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
+                if not self._alone:
+                    self._share()
+                while self._taken:
+                    self._execute(self._taken[0])
+                    self._taken.popleft()
+                # commands may have paused or emptied the engine; all ranks come to the same conclusion
+                if self._has_step():
+                    self._step()
+                self.turns += 1
+        except Exception as error:  # whatever it was, the cell is over and must say why
+            self._fail(error)
+
+    def _share(self) -> None:
+        """Give the followers what the leader has taken. Collective."""
+        count = torch.tensor([len(self._taken)])
+        dist.broadcast(count, group=self.group, group_src=0)
+        if count.item():
+            shared = [[(c.name, c.arguments) for c in self._taken]]
+            dist.broadcast_object_list(shared, group=self.group, group_src=0)
+            if not self.is_leader:
+                self._taken.extend(_Command(name, arguments) for name, arguments in shared[0])
+
+    def _has_step(self) -> bool:
+        engine = self.rank.engine
+        if engine.suspended:
+            return False
+        return engine.has_work and (not self.rank.paused or engine.only_aborted_left)
+
+    def _note_idle(self) -> None:
+        if self._busy is not None:
+            (begin, end, steps), self._busy = self._busy, None
+            add_span("engine", "generate", begin, end, steps=steps)
+
+    def _step(self) -> None:
+        begin, _, steps = self._busy or (time.time(), 0.0, 0)
+        result = self.rank.engine.step()
+        self._busy = begin, time.time(), steps + 1
+        for delta in result.deltas:
+            _, on_delta = self._samples.get(delta.request_id, (None, None))
+            if on_delta is not None:
+                on_delta(delta)
+        for output in result.finished:
+            self._resolve(output)
+
+    def _execute(self, command: _Command) -> None:
+        if command.name == "add":
+            for request in command.arguments["requests"]:
+                self.rank.engine.add(request, streams=command.arguments["streams"])
+        elif command.name == "abort":
+            for output in self.rank.engine.abort(command.arguments["request_ids"]):
+                self._resolve(output)
+        else:
+            self._call(command)
+
+    def _call(self, command: _Command) -> None:
+        result, error = None, None
+        try:
+            with span("commands", command.name):
+                if (method := getattr(self.rank, f"do_{command.name}", None)) is None:
+                    raise ValueError(f"unknown command {command.name!r}")
+                result = method(**command.arguments)
+        except Exception as caught:  # the caller of this command gets it, and so do the other ranks
+            error = caught
+        if not self._alone:
+            error = self._cause(command.name, error)
+        answer = command.future
+        if answer is None:
+            return
+        if error is not None:
+            answer.set_exception(error)
+        elif isinstance(result, Future):
+            result.add_done_callback(lambda done: _pass_on(done, answer))
+        else:
+            answer.set_result(result)
+
+    def _cause(self, name: str, error: Exception | None) -> Exception | None:
+        """What the caller of a command gets: this rank's error, unless only others know the cause. A ValueError if all
+        that they say is that the caller was wrong. Collective over the cell."""
+        mine = None
+        if error is not None and not isinstance(error, OtherRankFailed):
+            mine = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
+        everyone: list[tuple[str, bool] | None] = [None] * self.group.size()
+        dist.all_gather_object(everyone, mine, group=self.group)
+        causes = {rank: found for rank, found in enumerate(everyone) if found is not None}
+        if mine is not None or not causes:
+            return error
+        said = "; ".join(f"rank {rank}: {message}" for rank, (message, _) in causes.items())
+        if all(wrong_input for _, wrong_input in causes.values()):
+            return ValueError(said)
+        return CommandError(f"{name}: {said}")
+
+    # -- ends ---------------------------------------------------------------------------------------------------
+
+    def _resolve(self, output: GenerationOutput) -> None:
+        with self._lock:
+            future, _ = self._samples.pop(output.request_id, (None, None))
+        if future is not None:  # on the leader
+            future.set_result(output)
+
+    def _resolve_all(self, error: EngineFailed) -> None:
+        with self._lock:
+            self.error = error
+            samples, self._samples = self._samples, {}
+        for future, _ in samples.values():
+            future.set_exception(error)
+        self._taken.extend(take_all(self._commands, 0.0))
+        for command in self._taken:
+            if command.future is not None:
+                command.future.set_exception(error)
+
+    def _fail(self, error: BaseException) -> None:
+        cause = f"{type(error).__name__}: {error}"
+        logger.error("engine of %s failed:", self.name, exc_info=error)
+        if not self.is_leader:
+            try:
+                self.store.set("engine-error", f"rank {self.group.rank()}: {cause}")
+                time.sleep(0.1)  # let the store's message out before the connection closes
+            finally:  # also where the store died with the leader
+                os._exit(1)
+        self._resolve_all(EngineFailed(self._first_cause(cause)))
+
+    def _first_cause(self, cause: str) -> str:
+        """A follower's own error says more than the leader's broken collective."""
+        if self._alone:
+            return cause
+        try:
+            self.store.wait(["engine-error"], timedelta(seconds=1))
+            return f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
+        except RuntimeError:  # no follower has left one
+            return cause
+
+
+def _pass_on(done: Future[Any], to: Future[Any]) -> None:
+    if (error := done.exception()) is not None:
+        to.set_exception(error)
+    else:
+        to.set_result(done.result())

@@ -1,0 +1,178 @@
+"""A process that hosts one rank of a rollout cell, as a Ray actor; the leader's also takes requests and serves HTTP.
+
+The methods here run in Ray's threads and never touch the engine themselves: they hand commands to the step loop.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from concurrent.futures import Future
+from datetime import timedelta
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from megatron_rollout import device
+from megatron_rollout.distributed import parallel
+from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_socket, is_loopback
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.process import CellProcess
+from megatron_rollout.threads import take_all
+from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
+
+if TYPE_CHECKING:
+    from megatron_rollout.http.app import ServerHandle
+    from megatron_rollout.http.calls import LeaderClient
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+    from megatron_rollout.rank.step_loop import StepLoop
+
+
+class RolloutWorker(CellProcess):
+    """One rank of one rollout cell. Every method that waits has a deadline."""
+
+    def __init__(self, *, threads: int = 1, deterministic: bool = False, local_rank: int = 0) -> None:
+        self.begin_process()
+        if is_loopback(self.host):  # gloo would take the address of the machine's name
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        logging.basicConfig()
+        logging.getLogger("megatron").setLevel(logging.ERROR)
+        device.setup_process(threads=threads, local_rank=local_rank, deterministic=deterministic)
+        self._outbox: SimpleQueue[Item] = SimpleQueue()  # for the driver
+        self.loop: StepLoop | None = None
+        self._store: dist.Store | None = None
+        self._server: ServerHandle | None = None
+        self._http: LeaderClient | None = None
+        self._cell = 0
+
+    @property
+    def host(self) -> str:
+        """Address of this node, as Ray knows it."""
+        import ray
+
+        return str(ray.util.get_node_ip_address())
+
+    def beat(self) -> tuple[int, str, str]:
+        """(progress counter, "idle" or "working", what it does), for whoever watches this rank. Never blocks."""
+        if self.loop is None:
+            return 0, "idle", ""
+        return self.loop.turns, "working" if self.loop.outstanding() else "idle", "generate"
+
+    def is_alive(self) -> bool:
+        return True
+
+    # -- start --------------------------------------------------------------------------------------------------
+
+    def serve_world_store(self, timeout_s: float = 600.0, host: str = "", port: int = 0) -> tuple[str, int]:
+        """Rank 0 of a cell: serve the store at which its world meets, by default on any port of this node. Returns host
+        and port."""
+        host = host or self.host
+        self._store, port = parallel.serve_store(host, timeout_s, port)
+        return host, port
+
+    def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
+        if self._store is None:
+            self._store = dist.TCPStore(host, port, is_master=False, timeout=timedelta(seconds=timeout_s))
+        parallel.init_world(self._store, rank=rank, world_size=world_size, timeout_s=timeout_s)
+
+    def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
+        """Build the model and the engine of this rank and start its step loop. Collective over the cell."""
+        from megatron_rollout.rank.rollout_rank import RolloutRank
+
+        parallel.init_megatron(tp=spec.tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
+        self.host_rollout(RolloutRank(spec), cell)
+
+    def host_rollout(self, rollout: RolloutRank, cell: int) -> None:
+        from megatron_rollout.rank.step_loop import StepLoop
+
+        assert self._store is not None  # `join_world` came first
+        self._cell = cell
+        self.loop = StepLoop(rollout, self._store, name=f"cell-{cell}")
+        self.loop.start()
+
+    def serve_http(self, settings: FrontendSettings, *, port: int = 0) -> str:
+        """Leader only: serve both wires from this process; returns the URL. Idempotent.
+
+        port: of the settings' host, which may be held for this cell; 0: any. A wildcard is reported as this node's own
+        address.
+        """
+        from megatron_rollout.http.app import build_app, serve
+        from megatron_rollout.http.calls import LeaderClient
+
+        if self._server is None:
+            self._http = LeaderClient(self._loop(), cell=self._cell)
+            sock = bind_socket(settings.host, port, reserved=port != 0)
+            self._server = serve(build_app(self._http, settings), sock)
+        host = self._server.host
+        return base_url(self.host if host in ("0.0.0.0", "::") else host, self._server.port)
+
+    def expect_version(self, version: int) -> None:
+        """The run is at `version`: over HTTP this cell serves nothing while its weights are older."""
+        if self._http is not None:
+            self._http.expected_version = max(self._http.expected_version, version)
+
+    def captured(self) -> list[GenerationOutput]:
+        """Leader only: what was served over HTTP since the last call (see `LeaderClient.capture`)."""
+        if self._http is None:
+            raise RuntimeError("this cell serves no HTTP")
+        return self._http.capture()
+
+    # -- requests (leader) ----------------------------------------------------------------------------------------
+
+    def submit(self, requests: list[GenerationRequest], stream: bool = False) -> None:
+        """Queue samples; their outputs (and deltas, if `stream`) come from `collect`, and so does whatever fails:
+        nobody waits for this call."""
+        try:
+            fault_point("generate")
+            futures = self._loop().submit(requests, self._outbox.put if stream else None)
+        except Exception as error:  # reported, and the cell is taken for dead
+            self._outbox.put(CellFailed(f"{type(error).__name__}: {error}"))
+            return
+        for request, future in zip(requests, futures, strict=True):
+            future.add_done_callback(partial(self._finished, request))
+
+    def _finished(self, request: GenerationRequest, done: Future[GenerationOutput]) -> None:
+        error = done.exception()
+        if error is None:
+            self._outbox.put(done.result())
+        elif isinstance(error, EngineFailed):
+            self._outbox.put(CellFailed(str(error)))
+        else:
+            self._outbox.put(request.ended("error", error=f"{type(error).__name__}: {error}"))
+
+    def collect(self, max_wait_s: float = 5.0) -> list[Item]:
+        """Everything that came since the last call, in order; waits up to `max_wait_s` for the first."""
+        return take_all(self._outbox, max_wait_s)
+
+    def abort(self, request_ids: list[str] | None = None) -> None:
+        self._loop().abort(request_ids)
+
+    def call(self, command: str, deadline_s: float = 120.0, **arguments: Any) -> Any:
+        """Execute a command on every rank of the cell and return the leader's result.
+
+        Raises TimeoutError after `deadline_s`, else what the command raised.
+        """
+        fault_point(command)
+        return self._loop().call(command, **arguments).result(timeout=deadline_s)
+
+    def abort_refit(self, name: str, reason: str) -> None:
+        """Make this rank's part in refit group `name` raise now. From any thread, whatever the step loop does."""
+        if self.loop is not None:
+            self.loop.rank.refit_member.abort(name, reason)
+
+    def _loop(self) -> StepLoop:
+        if self.loop is None:
+            raise RuntimeError("start_rollout has not been called")
+        return self.loop
+
+
+class LocalWorker(RolloutWorker):
+    """One without Ray (`serve`)."""
+
+    host = ""  # its owner knows where it serves
+
+    def wait(self) -> None:
+        """Until the engine has failed."""
+        self._loop().join()

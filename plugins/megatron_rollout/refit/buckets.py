@@ -1,0 +1,49 @@
+"""Pack tensors into flat buckets for transfer, and unpack them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from megatron_rollout.refit.tensors import BadWeights, Entry, Named
+
+BUCKET_BYTES = 64 << 20
+
+
+def cut(items: Sequence[Entry], bucket_bytes: int = BUCKET_BYTES) -> list[list[Entry]]:
+    """Buckets of at most `bucket_bytes`, in order; a larger tensor has one of its own. No bucket is empty."""
+    buckets: list[list[Entry]] = []
+    size = 0
+    for item in items:
+        if not buckets or size + item.nbytes > bucket_bytes:
+            buckets.append([])
+            size = 0
+        buckets[-1].append(item)
+        size += item.nbytes
+    return buckets
+
+
+def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The bytes of all tensors end to end; of a single contiguous one they are its own memory."""
+    parts = [tensor.reshape(-1).view(torch.uint8) for tensor in tensors]
+    return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+
+def unflatten(flat: torch.Tensor, bucket: Iterable[Entry]) -> list[Named]:
+    """What `flatten` made of tensors like these, as views of `flat` where alignment allows it."""
+    found, at = [], 0
+    for entry in bucket:
+        found.append((entry.name, take(flat, entry, at)))
+        at += entry.nbytes
+    return found
+
+
+def take(flat: torch.Tensor, entry: Entry, start: int) -> torch.Tensor:
+    """The tensor that begins at byte `start` of `flat`. Raises BadWeights if it is not there whole."""
+    if not 0 <= start <= start + entry.nbytes <= flat.numel():
+        raise BadWeights(f"{entry.name}: {entry.nbytes} bytes from byte {start} on of a bucket of {flat.numel()}")
+    piece = flat[start : start + entry.nbytes]
+    if piece.storage_offset() % entry.dtype.itemsize:
+        piece = piece.clone()
+    return piece.view(entry.dtype).view(entry.shape)

@@ -1,0 +1,321 @@
+"""Whatever breaks wherever: every step is taken once by all, from all of its samples, and the log proves it."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cells_threads import Threads, batches, gradient_of, split, stepped
+from dist_utils import wait_for
+
+from megatron_rollout import ray_utils
+from megatron_rollout.ray_utils import get
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.fleet import RestartPolicy, State
+from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.quorum import Arbiter, NoLiveCells, Step
+from trainer_hooks.cells.train_group import StepFailed, TrainGroup
+from trainer_hooks.log import EventLog, read_events
+
+QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=15, transfer_stall_s=5.0, attempt_s=60.0)
+#: Where nothing is stopped: a busy machine must not be taken for a stopped process.
+PATIENT = replace(QUICK, heartbeat_misses=1000)
+MOMENTS = ("backward", "in_reduce", "after_reduce", "before_vote", "before_step", "after_step")
+BEFORE_THE_DECISION = MOMENTS[:4]
+HOWS = ("SIGKILL", "SIGSTOP", "exception")
+
+
+@contextmanager
+def group_of(
+    cells: int,
+    path: Path,
+    *,
+    wait: bool = False,
+    ranks: int = 1,
+    timeouts: CellTimeouts = QUICK,
+) -> Iterator[tuple[TrainGroup, EventLog]]:
+    with EventLog(path) as log, Threads() as threads:
+        log.append("run_started", run="r", trainer_cells=cells, rollout_cells=0, checksums=False)
+
+        def start(cell: int) -> list[Any]:
+            actors = threads.actors(ranks)
+            get([a.join_cells.remote("actor", cell, i, timeouts, host="nowhere") for i, a in enumerate(actors)], 20.0)
+            return actors
+
+        group = TrainGroup(
+            "actor",
+            start,
+            split=split,
+            num_cells=cells,
+            arbiter=Arbiter(log),
+            store="nowhere:1",
+            timeouts=timeouts,
+            log=log,
+            restarts=RestartPolicy(max_restarts=99, backoff_s=0.0),
+            wait=wait,
+        )
+        try:
+            yield group, log
+        finally:
+            group.shutdown()
+
+
+def train(group: TrainGroup, log: EventLog, rollout_id: int, data: Sequence[Sequence[int]]) -> dict[int, list[Any]]:
+    """One optimizer step on each of the lists of samples in `data`, in one piece of work."""
+    samples = [sample for step in data for sample in step]
+    log.append("generated", rollout_id=rollout_id, cell=0, samples=samples)
+    log.append("accepted", rollout_id=rollout_id, samples=samples, roles=["actor"])
+    steps = [Step("actor", rollout_id, index) for index in range(len(data))]
+    return group.train(steps, data, lambda actor, shard, number: actor.train.remote(number, steps, shard))
+
+
+def weights(group: TrainGroup) -> dict[int, int]:
+    """Of every live cell, the same on all of its ranks."""
+    found = {cell.index: {actor.worker.weights for actor in cell.actors} for cell in group.live}
+    assert all(len(ranks) == 1 for ranks in found.values())
+    return {cell: ranks.pop() for cell, ranks in found.items()}
+
+
+def after(data: Sequence[Sequence[int]], start: int = 1) -> int:
+    """The weights after a step on each of the lists of samples."""
+    for samples in data:
+        start = stepped(start, gradient_of(samples))
+    return start
+
+
+def whole(group: TrainGroup) -> None:
+    wait, group.wait = group.wait, True
+    group.gather()
+    group.wait = wait
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_a_run_in_which_anything_breaks(seed: int, tmp_path: Path) -> None:
+    """In each piece of work up to all cells but one break, each at a moment of its own, sometimes the heal as well."""
+    rng = random.Random(seed)
+    cells, rollouts, steps, samples = rng.choice([2, 3, 4]), 6, rng.choice([1, 3]), rng.choice([1, 5, 16])
+    with group_of(cells, tmp_path / "log", wait=rng.random() < 0.5) as (group, log):
+        expected = 1
+        data = batches(rollouts * steps, samples)
+        for rollout_id in range(rollouts):
+            whole(group)
+            for cell in rng.sample(range(cells), rng.randrange(cells)):
+                worker = group.cells[cell].actors[0].worker
+                worker.arm(rng.choice(MOMENTS), rng.choice(HOWS), after=rng.randrange(steps))
+            if rng.random() < 0.3:
+                healed: set[int] = set()
+
+                def break_heal(cell: Any, source: Any, healed: set[int] = healed) -> None:
+                    if not healed:
+                        healed.add(cell.index)
+                        cell.actors[0].worker.arm("heal_destination", rng.choice(HOWS))
+
+                group.on_heal = break_heal
+            now = data[rollout_id * steps :][:steps]
+            train(group, log, rollout_id, now)
+            expected = after(now, expected)
+            assert set(weights(group).values()) == {expected}
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(cells), expected)
+        log.append("run_finished", rollouts=rollouts)
+    assert audit(read_events(tmp_path / "log")).problems == []
+
+
+@pytest.mark.parametrize(("moment", "how"), list(itertools.product(MOMENTS, HOWS)))
+def test_the_only_other_cell_breaks_at_every_moment(moment: str, how: str, tmp_path: Path) -> None:
+    """Of two cells with two ranks each, one rank breaks."""
+    timeouts = QUICK if how == "SIGSTOP" else PATIENT
+    with group_of(2, tmp_path / "log", ranks=2, timeouts=timeouts) as (group, log):
+        data = batches(1, 5)
+        group.cells[0].actors[1].worker.arm(moment, how)
+        train(group, log, 0, data)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        log.append("run_finished", rollouts=1)
+    report = audit(read_events(tmp_path / "log"))
+    assert report.problems == []
+    survives = how == "exception" and moment in BEFORE_THE_DECISION
+    assert report.counts.get("heals", 0) == (0 if survives else 1)
+
+
+@pytest.mark.parametrize(
+    ("moment", "how", "step"), list(itertools.product(MOMENTS, ["SIGKILL", "exception"], range(3)))
+)
+def test_steps_that_count_are_not_taken_again(moment: str, how: str, step: int, tmp_path: Path) -> None:
+    """Three steps in one piece of work; one of three cells breaks in one of them."""
+    with group_of(3, tmp_path / "log", timeouts=PATIENT) as (group, log):
+        data = batches(3, 7)
+        group.cells[1].actors[0].worker.arm(moment, how, after=step)
+        answers = train(group, log, 0, data)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(3), after(data))
+        log.append("run_finished", rollouts=1)
+    events = read_events(tmp_path / "log")
+    assert audit(events).problems == []
+    committed = [(e["step_index"], sorted(e["samples"])) for e in events if e.kind == "committed"]
+    assert committed == list(enumerate(data))
+    shows = step if moment in BEFORE_THE_DECISION else step + 1
+    assert [e["step_index"] for e in events if e.get("decision") == "discard"] == ([shows] if shows < 3 else [])
+    assert answers[0] == [3 - shows if shows < 3 else 3], "what was begun again went on from there"
+
+
+def test_a_cell_dies_between_its_last_step_and_its_answer(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log", timeouts=PATIENT) as (group, log):
+        data = batches(2, 5)
+        worker = group.cells[0].actors[0].worker
+        worker.arm("answer", "hang")
+        log.listeners.append(lambda e: worker.die() if e.kind == "committed" and e["step_index"] == 1 else None)
+        assert train(group, log, 0, data) == {1: [2]}
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        log.append("run_finished", rollouts=1)
+    assert audit(read_events(tmp_path / "log")).problems == []
+
+
+def test_a_source_that_dies_while_it_heals_another_is_replaced_by_another(tmp_path: Path) -> None:
+    with group_of(3, tmp_path / "log") as (group, log):
+        data = batches(1, 5)
+        broken: list[int] = []
+
+        def break_source(cell: Any, source: Any) -> None:
+            if not broken:
+                broken.append(source.index)
+                source.actors[0].worker.arm("heal_source", "SIGKILL")
+
+        group.on_heal = break_source
+        group.cells[2].actors[0].worker.arm("backward", "SIGKILL")
+        train(group, log, 0, data)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(3), after(data))
+    events = read_events(tmp_path / "log")
+    failed = [(e["cell"], e["source"]) for e in events if e.kind == "heal_failed"]
+    assert failed == [(2, broken[0])]
+    healed = {e["cell"]: e["source"] for e in events if e.kind == "heal" and e["source"] is not None}
+    assert healed.keys() == {2, broken[0]} and healed[2] != broken[0]
+
+
+def test_nobody_is_left(tmp_path: Path) -> None:
+    """All voted to commit, and none lives to take the step."""
+    with group_of(2, tmp_path / "log") as (group, log):
+        data = batches(1, 5)
+        for cell in group.cells.values():
+            cell.actors[0].worker.arm("before_step", "SIGKILL")
+        with pytest.raises(NoLiveCells, match="no cell could apply it"):
+            train(group, log, 0, data)
+
+
+def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Path) -> None:
+    """It comes up while the last cell trains, and dies."""
+    with group_of(2, tmp_path / "log") as (group, log):
+        data = batches(2, 5)
+        may_start = threading.Event()
+        make = group._make_actors
+
+        def slow(cell: int) -> Any:
+            may_start.wait(20.0)
+            return make(cell)
+
+        group._make_actors = slow
+        group.cells[1].actors[0].worker.arm("backward", "SIGKILL")
+        train(group, log, 0, data[:1])
+
+        def die() -> None:
+            may_start.set()
+            wait_for(lambda: group.cells[1].state is State.EMPTY)
+            may_start.clear()
+            group.cells[1].actors[0].worker.die()
+            wait_for(lambda: group.cells[1].state is not State.EMPTY)
+
+        group.on_split = die
+        train(group, log, 1, data[1:])
+        assert list(weights(group)) == [0]
+        may_start.set()
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        log.append("run_finished", rollouts=2)
+    assert audit(read_events(tmp_path / "log")).problems == []
+
+
+def test_who_waits_for_all_waits_for_one_that_comes_up_right_after_the_heals(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log", timeouts=PATIENT) as (group, _):
+        may_start, heal = threading.Event(), group.heal_replacements
+
+        def heal_too_early() -> None:
+            heal()
+            may_start.set()
+            wait_for(lambda: group.cells[1].alive)
+
+        group.build = lambda cell: may_start.wait(20.0)
+        group.heal_replacements = heal_too_early
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: group.cells[1].state is State.STARTING)
+        group.gather(wait=True)
+        assert list(weights(group)) == [0, 1]
+
+
+def test_a_cell_that_is_suspended_while_it_starts_leaves_nothing_behind(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log") as (group, _):
+        may_start, made = threading.Event(), []
+        make = group._make_actors
+
+        def slow(cell: int) -> Any:
+            may_start.wait(20.0)
+            made.append(make(cell))
+            return made[-1]
+
+        group._make_actors = slow
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: group.cells[1].state is State.STARTING)
+        group.suspend(1)
+        may_start.set()
+        wait_for(lambda: group.cells[1].state is State.SUSPENDED and made and made[0][0].worker.dead.is_set())
+        assert made[0][0].worker.dead.is_set()
+        with pytest.raises(ValueError, match="last that holds"):
+            group.suspend(0)
+        group.resume(1)
+        whole(group)
+        assert len(weights(group)) == 2
+
+
+def test_no_replacement_before_the_kernel_has_ended_the_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with group_of(2, tmp_path / "log") as (group, _):
+        kill, stuck = ray_utils.kill_actors, threading.Event()
+
+        def hold(actors: Any, pids: Any, timeout_s: float) -> None:
+            if not stuck.is_set():
+                raise TimeoutError("processes [7] are still there")
+            kill(actors, pids, timeout_s)
+
+        monkeypatch.setattr(ray_utils, "kill_actors", hold)
+        downs: list[int] = []
+        group.on_down = lambda cell, cause: downs.append(cell.index)
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: downs == [1])
+        time.sleep(0.1)
+        assert group.cells[1].state is State.DEAD
+        stuck.set()
+        whole(group)
+        assert downs == [1] and len(weights(group)) == 2
+
+
+def test_what_fails_whenever_it_is_tried_is_not_tried_for_ever(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log") as (group, log):
+
+        def broken(step: Step, samples: Any) -> None:
+            raise KeyError("the batch has no column 'advantages'")
+
+        for cell in group.cells.values():
+            cell.actors[0].worker._step = broken
+        data = batches(1, 5)
+        with pytest.raises(StepFailed, match="fails whenever it is tried: .*no column 'advantages'"):
+            train(group, log, 0, data)
+        assert [c.index for c in group.live] == [0, 1]
+    assert sum(e.kind == "attempt" for e in read_events(tmp_path / "log")) <= 6

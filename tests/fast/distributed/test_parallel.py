@@ -1,0 +1,44 @@
+"""gloo's groups on one device: cheap while nothing happens, and independent of each other's failures."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from megatron_rollout.patches import gloo
+
+LIMIT = timedelta(seconds=100)
+
+
+def test_a_group_that_is_ended_ends_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both ranks are threads of this process. A wait whose time is up ends a group for everybody in it, at once: that is
+    how refits are aborted (`cross_world`)."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    gloo._gloo_devices.cache_clear()
+    store = dist.HashStore()
+    with ThreadPoolExecutor(4) as pool:
+
+        def group(name: str) -> list[gloo.SharedGloo]:
+            own = dist.PrefixStore(name, store)
+            return list(pool.map(lambda rank: gloo.SharedGloo(own, rank, 2, LIMIT), range(2)))
+
+        def summed(ranks: list[gloo.SharedGloo]) -> list[float]:
+            tensors = [torch.tensor([1.0]), torch.tensor([2.0])]
+            list(pool.map(lambda rank, tensor: rank.allreduce([tensor]).wait(), ranks, tensors))
+            return [float(tensor) for tensor in tensors]
+
+        ended, other = group("ended"), group("other")
+        assert summed(ended) == summed(other) == [3.0, 3.0]
+        began = time.monotonic()
+        stuck = [pool.submit(ended[r].recv([torch.zeros(1)], 1 - r, 7).wait, LIMIT) for r in range(2)]
+        with pytest.raises(RuntimeError):
+            ended[0].recv([torch.zeros(1)], 1, 8).wait(timedelta(milliseconds=1))
+        assert all(isinstance(waiting.exception(60), RuntimeError) for waiting in stuck)
+        assert time.monotonic() - began < LIMIT.total_seconds() / 2
+        assert summed(other) == summed(group("new")) == [3.0, 3.0]
+    gloo._gloo_devices.cache_clear()

@@ -1,0 +1,176 @@
+"""Ports are held from reservation on, refuse rather than hang, and pass whole to another process."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+from dist_utils import find_free_port
+
+from megatron_rollout.distributed.ports import HeldPort, base_url, bind_socket
+
+pytestmark = pytest.mark.timeout(180)
+
+
+def refused(port: int, host: str = "127.0.0.1") -> bool:
+    try:
+        socket.create_connection((host, port), timeout=5).close()
+    except ConnectionRefusedError:
+        return True
+    return False
+
+
+def test_a_held_port_refuses_and_nobody_else_gets_it():
+    with closing(HeldPort()) as held:
+        assert refused(held.port)
+        for reuse in (0, 1):
+            other = socket.socket()
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
+            with pytest.raises(OSError, match="in use"):
+                other.bind(("127.0.0.1", held.port))
+            other.close()
+        with pytest.raises(OSError, match=f"cannot bind 127.0.0.1:{held.port}"):
+            HeldPort("127.0.0.1", held.port)
+    with closing(HeldPort("127.0.0.1", held.port)) as again:  # released: free for the next
+        assert again.port == held.port
+
+
+def test_a_port_chosen_by_number_is_held_as_tightly():
+    number = find_free_port()
+    with closing(HeldPort("127.0.0.1", number)):
+        other = socket.socket()
+        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        with pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", number))
+        other.close()
+
+
+def test_a_port_comes_back_at_once_though_old_connections_linger():
+    sock = bind_socket("127.0.0.1")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as serve() does before it listens
+    sock.listen()
+    address = sock.getsockname()
+    client = socket.create_connection(address)
+    accepted, _ = sock.accept()
+    accepted.close()  # the server closes first: its side is in TIME_WAIT
+    sock.close()
+    client.recv(1)
+    client.close()
+    bind_socket(*address).close()
+
+
+def test_the_same_number_on_two_addresses_of_one_machine():
+    with closing(HeldPort("127.0.0.1")) as one, closing(HeldPort("127.0.0.2", one.port)) as two:
+        assert one.port == two.port and one.url != two.url
+
+
+def test_g12_many_held_at_once_are_all_different():
+    held = [HeldPort() for _ in range(50)]
+    assert len({h.port for h in held}) == 50
+    for h in held:
+        h.close()
+
+
+def test_g12_eight_processes_of_two_runs_reserve_at_once():
+    script = (
+        "import sys; from megatron_rollout.distributed.ports import HeldPort\n"
+        "h = [HeldPort() for _ in range(20)]; print(*(x.port for x in h), flush=True); sys.stdin.readline()"
+    )
+    runs = [
+        subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        for _ in range(8)
+    ]
+    try:
+        ports = [int(port) for run in runs for port in run.stdout.readline().split()]
+        assert len(ports) == len(set(ports)) == 160
+    finally:
+        for run in runs:
+            run.kill()
+            run.communicate(timeout=10)
+
+
+def test_a_port_that_is_served_is_nobody_elses():
+    sock = bind_socket("127.0.0.1")
+    sock.listen()
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        other.bind(sock.getsockname())
+    sock.close()
+
+
+HOLDER = (
+    "import sys; from megatron_rollout.distributed.ports import HeldPort\n"
+    "h = HeldPort(); print(h.port, flush=True); sys.stdin.readline()"
+)
+
+
+@pytest.fixture
+def holder():
+    """A port held by another process: (process, port)."""
+    process = subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    yield process, int(process.stdout.readline())
+    process.kill()
+    process.communicate(timeout=10)
+
+
+def serves(sock: socket.socket, calls: int) -> bool:
+    """Whether so many connections all come to `sock`, which listens."""
+    sock.settimeout(5)
+    for _ in range(calls):
+        with socket.create_connection(sock.getsockname(), timeout=5) as client:
+            address = None
+            while address != client.getsockname():  # whoever looked whether the port is served came before
+                accepted, address = sock.accept()
+                accepted.close()
+    return True
+
+
+def test_a_server_takes_the_port_that_another_process_holds(holder):
+    process, port = holder
+    assert refused(port)
+    sock = bind_socket("127.0.0.1", port, reserved=True)
+    assert refused(port)
+    sock.listen()
+    assert serves(sock, 20)  # none of them goes to the holder
+    with pytest.raises(OSError, match=f"cannot bind 127.0.0.1:{port}"):
+        bind_socket("127.0.0.1", port, reserved=True)  # a second server
+    process.communicate("\n", timeout=10)
+    assert serves(sock, 5)
+    sock.close()
+    assert refused(port)
+
+
+def test_a_server_that_ends_leaves_the_port_held_for_the_next(holder):
+    _, port = holder
+    for _ in range(3):
+        sock = bind_socket("127.0.0.1", port, reserved=True)
+        sock.listen()
+        assert serves(sock, 2)
+        sock.close()
+        assert refused(port)
+        with pytest.raises(OSError, match="in use"):
+            HeldPort("127.0.0.1", port)
+
+
+def test_a_holder_that_died_leaves_its_port_free(holder):
+    process, port = holder
+    process.kill()
+    process.wait(10)
+    HeldPort("127.0.0.1", port).close()
+
+
+def test_urls():
+    assert base_url("::1", 80) == base_url("[::1]", 80) == "http://[::1]:80"
+    assert base_url("10.0.0.1", 80, "/v1") == "http://10.0.0.1:80/v1"
+
+
+def test_ipv6():
+    try:
+        held = HeldPort("[::1]")
+    except OSError as error:
+        pytest.skip(f"no IPv6 loopback here: {error}")
+    with closing(held):
+        assert held.url == f"http://[::1]:{held.port}" and refused(held.port, "::1")

@@ -1,0 +1,226 @@
+"""What NeMo RL settles before there are cells: its policy configuration, and what a constructor refuses."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+from config_support import CP, PP, TP, problems_of
+from hypothesis import given
+from hypothesis import strategies as st
+
+from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, rollout_spec
+from megatron_rollout.driver.nemo_rl_setup import (
+    effective_megatron_cfg,
+    layout_of,
+    local_checkpoint,
+    merged_megatron_cfg,
+    nvlink_domain_span,
+    rollout_config,
+    sampling_of,
+    validate_settings,
+)
+from megatron_rollout.nemo_rl import MegatronGeneration
+
+TRAIN = LayoutConfig()
+
+
+# -- layouts --------------------------------------------------------------------------------------------------
+
+
+def layouts(train: dict[str, Any], generation: Any = None, colocated: bool = False) -> dict[str, Any]:
+    return {
+        "megatron_cfg": {"enabled": True, CP: 1, "optimizer": {"lr": 1e-6}} | train,
+        "generation": {"colocated": {"enabled": colocated}, "mcore_generation_config": generation or {}},
+    }
+
+
+def test_merged_configuration_generates_without_cp_and_checkpointing() -> None:
+    config = layouts({TP: 4, CP: 2, "activation_checkpointing": True}, {TP: 2, "max_tokens": 99})
+    merged = merged_megatron_cfg(config)
+    assert (merged[TP], merged[CP], merged["activation_checkpointing"], merged["max_tokens"]) == (2, 1, False, 99)
+
+
+@pytest.mark.parametrize("colocated", [True, False])
+def test_explicit_generation_cp_is_refused(colocated: bool) -> None:
+    config = layouts({TP: 2}, {CP: 2, PP: 0}, colocated)
+    problems = problems_of(effective_megatron_cfg, config)
+    assert "context_parallel_size must be 1" in problems[0] and "got 2" in problems[0]
+    assert "--pipeline-model-parallel-size must be an integer >= 1" in problems[1]  # both at once
+
+
+def test_expert_parallelism_is_refused() -> None:
+    config = layouts({TP: 2}, {"expert_model_parallel_size": 2})
+    [problem] = problems_of(rollout_config, config, device="cpu", world_size=2)
+    assert problem.startswith("expert_model_parallel_size 2: experts are dealt out over the tensor-parallel ranks")
+
+
+@pytest.mark.parametrize(
+    ("train", "generation", "dedicated"),
+    [
+        ({TP: 2}, {}, False),
+        ({TP: 2}, {TP: 2, "max_tokens": 5}, False),
+        ({TP: 2}, {TP: 1}, True),
+        ({PP: 2}, {PP: 1}, True),
+        ({TP: 2, CP: 2}, {}, True),
+        ({TP: 2, "sequence_parallel": True}, {"sequence_parallel": False}, False),
+    ],
+)
+def test_when_generation_needs_a_model_of_its_own(
+    train: dict[str, Any], generation: dict[str, Any], dedicated: bool
+) -> None:
+    config = layouts(train, generation, colocated=True)
+    merged = merged_megatron_cfg(config)
+    assert effective_megatron_cfg(config) == (merged if dedicated else config["megatron_cfg"]) != {}
+    config["generation"]["colocated"]["enabled"] = False
+    assert effective_megatron_cfg(config) == merged
+
+
+@given(colocated=st.booleans(), tp=st.sampled_from([1, 2]), train_cp=st.sampled_from([1, 2]))
+def test_the_result_is_always_a_fresh_dict(colocated: bool, tp: int, train_cp: int) -> None:
+    config = layouts({TP: 2, CP: train_cp}, {TP: tp}, colocated)
+    before = copy.deepcopy(config)
+    result = effective_megatron_cfg(config)
+    result["optimizer"]["lr"] = 1.0
+    result[TP] = 99
+    assert config == before
+
+
+def test_span_counts_context_and_every_layout() -> None:
+    assert nvlink_domain_span(layouts({TP: 8, CP: 2}, {TP: 2, PP: 2})) == 2
+    assert nvlink_domain_span(layouts({TP: 4, CP: 2}, {TP: 2, PP: 2}, colocated=True)) == 8
+    assert layout_of({TP: 2, CP: None}).span == 2
+    tp2_cp2 = LayoutConfig(tensor_model_parallel_size=2, context_parallel_size=2)
+    assert nvlink_domain_span(RolloutConfig(colocate=True, train_layout=tp2_cp2)) == 4
+    assert nvlink_domain_span(RolloutConfig(train_layout=tp2_cp2)) == 1
+
+
+# -- options --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("mode", "recompute", "ok"),
+    [("persist", False, True), ("offload", False, True), ("recompute", True, True), (None, False, True)]
+    + [("persist", True, False), ("recompute", False, False), ("bogus", False, False)],
+)
+def test_kv_mode_and_recompute_flag_must_agree(mode: str | None, recompute: bool, ok: bool) -> None:
+    policy = layouts({}, {} if mode is None else {"kv_cache_management_mode": mode})
+    settings = {"policy": policy, "grpo": {"async_grpo": {"recompute_kv_cache_after_weight_updates": recompute}}}
+    if ok:
+        validate_settings(settings)
+        return
+    [problem] = problems_of(validate_settings, settings)
+    assert "kv_cache_management_mode" in problem and repr(mode) in problem
+
+
+def test_validate_settings_needs_the_megatron_trainer_and_says_everything() -> None:
+    policy = {"generation": {"mcore_generation_config": {CP: 2}}}
+    grpo = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}
+    problems = problems_of(validate_settings, {"policy": policy, "grpo": grpo})
+    assert len(problems) == 3 and "megatron_cfg.enabled" in problems[0]
+
+
+def policy_config(**generation: Any) -> dict[str, Any]:
+    own = {"tensor_model_parallel_size": 2, "expose_http_server": True, "kv_cache_management_mode": "recompute"}
+    return {
+        "model_name": "a/model",
+        "precision": "float32",
+        "max_total_sequence_length": 512,
+        "megatron_cfg": {"enabled": True, "tensor_model_parallel_size": 4, "context_parallel_size": 2},
+        "generation": {"temperature": 0.7, "top_k": None, "stop_strings": ["END"], "max_new_tokens": 64}
+        | {"colocated": {"enabled": False}, "mcore_generation_config": own}
+        | generation,
+    }
+
+
+def test_dedicated_cells_from_a_policy_configuration() -> None:
+    config = rollout_config(policy_config(), device="cpu", world_size=8)
+    assert (config.num_cells, config.expose_http, config.colocate) == (4, True, False)
+    spec = rollout_spec(config, "a/model")
+    assert (spec.tp, spec.engine.dtype, spec.engine.max_sequence_length) == (2, "float32", 512)
+    assert spec.engine.kv_cache_management_mode == "recompute"
+    assert spec.load_weights and not spec.releasable_weights
+    sampling = sampling_of(policy_config())
+    assert (sampling.temperature, sampling.top_k, sampling.stop) == (0.7, -1, ("END",))
+    assert sampling_of(policy_config(stop_strings="END")).stop == ("END",), "one string, not its letters"
+    with pytest.raises(ConfigError, match="generation: temperature must be a finite number >= 0, got -1"):
+        sampling_of(policy_config(temperature=-1))
+
+
+def test_colocated_cells_get_their_weights_from_the_trainer() -> None:
+    policy = policy_config(colocated={"enabled": True}, num_rollout_cells=2)
+    config = rollout_config(policy, device="cpu", world_size=None)
+    assert config.num_cells == 2 and config.dedicated_model
+    spec = rollout_spec(config, "a/model")
+    assert spec.releasable_weights and not spec.load_weights
+
+
+def test_the_refit_backend_of_the_policy_configuration_is_the_cells() -> None:
+    policy = policy_config()
+    policy["generation"]["mcore_generation_config"]["refit_backend"] = "nccl"
+    config = rollout_config(policy, device="cpu", world_size=2)
+    assert (config.refit_transport, config.refit_backend) == ("mcore", "nccl")
+    policy["generation"]["mcore_generation_config"]["refit_backend"] = "nvshmem"
+    assert "--refit-backend nvshmem is refused" in problems_of(rollout_config, policy, device="cpu", world_size=2)[0]
+
+
+def test_options_without_a_counterpart_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    config = policy_config()
+    config["generation"]["mcore_generation_config"]["unified_memory_level"] = 1
+    with caplog.at_level(logging.WARNING):
+        rollout_config(config, device="cpu", world_size=8)
+    assert "unified_memory_level have no effect" in caplog.text
+
+
+# -- constructor ----------------------------------------------------------------------------------------------
+
+
+def nobody(cell: int) -> list[Any]:
+    raise AssertionError("no actor is made for a constructor that is refused")
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments", "message"),
+    [
+        ({}, {}, "exactly one of cluster and policy must be given, got none"),
+        ({}, {"cluster": nobody, "policy": nobody}, "exactly one of cluster and policy must be given, got both"),
+        ({}, {"policy": nobody, "skip_weight_load": True}, "skip_weight_load goes with cluster, not with policy"),
+        ({}, {"policy": nobody, "reserved_http_server_ports": {0: 1}}, "reserved_http_server_ports go with cluster"),
+        ({}, {"policy": nobody}, "colocate must be set"),
+        ({"colocate": True, "train_layout": TRAIN}, {"cluster": nobody}, "colocate must not be set"),
+        ({}, {"cluster": nobody, "processor": object()}, "processor: vision-language models are not supported"),
+        ({}, {"cluster": nobody, "reserved_http_server_ports": {0: 1}}, "need expose_http"),
+        (
+            {"expose_http": True, "num_rollout_cells": 2},
+            {"cluster": nobody, "reserved_http_server_ports": {0: 1, 3: 2}},
+            "reserved_http_server_ports are for ranks [0, 3], the leaders are ranks [0, 1]",
+        ),
+    ],
+)
+def test_constructor_rules(options: dict[str, Any], arguments: dict[str, Any], message: str) -> None:
+    assert any(message in line for line in problems_of(MegatronGeneration, RolloutConfig(**options), **arguments))
+
+
+def test_everything_wrong_comes_at_once() -> None:
+    config = RolloutConfig(engine=EngineConfig.for_device("cpu"))
+    arguments: dict[str, Any] = dict(processor=object(), skip_weight_load=True, policy=nobody)
+    text = "\n".join(problems_of(MegatronGeneration, config, **arguments))
+    for part in ("no checkpoint", "processor", "skip_weight_load goes with cluster", "colocate must be set"):
+        assert part in text
+
+
+def test_a_name_of_the_hub_is_found_in_the_cache_of_transformers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    repository = tmp_path / "models--Qwen--tiny"
+    (repository / "refs").mkdir(parents=True)
+    (repository / "refs" / "main").write_text("abc")
+    (repository / "snapshots" / "abc").mkdir(parents=True)
+    assert local_checkpoint("Qwen/tiny") == str(repository / "snapshots" / "abc")
+    assert local_checkpoint(str(tmp_path)) == str(tmp_path)
+    assert local_checkpoint("./not/there") == "./not/there", "whoever reads it says what is missing"

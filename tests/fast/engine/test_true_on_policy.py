@@ -1,0 +1,103 @@
+"""--true-on-policy: the logprobs that training computes are those of the rollout, to the bit."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+SUPPORT = Path(__file__).parents[1] / "support"
+
+
+@pytest.fixture(scope="module")
+def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
+    """What each of some processes prints that have Triton's interpreter in the place of a GPU. They run side by side, since
+    each takes one core for long."""
+    paths = [str(SUPPORT), str(SUPPORT.parents[1] / "gpu"), *sys.path]
+    environment = {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    script = [str(SUPPORT / "true_on_policy.py"), str(checkpoints["qwen3"])]
+    experts = "import test_kernels as t; t.check_experts(40, 'cpu', t.torch.float32, tolerance=1e-4)"
+    commands = {"logprobs": [*script, "logprobs"], "gradients": [*script, "gradients"], "experts": ["-c", experts]}
+    pipes: dict[str, Any] = dict(stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    running = {
+        name: subprocess.Popen([sys.executable, *command], env=os.environ | environment, **pipes)
+        for name, command in commands.items()
+    }
+
+    def printed(name: str) -> str:
+        output, errors = running[name].communicate(timeout=280)
+        assert running[name].returncode == 0, errors[-3000:]
+        return output
+
+    yield printed
+    for process in running.values():
+        process.kill()
+        process.wait()
+
+
+def test_a_mixture_of_experts_equals_torch(interpreted: Callable[[str], str]) -> None:
+    """The GPU's kernels, as `tests/gpu/test_kernels.py` checks them there."""
+    interpreted("experts")
+
+
+def test_training_and_rollout_compute_the_same_bits(interpreted: Callable[[str], str]) -> None:
+    """The GPU's kernels, on the CPU in Triton's interpreter: varied batches, three temperatures, packed and padded."""
+    found = json.loads(interpreted("logprobs").splitlines()[-1])
+    assert found["tokens"] >= 45
+    assert found["exact"] == {"packed": True, "padded": True}
+    assert 0 < found["ordinary"] < 1e-4, "without the option the difference is rounding, but not nothing"
+    assert float(interpreted("gradients").splitlines()[-1]) < 1e-4
+
+
+def test_float32_is_not_rounded_to_tf32() -> None:
+    """megatron-core's matrix product, compiled for a GPU that need not be there."""
+    import triton
+    from megatron.core.transformer.custom_layers.batch_invariant_kernels import matmul_kernel_persistent as kernel
+    from triton.backends.compiler import GPUTarget
+    from triton.compiler import ASTSource
+
+    from megatron_rollout.model.batch_invariant import make_invariant
+
+    sizes = {"BLOCK_SIZE_M": 16, "BLOCK_SIZE_N": 16, "BLOCK_SIZE_K": 16, "GROUP_SIZE_M": 1, "NUM_SMS": 1}
+    constants = {**sizes, "A_LARGE": False, "B_LARGE": False, "C_LARGE": False, "HAS_BIAS": False}
+    signature = {name: "*fp32" if name.endswith("_ptr") else "i32" for name in kernel.arg_names}
+    source = ASTSource(kernel, signature | dict.fromkeys(constants, "constexpr"), constants)
+
+    def code() -> str:
+        return str(triton.compile(source, target=GPUTarget("cuda", 90, 32)).asm["ttir"])
+
+    model: Any = SimpleNamespace(config=SimpleNamespace(), modules=list)
+    with triton.knobs.language.scope():
+        assert "tf32" in code()
+        make_invariant(model)
+        assert "tt.dot" in code() and "tf32" not in code()
+
+
+def test_logprobs_do_not_depend_on_the_type_of_the_logits() -> None:
+    """Equal logits in bfloat16 and float32 are spread over threads differently: a sum of floats would round otherwise."""
+    import triton
+    from triton.backends.compiler import GPUTarget
+    from triton.compiler import ASTSource
+
+    from megatron_rollout.kernels.logprobs import _FIXED_POINT, _logprob
+
+    constants = {"VOCAB": 151936, "CHUNK": 4096, "FIXED_POINT": _FIXED_POINT}
+    others = {"TOKEN": "*i64", "TEMPERATURE": "*fp32", "OUT": "*fp32", "row_stride": "i32"}
+    aligned = {(i,): [["tt.divisibility", 16]] for i in range(5)}
+    spread = set()
+    for kind in ("*bf16", "*fp32"):
+        signature = {"LOGITS": kind, **others, **dict.fromkeys(constants, "constexpr")}
+        source = ASTSource(_logprob, signature, constants, aligned)
+        code = str(triton.compile(source, target=GPUTarget("cuda", 90, 32)).asm["ttgir"])
+        spread.add(re.findall(r"sizePerThread = \[\d+\]", code)[0])
+        reductions = [part.split("tt.reduce.return")[0] for part in code.split('"tt.reduce"')[1:]]
+        assert len(reductions) == 2 and not any("addf" in reduction for reduction in reductions)
+    assert len(spread) == 2

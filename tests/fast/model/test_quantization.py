@@ -1,0 +1,152 @@
+"""FP8 and INT4 weights, of a checkpoint and as a trainer sends them, become the numbers that they stand for."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from dist_utils import RankPool
+
+
+def _in_blocks(weight: Any) -> tuple[Any, Any]:
+    """(FP8, scale of each block of 128 x 128)."""
+    import torch
+
+    rows, columns = (-(-size // 128) for size in weight.shape)
+    scale = torch.empty(rows, columns)
+    found = torch.empty_like(weight, dtype=torch.float8_e4m3fn)
+    for i in range(rows):
+        for j in range(columns):
+            block = slice(128 * i, 128 * (i + 1)), slice(128 * j, 128 * (j + 1))
+            scale[i, j] = weight[block].abs().max() / 448
+            found[block] = (weight[block] / scale[i, j]).to(torch.float8_e4m3fn)
+    return found, scale
+
+
+def _fp8(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
+    """(what stands in the place of this tensor, the numbers that it means)."""
+    from megatron_rollout.model.quantization import dequantised
+
+    fp8, scale = _in_blocks(weight)
+    return {name: fp8, f"{name}_scale_inv": scale}, dequantised(fp8, scale)
+
+
+def _fp8_whole(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
+    """The same with one scale, of no dimension."""
+    import torch
+
+    scale = weight.abs().max() / 448
+    fp8 = (weight / scale).to(torch.float8_e4m3fn)
+    return {name: fp8, f"{name}_scale": scale}, fp8.float() * scale
+
+
+def _int4(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
+    """The same, packed as compressed-tensors does it."""
+    import torch
+
+    groups = weight.unflatten(1, (-1, 16))
+    scale = groups.abs().amax(-1) / 7
+    numbers = (groups / scale[..., None]).round().flatten(1).long()
+    packed = sum((numbers[:, i::8] + 8) << 4 * i for i in range(8)).to(torch.int32)  # the last one has the sign's bit
+    sent = {f"{name}_packed": packed, f"{name}_scale": scale, f"{name}_shape": torch.tensor(weight.shape)}
+    return sent, numbers * scale.repeat_interleave(16, 1)
+
+
+QUANTISED: dict[str, tuple[Any, dict[str, Any]]] = {
+    "fp8": (_fp8, {"quant_method": "fp8", "weight_block_size": [128, 128]}),
+    "fp8-whole": (_fp8_whole, {"quant_method": "fp8"}),
+    "int4": (
+        _int4,
+        {
+            "quant_method": "compressed-tensors",
+            "format": "pack-quantized",
+            "config_groups": {"0": {"weights": {"type": "int", "num_bits": 4, "symmetric": True, "group_size": 16}}},
+        },
+    ),
+}
+
+
+def _blocks(rank: int, world: int) -> tuple[float, list[bool]]:
+    """How far FP8 is from what it was made of; whether parts of a tensor are those of the whole."""
+    import torch
+
+    from megatron_rollout.model.quantization import dequantised
+
+    whole = torch.randn(200, 300)
+    fp8, scale = _in_blocks(whole)
+    numbers = dequantised(fp8, scale)
+    parts = [(fp8.narrow(dim, 70, 100), scale, dim, 70) for dim in (0, 1)]
+    same = [torch.equal(dequantised(*part), numbers.narrow(part[2], 70, 100)) for part in parts]
+    return float((numbers - whole).abs().max() / whole.abs().max()), same
+
+
+def test_blocks_of_fp8_become_numbers(one_rank: RankPool) -> None:
+    ((off, same),) = one_rank.run(_blocks)
+    assert off < 0.05 and same == [True, True]
+
+
+def _quantised(rank: int, world: int, checkpoint: str, directory: str, kind: str) -> dict[str, Any]:
+    import torch
+    from refit_payloads import _checksums, _payload, _said
+    from refit_ranks import Layout, checksums, rollout_of
+    from safetensors.torch import load_file, save_file
+
+    from megatron_rollout.model.weights import save_hf
+
+    result: dict[str, Any] = {}
+    quantise, quantisation = QUANTISED[kind]
+    weights = load_file(Path(checkpoint) / "model.safetensors")
+    sent, expected = {}, {}
+    for name, weight in weights.items():
+        if name.endswith("_proj.weight"):
+            tensors, expected[name] = quantise(name, weight)
+            sent |= tensors
+        else:
+            sent[name] = expected[name] = weight
+    if rank == 0:
+        shutil.copytree(checkpoint, directory)
+        save_file(sent, Path(directory) / "model.safetensors", metadata={"format": "pt"})
+        config = json.loads((Path(directory) / "config.json").read_text())
+        config["quantization_config"] = quantisation
+        (Path(directory) / "config.json").write_text(json.dumps(config))
+        (Path(directory) / "config.json").chmod(0o444)  # as where many share a checkpoint
+    torch.distributed.barrier()
+    rollout = rollout_of(directory, Layout(tp=2), load=True)
+    result["loaded"] = checksums(rollout) == _checksums(expected)
+    save_hf(rollout, f"{directory}-saved", source=directory)
+    saved = Path(f"{directory}-saved/config.json")
+    writable = saved.stat().st_mode & 0o200  # root could write it anyway
+    result["saved"] = writable and json.loads(saved.read_text()) == json.loads(
+        (Path(checkpoint) / "config.json").read_text()
+    )
+    rollout.do_update_weights_from_tensor([_payload(list(sent.items()))], weight_version=1)
+    rounded = {
+        name: expected[name].bfloat16() if name.endswith("_proj.weight") else expected[name] for name in expected
+    }
+    result["sent"] = checksums(rollout) == _checksums(rounded), rollout.engine.version
+    bare = [(name, tensor) for name, tensor in sent.items() if "_scale" not in name]
+    result["refused"] = _said(rollout.do_update_weights_from_tensor, [_payload(bare)], weight_version=2)
+    rollout.do_begin_weight_update()
+    rollout.do_update_weights_from_tensor([_payload(bare)])
+    result["incomplete"] = _said(rollout.do_end_weight_update)
+    rollout.do_check_weights("reset_tensors")
+    rollout.do_begin_weight_update()
+    for one in sent.items():
+        rollout.do_update_weights_from_tensor([_payload([one])])
+    rollout.do_end_weight_update()
+    result["one by one"] = checksums(rollout) == _checksums(rounded)
+    return result
+
+
+@pytest.mark.parametrize("kind", QUANTISED)
+def test_quantised_weights_become_numbers(
+    two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, kind: str
+) -> None:
+    for found in two_ranks.run(_quantised, str(checkpoints["qwen3"]), str(tmp_path / kind), kind):
+        assert found["loaded"] and found["saved"] and found["sent"] == (True, 1)
+        assert "quantised without scales that are numbers: model.layers.0" in found["refused"]
+        assert "without 14 of 25 tensors: model.layers.0" in found["incomplete"]
+        assert found["one by one"]

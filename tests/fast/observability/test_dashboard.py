@@ -1,0 +1,200 @@
+"""The page of a run: what it reads over HTTP, and what a browser makes of it."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from starlette.applications import Starlette
+from starlette.responses import HTMLResponse
+from starlette.routing import Route
+from starlette.testclient import TestClient
+
+from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.http.app import serve
+from trainer_hooks import log, view
+from trainer_hooks.trainer import report
+from trainer_hooks.trainer.data import Sample
+
+
+def write_run(output: Path, *, cells: int = 2, rollouts: int = 4, samples: int = 8) -> None:
+    """As the built-in trainer leaves it: trainer cell 1 died before the vote of rollout 2 and was replaced. samples: of each
+    rollout. Its clock is made up: a rollout takes 10 s."""
+    rng, clock = random.Random(1), itertools.count(1_700_000_000, 0.25)
+    seconds = SimpleNamespace(time=lambda: next(clock))
+    every = range(cells)
+    with pytest.MonkeyPatch.context() as patch, log.EventLog(output / "events.jsonl") as events:
+        patch.setattr(log, "time", seconds)
+        patch.setattr(log, "_sync_directory", print)
+        patch.setattr(log.os, "fsync", lambda fd: None)
+        say = events.append
+        say("run_started", run="demo", trainer_cells=cells, rollout_cells=cells)
+        for cell in every:
+            say("heal", cell=cell, incarnation=0, source=None, version=0)
+        say("quorum", role="actor", quorum_id=1, members=[[cell, 0] for cell in every])
+        metrics = report.Report(str(output), rollouts)
+        for rollout in range(rollouts):
+            for cell in every:
+                say("refit", version=rollout + 1, trainer_cell=cell, rollout_cell=cell, ok=True, seconds=0.2)
+            metrics.begin(rollout, live_cells=(cells, cells))
+            next(itertools.islice(clock, 12, 12), None)  # it generates for 3 s
+            ids = range(rollout * samples, (rollout + 1) * samples)
+            made = {cell: list(ids[cell::cells]) for cell in every}
+            for cell, mine in made.items():
+                say("generated", rollout_id=rollout, cell=cell, samples=mine)
+            say("accepted", rollout_id=rollout, samples=list(ids), roles=["actor"])
+            step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
+            say("attempt", **step, cells=list(every))
+            if rollout == 2:
+                say(
+                    "cell_dead",
+                    side="trainer",
+                    cell=1,
+                    incarnation=0,
+                    role="actor",
+                    cause="exit",
+                    detail="<b>killed</b>",
+                )
+                say("cell_restarted", side="trainer", cell=1, incarnation=1, role="actor")
+                say("heal", cell=1, incarnation=1, source=0, version=rollout, seconds=0.5, bytes=2_000_000)
+            for cell, mine in made.items():
+                say("trained", **step, cell=cell, samples=mine)
+            say("committed", **step, samples=list(ids), version=rollout + 1, loss=0.5)
+            if rollout >= rollouts - 10:
+                metrics.samples(rollout, *_samples(ids, rng))
+            skill = 1 - 0.97**rollout
+            metrics.add({"rollout/reward": skill + rng.gauss(0, 0.03), "rollout/response_length": 100 + 3 * rollout})
+            metrics.add_steps([{"loss": rng.gauss(0, 0.1), "train_rollout_logprob_abs_diff": 1e-3 * rng.random()}])
+            metrics.end(tokens=rollout * 1000, version=rollout + 1)
+            if rollout % 5 == 0:
+                metrics.evaluation(rollout, {"eval/reward": skill})
+        say("run_finished", rollouts=rollouts)
+
+
+def _samples(ids: range, rng: random.Random) -> tuple[list[Sample], dict[str, Any]]:
+    made = [
+        Sample(
+            index=i,
+            prompt=f"What is {i} + {i}? Think first.",
+            response="Let me think. " * rng.randrange(1, 60) + f"The answer is {2 * i}.",
+            response_length=rng.randrange(4, 700),
+            label=2 * i,
+            weight_versions=[[0, 1]],
+            status=Sample.Status.COMPLETED,
+            cell=0 if i == 0 else -1,
+        )
+        for i in ids
+    ]
+    rewards = [float(rng.random() < 0.6) for _ in ids]
+    columns = {
+        "sample_indices": list(ids),
+        "raw_reward": rewards,
+        "advantages": [np.full(3, reward - 0.6, np.float32) for reward in rewards],
+    }
+    return made, columns
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    output = tmp_path_factory.mktemp("run")
+    write_run(output)
+    return output
+
+
+def test_the_page_reads_what_was_added_since(run: Path) -> None:
+    client = TestClient(Starlette(routes=view.routes(run)))
+    assert "events.jsonl" in client.get("/").text
+    events = (run / "events.jsonl").read_bytes()
+    assert client.get("/events.jsonl").content == events
+    rest = client.get("/events.jsonl", headers={"range": f"bytes={len(events) - 9}-"})
+    assert (rest.status_code, rest.content) == (206, events[-9:])
+    assert client.get("/events.jsonl", headers={"range": f"bytes={len(events)}-"}).status_code == 416
+    assert client.get("/samples").json() == [3, 2, 1, 0]
+    assert len(client.get("/samples/3").text.splitlines()) == 8
+    assert client.get("/samples/4").status_code == client.get("/control.json").status_code == 404
+
+
+def test_a_server_for_others_shows_samples_to_those_with_the_token(run: Path) -> None:
+    client = TestClient(Starlette(routes=view.routes(run, "secret")))
+    assert client.get("/events.jsonl").status_code == 200
+    for path in ("/samples", "/samples/3"):
+        assert (
+            client.get(path).status_code == client.get(path, headers={"authorization": "Bearer x"}).status_code == 401
+        )
+        assert client.get(path, headers={"authorization": "Bearer secret"}).status_code == 200
+
+
+def test_the_last_rollouts_samples_are_kept(tmp_path: Path) -> None:
+    metrics, rng = report.Report(str(tmp_path), 30), random.Random(1)
+
+    def kept() -> list[int]:
+        return sorted(int(file.stem) for file in (tmp_path / "samples").iterdir())
+
+    for rollout in range(12):
+        metrics.samples(rollout, *_samples(range(3), rng))
+    assert kept() == list(range(2, 12))
+    metrics.samples(8, *_samples(range(3), rng))  # it went back to a checkpoint
+    assert kept() == list(range(2, 9))
+    lines = [json.loads(line) for line in (tmp_path / "samples" / "8.jsonl").read_text().splitlines()]
+    assert [line["cell"] for line in lines] == [0, None, None]
+    assert lines[1]["label"] == 2 and lines[1]["versions"] == [1]
+    assert all(isinstance(line["advantage"], float) for line in lines)
+
+
+def test_long_answers_lose_their_middle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(report, "_CHARACTERS", 80)
+    samples, data = _samples(range(1), random.Random(1))
+    samples[0].response = "begin" + 1000 * "." + "end"
+    report.Report(str(tmp_path), 1).samples(0, samples, data)
+    response = json.loads((tmp_path / "samples" / "0.jsonl").read_text())["response"]
+    assert len(response) < 50 and response.startswith("begin") and response.endswith("end")
+
+
+def test_a_directory_without_a_run_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert view.main([str(tmp_path)]) == 2
+    assert f"{tmp_path} holds no run" in capsys.readouterr().err
+
+
+#: What a user does: looks for a sample and opens it.
+_CLICKS = """<script>setTimeout(() => {
+  id("search").value = "is 29"; id("search").oninput();
+  setTimeout(() => document.querySelector("#samples .row").click(), 200);
+}, 1500)</script>"""
+
+
+@pytest.fixture
+def clicked(run: Path) -> Iterator[str]:
+    """Address of the page that a user has clicked on."""
+    page = Path(view.__file__).with_name("page.html").read_text().replace("</body>", _CLICKS)
+    app = Starlette(routes=[Route("/clicked", lambda request: HTMLResponse(page)), *view.routes(run)])
+    server = serve(app, bind_socket("127.0.0.1", 0))
+    yield f"{server.url}/clicked"
+    server.stop()
+
+
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs Chromium (Debian: apt-get install chromium)")
+def test_the_page_in_a_browser(clicked: str, tmp_path: Path) -> None:
+    quiet = ["background-networking", "component-update", "sync", "gpu", "quic"]
+    browser = ["chromium", "--headless", "--no-first-run", *(f"--disable-{what}" for what in quiet)]
+    browser += [f"--user-data-dir={tmp_path}", "--virtual-time-budget=4000", "--dump-dom", clicked]
+    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # it refuses to start as root without
+    page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
+    text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
+    assert "Run demo finished" in text and "cells ready 4 of 4" in text
+    assert page.count("<svg") == 6 and "held out" in text
+    assert "trainer 1 ● ready refits rollout 1 1 restart" in text
+    assert "rollout 0 ● ready weights 4 from trainer 0" in text
+    assert "weights 4 reached 2 rollout cells" in text and "the run is done after 4 rollouts" in text
+    assert "trainer cell 1 died: exit (&lt;b&gt;killed&lt;/b&gt;)" in text, "what a log says is text, not markup"
+    assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text

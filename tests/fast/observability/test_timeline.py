@@ -1,0 +1,47 @@
+"""--profile: a timeline is worth no run."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from ray.exceptions import ActorDiedError
+
+from megatron_rollout.tracing import Span
+from trainer_hooks.trainer import report
+
+
+def profile(output: Path) -> report.Profile:
+    options = dict(profile=True, profile_step_start=2, profile_step_end=3, rollout_backend="megatron")
+    return report.Profile(argparse.Namespace(**options, colocate=False, output_dir=str(output)))
+
+
+def test_who_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def actor(answer: Any) -> Any:
+        return SimpleNamespace(take_timeline=SimpleNamespace(remote=lambda: answer))
+
+    def get(answers: list[Any], timeout_s: float) -> list[Any]:
+        if isinstance(answers[0], Exception):
+            raise answers[0]
+        return answers
+
+    monkeypatch.setattr(report, "get", get)
+    answers = [ActorDiedError(), TimeoutError(), [Span("main", "train", 1.0, 2.0, {})]]
+    cells = [SimpleNamespace(index=i, actors=[actor(answer)]) for i, answer in enumerate(answers)]
+    group: Any = SimpleNamespace(live=cells)
+    profile(tmp_path).reached(3, {"actor": group}, {})
+    events = json.loads((tmp_path / "timeline.json").read_text())["traceEvents"]
+    names = [event["args"]["name"] for event in events if event["name"] == "process_name"]
+    assert names == ["driver", "trainer cell 2, rank 0"]
+
+
+def test_a_run_resumed_after_the_profiled_rollouts_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    late = profile(tmp_path)
+    late.resumed(3)
+    late.reached(3, None, None)  # type: ignore[arg-type]  # asks nobody
+    assert "the run goes on with rollout 3, --profile-step-end is 3" in caplog.text
+    assert not late.path.exists()

@@ -1,0 +1,207 @@
+"""Refits in the cells of the built-in trainer: every transport, a trainer that drives both sides, and ranks that are
+killed or stopped in each phase.
+
+    pytest -m slow tests/fast/refit/test_refit_cells.py
+
+REFIT_KILL_SEED in the environment chooses other cells and ranks.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+DEADLINE_S = 30.0
+RECOVERY_S = 400.0
+
+#: (side, moment, how), in the order of a refit. A stopped process closes no connection: only the deadline finds it.
+PHASES = [
+    ("trainer", "refit", "SIGKILL"),  # before the plan
+    ("rollout", "refit_planned", "SIGKILL"),
+    ("trainer", "refit_first_window", "SIGKILL"),
+    ("rollout", "refit_first_window", "SIGKILL"),
+    ("trainer", "refit_middle", "SIGKILL"),
+    ("rollout", "refit_middle", "SIGKILL"),
+    ("trainer", "refit_sent", "SIGKILL"),
+    ("rollout", "refit_stamp", "SIGKILL"),
+    ("rollout", "refit_resume", "SIGKILL"),
+    ("trainer", "refit_middle", "SIGSTOP"),
+    ("rollout", "refit_middle", "SIGSTOP"),
+]
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(RECOVERY_S + 200)]
+
+
+@pytest.fixture(scope="module")
+def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    """Two trainer cells of one rank, two rollout cells of two (TP2); small windows, so that a refit has a middle."""
+    from megatron_rollout.nemo_rl import MegatronGeneration
+    from trainer_hooks.trainer.options import parse_args
+    from trainer_hooks.trainer.runtime import Runtime
+    from trainer_hooks.trainer.setup import prepare
+    from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
+
+    directory = tmp_path_factory.mktemp("refits")
+    characters = "".join(map(chr, range(0x100, 0x180)))  # as many tokens as the batches of the training tests have
+    model = make_checkpoint(directory / "model", characters=characters, max_positions=200)
+    (directory / "prompts.jsonl").write_text('{"input": "x", "label": "y"}\n')
+    options = (
+        f"--rollout-backend megatron --hf-checkpoint {model} --prompt-data {directory}/prompts.jsonl --label-key label"
+    )
+    options += f" --rm-type exact_match --output-dir {directory}/run --lr 1e-3 --rollout-max-response-len 100"
+    options += " --num-trainer-cells 2 --num-rollout-cells 2 --rollout-tensor-model-parallel-size 2"
+    options += f" --use-fault-tolerance --max-cell-restarts 99 --heartbeat-misses 20 --refit-timeout {DEADLINE_S}"
+    args = parse_args(options.split())
+
+    def generation(config: Any, make_actors: Any, **options: Any) -> MegatronGeneration:
+        """The same cells, with the calls of a trainer that drives both sides."""
+        return MegatronGeneration(config, cluster=make_actors, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("trainer_hooks.trainer.runtime.Generation", generation)
+        with prepare(args).open as started:
+            run = Runtime(args, started)
+            run.sync.options = {"window_bytes": 50_000}
+            assert all(result.ok for result in run.refit())
+            yield run
+
+
+def _train(run: Any, step: int) -> None:
+    """Other weights than before."""
+    from training_support import _batch
+
+    from trainer_hooks.cells.quorum import Step
+
+    run.begin(step)
+    run.group.train_step(Step("actor", step, 0), _batch(8, per_token=False))
+
+
+def _assert_one_version(run: Any, cells: list[int]) -> None:
+    """The cells serve the run's version, with the weights that the trainer cells have."""
+    from megatron_rollout.ray_utils import get
+    from megatron_rollout.refit.checksums import combined
+
+    trained = set(run.group.weight_checksums().values())
+    held = run.generation.call_all("checksum", cells=cells)
+    assert {combined(found) for found in held.values()} == trained and len(trained) == 1
+    leaders = [run.generation.cells[cell].leader for cell in cells]
+
+    def state(worker: Any) -> tuple[bool, int]:  # in here: an actor cannot import this module
+        rank = worker.loop.rank
+        return worker.loop.error is None and rank.has_weights, rank.engine.version
+
+    states = get([leader.__ray_call__.remote(state) for leader in leaders], 60)
+    assert states == [(True, run.group.version)] * len(cells)
+
+
+@pytest.mark.parametrize("phase", PHASES, ids=lambda phase: "-".join(phase))
+def test_F08_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[str, str, str]) -> None:
+    """Also what was in flight is finished, by whichever cell."""
+    from megatron_rollout.ray_utils import get
+    from megatron_rollout.types import GenerationRequest, SamplingParams
+
+    run, (side, moment, how) = runtime, phase
+    number = PHASES.index(phase)
+    rng = random.Random(f"{os.environ.get('REFIT_KILL_SEED', '1')}-{number}")
+    _train(run, number)
+    victim = rng.randrange(2)
+    actors = (run.group.cells if side == "trainer" else run.generation.cells)[victim].actors
+    chosen = rng.choice(actors)
+    (_, pid), _ = get([chosen.identity.remote(), chosen.arm_fault.remote(moment, how)], 60)
+    params = SamplingParams(max_new_tokens=100, seed=3, ignore_eos=True)
+    requests = [GenerationRequest(f"{number}-{i}", (1, 2, 3 + i), params) for i in range(8)]
+    outputs = run.generation.dispatcher.submit(requests)
+
+    took: list[float] = []
+    sync = run.sync.sync
+
+    def timed(*arguments: Any) -> Any:
+        began = time.monotonic()
+        try:
+            return sync(*arguments)
+        finally:
+            took.append(time.monotonic() - began)
+
+    run.sync.sync = timed
+    try:
+        results = {result.rollout_cell: result for result in run.refit()}
+    finally:
+        run.sync.sync = sync
+    assert max(took) <= DEADLINE_S + 5
+    assert results[1 - victim].ok
+    served = [cell for cell, result in results.items() if result.ok]
+    _assert_one_version(run, served)
+    missed = set(results) - set(served)
+    assert not missed & set(run.generation.live_cells), "a cell that missed the refit takes no request"
+
+    until = time.monotonic() + RECOVERY_S
+    while len(run.group.live) < 2 or run.generation.live_cells != [0, 1] or not all(o.done() for o in outputs):
+        assert time.monotonic() < until, (run.group.live, run.generation.live_cells, outputs)
+        run.maintain()
+        time.sleep(0.2)
+    _assert_one_version(run, [0, 1])
+    assert not Path(f"/proc/{pid}").exists(), "the fault did not happen"
+    assert {output.result().finish_reason for output in outputs} == {"length"}
+    for output in outputs:
+        versions = [version for _, version in output.result().weight_versions]
+        assert versions == sorted(versions) and set(versions) <= {run.group.version - 1, run.group.version}
+    assert all(result.ok for result in run.refit())
+    _assert_one_version(run, [0, 1])
+
+
+def test_a_trainer_that_drives_both_sides(runtime: Any) -> None:
+    """As NeMo RL does: it serves the store, joins its ranks itself, and waits for references of both sides."""
+    from megatron_rollout.nemo_rl import refit_group
+    from megatron_rollout.ray_utils import get
+    from trainer_hooks.cells.group import StoreServer
+
+    run, generation = runtime, runtime.generation
+    _train(run, 100)
+    run.group.version += 1
+    trainer = run.group.live[0]
+    sizes = dict(world_size=5, train_world_size=1)
+    with closing(StoreServer()) as store:
+        ip, port = store.address.rsplit(":", 1)
+        with pytest.raises(ValueError, match="world_size is 6, but 1 trainer ranks and 4 rollout ranks are 5"):
+            generation.init_collective(ip, int(port), 6, train_world_size=1)
+        group = refit_group(ip, int(port), **sizes)
+        joined = [a.join_refit_group.remote(rank=i, timeout_s=60, **group) for i, a in enumerate(trainer.actors)]
+        get([*joined, *generation.init_collective(ip, int(port), **sizes)], 90)
+        generation.prepare_refit_info(None)
+        generation.suspend_for_refit()
+        received = generation.update_weights_from_collective(60, version=run.group.version)
+        get([*received, *(a.send_weights.remote(run.group.version, 60) for a in trainer.actors)], 90)
+        generation.resume_after_refit()
+    _assert_one_version(run, [0, 1])
+    assert generation.live_cells == [0, 1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--refit-transport broadcast",
+        "--refit-transport disk",
+        "--colocate --num-trainer-cells 1 --context-parallel-size 2 --rollout-tensor-model-parallel-size 2",
+    ],
+    ids=["broadcast", "disk", "colocated with another layout"],
+)
+def test_the_main_job_with_every_transport(tmp_path: Path, options: str) -> None:
+    """Two rollouts; the audit compares the checksums of all cells at every version."""
+    from job_support import run
+
+    from trainer_hooks.audit import audit
+    from trainer_hooks.log import read_events
+
+    run(tmp_path, *options.split(), "--num-rollout", "2", "--warmup-steps", "5", "--check-weights")
+    events = read_events(tmp_path / "events.jsonl")
+    report = audit(events)
+    assert report.problems == []
+    versions = {event["version"] for event in events if event.kind == "weights" and event["side"] == "rollout"}
+    assert len(versions) == 3

@@ -1,0 +1,95 @@
+"""What the tests of addresses run in processes of their own, which import little: servers with a name, on held ports."""
+
+from __future__ import annotations
+
+import http.server
+import socket
+import subprocess
+import sys
+import threading
+import urllib.request
+from contextlib import closing
+
+from dist_utils import die_with_parent
+
+from megatron_rollout.distributed.ports import HeldPort, base_url, bind_socket
+
+
+class NamedServer(http.server.ThreadingHTTPServer):
+    """Answers everything with a name, on a bound socket that it is given."""
+
+    def __init__(self, sock: socket.socket, name: str) -> None:
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                self.send_response(200)
+                self.end_headers()
+                self.wfile.write(name.encode())
+
+            def log_message(self, format: str, *args: object) -> None:
+                pass
+
+        super().__init__(sock.getsockname()[:2], Handler, bind_and_activate=False)
+        self.socket.close()
+        self.socket = sock
+        self.server_activate()
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+
+def get(url: str, timeout: float = 10) -> str:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    return str(opener.open(url, timeout=timeout).read(), "utf-8")
+
+
+def refused(host: str, port: int) -> bool:
+    """Whether a client is refused at once, as opposed to accepted or left hanging."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as client:
+        client.settimeout(5)
+        try:
+            client.connect((host, port))
+        except ConnectionRefusedError:
+            return True
+    return False
+
+
+def run_of_eight(name: str, parent: int) -> None:
+    """A run: hold 8 ports, say which, and on request serve on all of them until it is killed."""
+    die_with_parent(parent)
+    held = [HeldPort("127.0.0.1") for _ in range(8)]
+    print(*(port.port for port in held), flush=True)
+    sys.stdin.readline()
+    for i, port in enumerate(held):
+        NamedServer(bind_socket("127.0.0.1", port.port, reserved=True), f"{name}-{i}")
+    print("serving", flush=True)
+    sys.stdin.readline()
+
+
+def far_node(host: str, port: int) -> None:
+    """On the second node: hold the port that the first node holds as well, then serve on it."""
+    held = HeldPort(host, port)
+    print("held", flush=True)
+    sys.stdin.readline()
+    NamedServer(bind_socket(host, held.port, reserved=True), "far")
+    print("serving", flush=True)
+    sys.stdin.readline()
+
+
+def near_node(near: str, far: str, far_pid: int) -> None:
+    """On the first node: the same port number on both, refused while held, told apart when served."""
+    with closing(HeldPort(near)) as held:
+        code = f"import address_nodes as t; t.far_node({far!r}, {held.port})"
+        command = ["nsenter", "-t", str(far_pid), "-n", sys.executable, "-c", code]
+        other = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert other.stdin and other.stdout
+        try:
+            assert other.stdout.readline() == "held\n"
+            assert refused(near, held.port) and refused(far, held.port)
+            urls = [base_url(near, held.port, "/v1"), base_url(far, held.port, "/v1")]
+            print("go", file=other.stdin, flush=True)
+            assert other.stdout.readline() == "serving\n"
+            assert refused(near, held.port)
+            NamedServer(bind_socket(near, held.port, reserved=True), "near")
+            assert [get(url) for url in urls] == ["near", "far"]
+        finally:
+            other.kill()
+            other.wait(timeout=10)
+    print(*urls, "told apart")

@@ -1,0 +1,354 @@
+"""Runs test functions on several gloo ranks, each a process of its own, and never leaves one behind.
+
+`run_ranks(fn, world, *args)` is the usual way in; `RankPool` keeps the processes for several functions. Functions must be
+module-level and are called as `fn(rank, world, *args)` inside an initialised default process group. All processes are
+forked by one server (`fork_context`) that has imported torch and megatron-core, which would cost each of them ten
+seconds of a core; it holds no thread and no group.
+
+How leaks and hangs are ruled out: every run has a deadline; children get SIGKILL from the kernel when the server dies,
+which ends with the test process; each is the leader of its own process group, so what it starts is killed with it; ranks
+meet through a file, not through a port that somebody else may take; at the deadline the stack of every rank that still
+runs is in the error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import faulthandler
+import multiprocessing
+import os
+import pickle
+import secrets
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from ipaddress import ip_address
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+DEFAULT_TIMEOUT_S = 280.0  # the first process imports torch and megatron-core, on a machine that may be busy
+#: After one rank has failed, how long the others get to say why they failed too (theirs may be the clearer error).
+GRACE_S = 2.0
+_PR_SET_PDEATHSIG = 1
+
+
+class RankError(RuntimeError):
+    """A rank raised, died or missed the deadline. The message holds every traceback that could be had."""
+
+
+def fork_context() -> Any:
+    """The multiprocessing context of the server that forks test processes."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["preloaded"])
+    return context
+
+
+def find_free_port() -> int:
+    """A TCP port that was free on 127.0.0.1 a moment ago, of those that the kernel gives to nobody by itself. Prefer
+    `loopback_listener`, which cannot lose the race."""
+    while True:
+        port = 20_000 + secrets.randbelow(12_000)  # not `random`: tests seed it
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+
+
+def loopback_listener() -> socket.socket:
+    """A socket listening on a free port of 127.0.0.1; the port is ours until the socket is closed."""
+    listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    listener.bind(("127.0.0.1", 0))
+    listener.listen()
+    return listener
+
+
+def loopback_store(timeout_s: float = 30.0) -> Any:
+    """A `torch.distributed.TCPStore` served by this process on 127.0.0.1 only; clients use its `.port`."""
+    from torch.distributed import TCPStore
+
+    listener = loopback_listener()
+    port = listener.getsockname()[1]
+    # The store owns the descriptor from here on, so Python must not close it too.
+    return TCPStore(
+        "127.0.0.1",
+        port,
+        is_master=True,
+        wait_for_workers=False,
+        timeout=timedelta(seconds=timeout_s),
+        master_listen_fd=listener.detach(),
+        use_libuv=True,
+    )
+
+
+def die_with_parent(parent_pid: int) -> None:
+    """Asks the kernel to SIGKILL this process when its parent ends, however that happens (Linux)."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
+        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
+    if os.getppid() != parent_pid:  # it ended before the request was in place
+        os._exit(1)
+
+
+class RankPool:
+    """`world` processes that form one world (of `backend`) and run functions one after another.
+
+    Use it as a context manager. A failure ends the processes, because ranks that may hang in a collective are of no use; the
+    next `run` starts others.
+    """
+
+    def __init__(
+        self,
+        world: int,
+        *,
+        timeout: float = DEFAULT_TIMEOUT_S,
+        env: dict[str, str] | None = None,
+        backend: str = "gloo",
+    ) -> None:
+        if world < 1:
+            raise ValueError(f"world must be >= 1, got {world}")
+        self.world = world
+        self._timeout, self._env, self._backend = timeout, env or {}, backend
+        self._processes: list[Any] = []
+        self._pipes: list[Connection] = []
+        self._start()
+
+    def _start(self) -> None:
+        self._directory = Path(tempfile.mkdtemp(prefix="ranks-"))
+        # a process that was forked cannot use CUDA if its parent has looked at it
+        context = fork_context() if self._backend == "gloo" else multiprocessing.get_context("spawn")
+        try:
+            for rank in range(self.world):
+                ours, theirs = context.Pipe()
+                process = context.Process(
+                    target=_serve,
+                    args=(rank, self.world, theirs, str(self._directory), self._timeout, self._env, self._backend),
+                )
+                process.start()
+                theirs.close()
+                self._processes.append(process)
+                self._pipes.append(ours)
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def pids(self) -> list[int]:
+        return [process.pid for process in self._processes]
+
+    def run(self, fn: Callable[..., Any], *args: Any, timeout: float | None = None) -> list[Any]:
+        """`fn(rank, world, *args)` on every rank; returns the results in rank order.
+
+        Arguments and results travel by plain pickle, so tensors are copied and outlive the process that made them.
+
+        Raises:
+            RankError: a rank raised, died without a word, or was not done after `timeout` seconds.
+        """
+        if not self._processes:
+            self._start()
+        try:
+            job = pickle.dumps((fn, args))
+        except (pickle.PicklingError, AttributeError) as cause:
+            raise ValueError(f"{fn!r} and its arguments must pickle (module-level function?): {cause}") from cause
+        limit = self._timeout if timeout is None else timeout
+        deadline = time.monotonic() + limit
+        for pipe in self._pipes:
+            try:
+                pipe.send_bytes(job)
+            except (BrokenPipeError, ConnectionResetError):
+                continue  # it is dead; _collect says how
+        results, errors = self._collect(deadline)
+        missing = [rank for rank in range(self.world) if rank not in results and rank not in errors]
+        if not errors and not missing:
+            return [results[rank] for rank in range(self.world)]
+        report = [f"rank {rank} of {self.world}: {text}" for rank, text in sorted(errors.items())]
+        for rank in missing:
+            late = "had not finished when another rank failed" if errors else f"was not done after {limit:g} s"
+            report.append(f"rank {rank} of {self.world} {late}; it was at\n{self._stack(rank)}")
+        self.close()
+        raise RankError("\n".join(report))
+
+    def close(self) -> None:
+        """Kills every rank and what it started, reaps it, and removes the rendezvous file. Safe to call again."""
+        for process in self._processes:
+            _kill_group(process.pid)
+        for process in self._processes:
+            process.join(timeout=10)
+            process.close()
+        for pipe in self._pipes:
+            pipe.close()
+        self._processes, self._pipes = [], []
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def __enter__(self) -> RankPool:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self.close()
+
+    def _collect(self, deadline: float) -> tuple[dict[int, Any], dict[int, str]]:
+        results: dict[int, Any] = {}
+        errors: dict[int, str] = {}
+        waiting = dict(enumerate(self._pipes))
+        while waiting and (left := deadline - time.monotonic()) > 0:
+            ready = wait(list(waiting.values()), timeout=left)
+            for rank in [rank for rank, pipe in waiting.items() if pipe in ready]:
+                pipe = waiting.pop(rank)
+                try:
+                    kind, value = pickle.loads(pipe.recv_bytes())
+                except (EOFError, ConnectionResetError):
+                    self._processes[rank].join(timeout=5)
+                    code = self._processes[rank].exitcode
+                    kind, value = "error", f"died with exit code {code} before it returned"
+                (results if kind == "result" else errors)[rank] = value
+            if errors:
+                deadline = min(deadline, time.monotonic() + GRACE_S)
+        return results, errors
+
+    def _stack(self, rank: int) -> str:
+        path = self._directory / f"stack-{rank}"
+        pid = self._processes[rank].pid
+        try:
+            os.kill(pid, signal.SIGUSR1)
+        except ProcessLookupError:
+            return "(already gone)"
+        until, text = time.monotonic() + 10, ""
+        while time.monotonic() < until and path.exists():
+            time.sleep(0.1)
+            before, text = text, path.read_text()
+            if text and text == before:  # it is written line by line
+                return text
+        return text or "(no stack: it had not started yet)"
+
+
+def run_ranks(
+    fn: Callable[..., Any],
+    world: int,
+    *args: Any,
+    timeout: float = DEFAULT_TIMEOUT_S,
+    env: dict[str, str] | None = None,
+) -> list[Any]:
+    """Runs `fn(rank, world, *args)` on `world` fresh gloo ranks and returns the results in rank order.
+
+    `timeout` (seconds) covers everything, the start of the processes included. See `RankPool.run` for the errors.
+    """
+    with RankPool(world, timeout=timeout, env=env) as pool:
+        return pool.run(fn, *args)
+
+
+def wait_for[T](what: Callable[[], T], seconds: float = 120.0) -> T:
+    """What `what` returns as soon as it is true. `seconds` are for the busiest machine: only what fails takes them."""
+    until, pause = time.monotonic() + seconds, 0.002
+    while not (found := what()):
+        assert time.monotonic() < until, f"it did not happen within {seconds:g} s"
+        time.sleep(pause)
+        pause = min(1.2 * pause, 0.1)
+    return found
+
+
+def kill_and_reap(pids: Sequence[int], timeout: float = 10.0) -> None:
+    """SIGKILLs processes (and their groups) that a test started outside a pool and waits until they are gone."""
+    for pid in pids:
+        _kill_group(pid)
+    until = time.monotonic() + timeout
+    for pid in pids:
+        while alive(pid):
+            if time.monotonic() > until:
+                raise TimeoutError(f"process {pid} is still there {timeout:g} s after SIGKILL")
+            time.sleep(0.02)
+
+
+def _kill_group(pid: int) -> None:
+    for kill in (os.killpg, os.kill):  # the group may not exist yet if the child has not come that far
+        try:
+            kill(pid, signal.SIGKILL)
+        except (ProcessLookupError, PermissionError):
+            continue
+
+
+def alive(pid: int) -> bool:
+    """Whether a process runs; one that has ended and was not reaped does not."""
+    try:
+        return os.waitpid(pid, os.WNOHANG)[0] != pid
+    except ChildProcessError:
+        pass  # not our child, so not ours to reap: only look
+    try:
+        status = Path(f"/proc/{pid}/stat").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return status.rsplit(")", 1)[1].split()[0] not in ("Z", "X")
+
+
+def _serve(
+    rank: int,
+    world: int,
+    pipe: Connection,
+    directory: str,
+    timeout: float,
+    env: dict[str, str],
+    backend: str,
+) -> None:
+    os.setpgid(0, 0)
+    die_with_parent(os.getppid())
+    # Kept open as long as the process: faulthandler writes to it from the signal handler.
+    stack = open(os.path.join(directory, f"stack-{rank}"), "w")  # noqa: SIM115
+    faulthandler.register(signal.SIGUSR1, file=stack, all_threads=True)
+    os.environ.update(
+        {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "RANK": str(rank), "WORLD_SIZE": str(world)}
+        | {"LOCAL_RANK": str(rank)}
+        | env
+    )
+    import torch
+    import torch.distributed as dist
+    from torch.distributed import distributed_c10d
+
+    from megatron_rollout.patches.gloo import SharedGloo
+
+    torch.set_num_threads(1)
+    store = dist.FileStore(os.path.join(directory, "store"), world)
+    code = 0
+    try:
+        distributed_c10d.ProcessGroupGloo = SharedGloo  # as in a cell
+        dist.init_process_group(backend, store=store, rank=rank, world_size=world, timeout=timedelta(seconds=timeout))
+        while True:
+            try:
+                fn, args = pickle.loads(pipe.recv_bytes())
+            except EOFError:
+                break
+            pipe.send_bytes(pickle.dumps(("result", fn(rank, world, *args))))
+    except BaseException:
+        code = 1
+        pipe.send_bytes(pickle.dumps(("error", traceback.format_exc())))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # No clean-up of process groups: a peer may be gone, and their destructors would wait for it.
+    os._exit(code)
+
+
+def listeners(pid: int) -> set[tuple[str, int]]:
+    """(address, port) of every TCP socket that the process listens on, from /proc."""
+    inodes = set()
+    for entry in os.scandir(f"/proc/{pid}/fd"):
+        try:
+            target = os.readlink(entry.path)
+        except OSError:
+            continue
+        if target.startswith("socket:["):
+            inodes.add(target[8:-1])
+    found = set()
+    for table in ("tcp", "tcp6"):
+        for line in Path(f"/proc/{pid}/net/{table}").read_text().splitlines()[1:]:
+            fields = line.split()
+            if fields[3] == "0A" and fields[9] in inodes:
+                words, port = fields[1].split(":")
+                octets = b"".join(bytes.fromhex(words[i : i + 8])[::-1] for i in range(0, len(words), 8))
+                address = ip_address(octets)
+                found.add((str(getattr(address, "ipv4_mapped", None) or address), int(port, 16)))
+    return found

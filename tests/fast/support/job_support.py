@@ -1,0 +1,77 @@
+"""Run the built-in trainer as a subprocess."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+DEADLINE_S = 900.0
+#: With more heartbeats to miss: a busy machine must not be taken for a stopped process.
+_COMMAND = [sys.executable, "-m", "trainer_hooks.trainer", "--rollout-backend", "megatron", "--heartbeat-misses", "60"]
+
+
+def run(output: Path, *options: str, modules: Path | None = None) -> list[dict[str, Any]]:
+    """Run the trainer to its end and return the lines of metrics.jsonl. modules: where the user's own code is."""
+    text, status = run_to_end(output, *options, modules=modules)
+    assert status == 0, text
+    return metrics_of(output)
+
+
+def metrics_of(output: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (output / "metrics.jsonl").read_text().splitlines()]
+
+
+def run_to_end(output: Path, *options: str, modules: Path | None = None) -> tuple[str, int]:
+    """(what it printed, exit status); nothing of it may be left."""
+    command = [*_COMMAND, "--output-dir", str(output), *options]
+    path = os.pathsep.join(p for p in (str(modules or ""), os.environ.get("PYTHONPATH", "")) if p)
+    process = subprocess.Popen(
+        command,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+        env={**os.environ, "PYTHONPATH": path},
+    )
+    try:
+        text, _ = process.communicate(timeout=DEADLINE_S)
+    except subprocess.TimeoutExpired:
+        text = "(deadline)"
+        pytest.fail(f"the run did not end within {DEADLINE_S} s")
+    finally:
+        _end(process)
+    assert not _left_behind(output), "the run left processes behind"
+    return text, process.returncode
+
+
+def _end(process: subprocess.Popen[str]) -> None:
+    if process.poll() is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait(10)
+
+
+def _left_behind(output: Path) -> list[int]:
+    """Processes that still have this run's output directory on their command line."""
+    found = []
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit() and int(entry.name) != os.getpid():
+            try:
+                if str(output).encode() in (entry / "cmdline").read_bytes():
+                    found.append(int(entry.name))
+            except OSError:  # it has ended meanwhile
+                continue
+    return found
+
+
+def learned(metrics: list[dict[str, Any]]) -> bool:
+    """The check of the main job: held-out reward at the end against before the first step."""
+    evaluations = [m["eval/reward"] for m in metrics if "eval/reward" in m]
+    before, after = evaluations[0], evaluations[-1]
+    return before >= 0.02 and after >= max(2 * before, before + 0.2)

@@ -1,0 +1,240 @@
+"""What the refit tests run inside ranks: both ends of a transfer, models whose weights can be told apart.
+
+Sources and destinations are ranks of different pools, so that each side has a world of its own, as in a run.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from dist_utils import RankPool
+
+#: What one side gets to end by itself when the other one has failed.
+GRACE_S = 20.0
+
+
+@dataclass(frozen=True)
+class Layout:
+    """tp, pp, cp of one side. replicas: data-parallel ones inside a trainer cell, or as many rollout cells (which share
+    a world in these tests)."""
+
+    tp: int = 1
+    pp: int = 1
+    cp: int = 1
+    replicas: int = 1
+
+    @property
+    def world(self) -> int:
+        return self.tp * self.pp * self.cp * self.replicas
+
+    def __str__(self) -> str:
+        parts = {"tp": self.tp, "pp": self.pp, "cp": self.cp, "x": self.replicas}
+        return "".join(f"{name}{n}" for name, n in parts.items() if n > 1) or "tp1"
+
+
+@dataclass(frozen=True)
+class Job:
+    """One refit between two pools: the store, and how many ranks each side has. options: of the transport."""
+
+    store_port: int
+    name: str
+    sources: int
+    destinations: int
+    transport: str = "reshard"
+    timeout_s: float = 200.0
+    options: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def common(self) -> dict[str, Any]:
+        """What every member gets, as the driver says it."""
+        return dict(
+            host="127.0.0.1",
+            port=self.store_port,
+            name=self.name,
+            world_size=self.sources + self.destinations,
+            source_ranks=self.sources,
+            timeout_s=self.timeout_s,
+            **self.options,
+        )
+
+
+class Sender:
+    """The trainer side of a job, as `TrainerWorker` drives it. shard: a `TrainerRank` or a `BareShard`."""
+
+    def __init__(self, job: Job, rank: int, shard: Any) -> None:
+        from megatron_rollout.refit.transports import RefitMember
+
+        self.member = RefitMember()
+        self.member.join({**job.common, "rank": rank}, transport=job.transport, source=shard)
+
+    def send(self, version: int, within_s: float | None = None) -> None:
+        self.member.prepare(version, within_s)
+        self.member.move()
+
+
+def moved_bytes(member: Any) -> tuple[int, int]:
+    """What this rank sent to others in its last reshard, and what it received."""
+    sent = received = 0
+    for (sender, receiver), size in getattr(member.joined, "moved", {}).items():
+        sent += size * (sender == member.joined.link.rank != receiver)
+        received += size * (receiver == member.joined.link.rank != sender)
+    return sent, received
+
+
+def join_as_destination(job: Job, rollout: Any) -> None:
+    """`rollout` (a `RolloutRank`) joins. Cells that share one world have its ranks in their process groups, too."""
+    import torch.distributed as dist
+
+    arguments = {**job.common, "rank": job.sources + dist.get_rank()}
+    rollout.refit_member.join(arguments, transport=job.transport, destination=rollout)
+
+
+def on_both(
+    sources: RankPool, source: Callable[..., Any], destinations: RankPool, destination: Callable[..., Any], *args: Any
+) -> tuple[list[Any], list[Any]]:
+    """Run a function on the ranks of each pool at the same time; what each side returned, in rank order.
+
+    Raises what the first side to fail raised.
+    """
+    results: dict[str, Any] = {}
+
+    def run(side: str, pool: RankPool, fn: Callable[..., Any]) -> None:
+        try:
+            results[side] = pool.run(fn, *args)
+        except BaseException as error:  # raised in the test's own thread below
+            results[side] = error
+            failed.set()
+
+    failed = threading.Event()
+    threads = [
+        threading.Thread(target=run, args=("source", sources, source)),
+        threading.Thread(target=run, args=("destination", destinations, destination)),
+    ]
+    for thread in threads:
+        thread.start()
+    while any(thread.is_alive() for thread in threads):
+        if failed.wait(0.1):  # nobody is left whom the other side could wait for
+            for thread in threads:
+                thread.join(GRACE_S)
+            sources.close()
+            destinations.close()
+            break
+    for thread in threads:
+        thread.join()
+    for outcome in results.values():  # in the order in which they ended
+        if isinstance(outcome, BaseException):
+            raise outcome
+    return results["source"], results["destination"]
+
+
+@dataclass
+class BareShard:
+    """A model without engine or optimizer, as transports see one."""
+
+    model: Any
+    weight_map: Any
+    groups: Any
+
+
+def checksums(shard: Any, dtype: str | None = None) -> dict[str, str]:
+    """By Hugging Face name, from all ranks of the cell; of the weights converted to `dtype`."""
+    import torch
+
+    from megatron_rollout.refit.checksums import hf_checksums
+
+    return hf_checksums(shard, getattr(torch, dtype) if dtype else None)
+
+
+def shard_of(checkpoint: str, layout: Layout, dtype: str = "float32", factor: float = 1.0) -> BareShard:
+    """This rank's part of the checkpoint's model, its weights times `factor`."""
+    import torch
+    from megatron.core.process_groups_config import ProcessGroupCollection
+    from megatron_ranks import use_layout
+
+    from megatron_rollout.model.build import build_model, transformer_config
+    from megatron_rollout.model.hf_config import read_architecture
+    from megatron_rollout.model.weights import WeightMap
+
+    use_layout(layout.tp, layout.pp, layout.cp)
+    groups = ProcessGroupCollection.use_mpu_process_groups()
+    architecture = read_architecture(checkpoint)
+    config = transformer_config(architecture, tp=layout.tp, pp=layout.pp, cp=layout.cp, dtype=getattr(torch, dtype))
+    model = build_model(architecture, config, max_sequence_length=128, pg_collection=groups)
+    shard = BareShard(model, WeightMap.of(architecture, config, groups), groups)
+    load_scaled(shard, checkpoint, factor)
+    return shard
+
+
+def load_scaled(shard: Any, checkpoint: str, factor: float) -> None:
+    """The checkpoint's weights times `factor`: the same whatever the layout."""
+    import torch
+
+    from megatron_rollout.model.weights import load_hf
+
+    load_hf(shard.model, shard.weight_map, checkpoint)
+    with torch.no_grad():
+        for parameter in shard.model.parameters():
+            parameter.mul_(factor)
+
+
+def rollout_spec(checkpoint: str, layout: Layout, dtype: str = "float32", *, load: bool = False, **engine: Any) -> Any:
+    """A `RolloutSpec` for a tiny model."""
+    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.device import on_gpu
+    from megatron_rollout.types import RolloutSpec
+
+    options: dict[str, Any] = dict(max_sequence_length=128, max_requests=16, buffer_size_gb=0.02, dtype=dtype) | engine
+    config = EngineConfig.for_device("cuda" if on_gpu() else "cpu", **options)
+    return RolloutSpec(checkpoint, config, tp=layout.tp, pp=layout.pp, load_weights=load)
+
+
+def rollout_of(checkpoint: str, layout: Layout, dtype: str = "float32", *, load: bool = False, **engine: Any) -> Any:
+    """A `RolloutRank` in `layout`, without weights unless `load`."""
+    import torch
+    from megatron_ranks import use_layout
+
+    from megatron_rollout.distributed.parallel import second_layout
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+
+    use_layout(layout.tp, layout.pp)
+    spec = rollout_spec(checkpoint, layout, dtype, load=load, **engine)
+    torch.manual_seed(0)
+    if layout.replicas == 1:
+        return RolloutRank(spec)
+    groups = second_layout(tp=layout.tp, pp=layout.pp)
+    return RolloutRank(spec, pg_collection=groups, cell_group=groups.mp)
+
+
+def colocated_rollout(checkpoint: str, trainer: BareShard, case: Any) -> Any:
+    """A `RolloutRank` in the process of `trainer`, as `TrainerWorker` makes it."""
+    from megatron_rollout.distributed.parallel import second_layout
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+
+    spec = rollout_spec(checkpoint, case.destination, case.dtypes[1])
+    if case.shares_tensors:
+        return RolloutRank(spec, model=trainer.model, cell_group=trainer.groups.mp)
+    groups = second_layout(tp=case.destination.tp, pp=case.destination.pp)
+    return RolloutRank(spec, pg_collection=groups, cell_group=groups.mp, trainer=trainer)
+
+
+def save(shard: Any, directory: str, checkpoint: str, writes: bool = True) -> None:
+    """`shard`'s weights as a Hugging Face checkpoint. Collective over the cell."""
+    from megatron_rollout.model.weights import save_hf
+
+    save_hf(shard, directory, source=checkpoint, writes=writes)
+
+
+def greedy(rollout: Any, count: int = 4, tokens: int = 8) -> dict[str, Any]:
+    """Greedy outputs of a few prompts: {id: (tokens, logprobs)}."""
+    from megatron_ranks import drain
+    from tiny_models import random_prompts
+
+    from megatron_rollout.types import GenerationRequest, SamplingParams
+
+    for i, prompt in enumerate(random_prompts(count)):
+        params = SamplingParams(temperature=0, max_new_tokens=tokens)
+        rollout.engine.add(GenerationRequest(str(i), tuple(prompt), params))
+    return {k: (o.output_ids, o.logprobs) for k, o in drain(rollout.engine).items()}

@@ -1,0 +1,58 @@
+"""Batches and trainer ranks for tests of training steps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+def _batch(samples: int, *, per_token: bool) -> dict[str, Any]:
+    """A batch with uneven lengths, one empty response and one sample that is all masked."""
+    import random
+
+    from megatron_rollout.sharding import normalisation
+    from trainer_hooks.training.losses import loss_weights
+
+    rng = random.Random(3)
+    prompts = [rng.randint(2, 9) for _ in range(samples)]
+    responses = [rng.randint(1, 12) for _ in range(samples)]
+    responses[samples // 2] = 0
+    masks = [[1] * n for n in responses]
+    masks[-1] = [0] * responses[-1]
+    data: dict[str, Any] = {
+        "tokens": [[rng.randrange(120) for _ in range(p + r)] for p, r in zip(prompts, responses, strict=True)],
+        "response_lengths": responses,
+        "loss_masks": masks,
+        "advantages": [[(-1.0) ** i * (1 + i / 10)] * n for i, n in enumerate(responses)],
+        "log_probs": [[-3.0 - 0.1 * i] * n for i, n in enumerate(responses)],
+        "rollout_log_probs": [[-3.0] * n for n in responses],
+        "rollout_ids": list(range(samples)),
+        "sample_indices": list(range(samples)),
+    }
+    counts = normalisation(data)
+    weights = loss_weights(
+        masks,
+        calculate_per_token_loss=per_token,
+        global_tokens=counts.num_tokens,
+        global_rollouts=counts.num_rollouts,
+        rollout_mask_sums=counts.rollout_mask_sums,
+    )
+    return data | {"weights": [w.tolist() for w in weights]}
+
+
+def _trainer(checkpoint: str, *, tp: int = 1, pp: int = 1, cp: int = 1, **spec: Any) -> Any:
+    from megatron.core.inference.utils import InferenceMode
+    from megatron_ranks import use_layout
+
+    from trainer_hooks.training.group import OptimizerSpec, TrainSpec
+    from trainer_hooks.training.rank import TrainerRank
+
+    use_layout(tp, pp, cp)
+    InferenceMode.unset_active()  # an engine of an earlier test in this process may have left it on
+    options: dict[str, Any] = dict(temperature=0.7, optimizer=OptimizerSpec(lr=1e-3), max_sequence_length=128)
+    return TrainerRank(TrainSpec(checkpoint, tp=tp, pp=pp, cp=cp, **options | spec))
+
+
+def _whole_gradient(trainer: Any) -> Any:
+    import torch
+
+    return torch.cat([g.flatten().double() for g in trainer.gradients()])

@@ -1,0 +1,84 @@
+"""benchmarks/run_gpu.py: nothing of a step outlives it, and only what was seen to pass counts as passed."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
+sys.path.insert(0, str(BENCHMARKS))
+
+import run_gpu  # noqa: E402
+
+#: Starts a process in a session of its own, which hears no signal and loses its parent, and writes down what it is told.
+STEP = """
+import pathlib, subprocess, sys, time
+deaf = "import signal, time; [signal.signal(s, signal.SIG_IGN) for s in (2, 15)]; print(flush=True); time.sleep(600)"
+start = f"import subprocess, sys; p = subprocess.Popen([sys.executable, '-c', {deaf!r}], stdout=subprocess.PIPE,"
+start += " start_new_session=True); p.stdout.readline(); print(p.pid)"
+pid = subprocess.run([sys.executable, "-c", start], stdout=subprocess.PIPE, text=True).stdout
+out = pathlib.Path(sys.argv[1])
+(out / "pid").write_text(pid)
+try:
+    time.sleep(600)
+finally:
+    (out / "ended").touch()
+"""
+
+
+#: The step's time counts from when it has started what is to be ended.
+RUN = """
+import json, pathlib, run_gpu, subprocess, sys, time
+out = pathlib.Path(sys.argv[1])
+class Popen(subprocess.Popen):
+    def wait(self, timeout=None):
+        while not (out / "pid").exists():
+            time.sleep(0.01)
+        return super().wait(timeout)
+subprocess.Popen = Popen
+print(json.dumps(run_gpu.run(f"{out}/step.py {{out}}", 1.0, out, out / "log")))
+"""
+
+
+def test_a_step_out_of_time_ends_what_it_started(tmp_path: Path) -> None:
+    (tmp_path / "step.py").write_text(STEP)
+    command = [sys.executable, "-c", RUN, str(tmp_path)]
+    done = subprocess.run(command, cwd=BENCHMARKS, stdout=subprocess.PIPE, timeout=100, check=True)
+    assert json.loads(done.stdout)["status"] == "out of time"
+    assert (tmp_path / "ended").exists(), "it could not clean up"
+    with pytest.raises(ProcessLookupError):
+        os.kill(int((tmp_path / "pid").read_text()), 0)
+
+
+def test_only_what_passed_here_and_as_it_is_now_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ran: list[str] = []
+    status, machine = "passed", {"device": "1 x GPU"}
+
+    def run(command: str, *_: Any) -> dict[str, Any]:
+        ran.append(command)
+        return {"status": status, "seconds": 1.0, "result": ""}
+
+    def main(*options: str) -> tuple[int, list[str]]:
+        ran.clear()
+        monkeypatch.setattr(sys, "argv", ["run_gpu.py", "--output", str(tmp_path), *options])
+        return run_gpu.main(), list(ran)
+
+    monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "full", 9, "quick"),))
+    monkeypatch.setattr(run_gpu, "run", run)
+    monkeypatch.setattr(run_gpu, "_machine", lambda: machine)
+    assert main("--quick") == (0, ["quick"])
+    assert main("--budget", "1") == (1, []), "no time was left"
+    assert main() == (0, ["full"])
+    assert main() == (0, [])
+    machine, status = {"device": "2 x GPU"}, "partly skipped"
+    assert main() == (0, ["full"])
+    assert main() == (0, [])
+    status = "skipped"
+    assert main("--again", "a") == (1, ["full"])
+    assert main("--quick") == (0, ["quick"])

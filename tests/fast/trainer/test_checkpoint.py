@@ -1,0 +1,182 @@
+"""Checkpoints: written beside the training, whole or not at all, and never trusted unread. Cells are threads here."""
+
+from __future__ import annotations
+
+import argparse
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from megatron_rollout.fault_injection import InjectedFault, arm_fault
+from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
+from trainer_hooks.cells.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
+from trainer_hooks.trainer.data import Sample
+from trainer_hooks.trainer.options import parse_args
+
+
+def test_a_snapshot_is_the_state_as_it_was(tmp_path: Path) -> None:
+    flat = torch.arange(8.0)
+    state = {"a": flat[:4], "b": flat[4:].view(2, 2), "steps": 3, "empty": torch.empty(0)}
+    snapshot = Snapshot(state)
+    flat.zero_()  # the optimizer goes on
+    digest = snapshot.write(tmp_path / "rank.pt")
+    found = read_state(tmp_path / "rank.pt", digest)
+    assert found["a"].tolist() == [0, 1, 2, 3] and found["b"].tolist() == [[4, 5], [6, 7]] and found["steps"] == 3
+    assert found["a"].untyped_storage().data_ptr() == found["b"].untyped_storage().data_ptr(), "each storage once"
+    assert [p.name for p in tmp_path.iterdir()] == ["rank.pt"]
+
+
+def test_a_damaged_file_is_not_loaded(tmp_path: Path) -> None:
+    path = tmp_path / "rank.pt"
+    digest = Snapshot({"a": torch.arange(1000.0)}).write(path)
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+    with pytest.raises(CheckpointDamaged, match=r"rank\.pt has digest"):
+        read_state(path, digest)
+    path.unlink()
+    with pytest.raises(CheckpointDamaged, match="No such file"):
+        read_state(path, digest)
+
+
+class Group:
+    """Stands in for a train group: one cell of one rank, whose state is a number."""
+
+    def __init__(self, log: EventLog) -> None:
+        self.log, self.arbiter = log, Arbiter(log)
+        self.weight, self.version = torch.zeros(4), 0
+        self.alive = True
+        self.fast = threading.Event()
+        self.fast.set()
+
+    def begin_save(self, directory: str) -> Any:
+        snapshot = Snapshot({"weight": self.weight})
+
+        def digests() -> dict[str, str]:
+            assert self.fast.wait(30)
+            return {"rank-0.pt": snapshot.write(Path(directory) / "rank-0.pt")}
+
+        return digests
+
+    def restart_from(self, directory: str, digests: dict[str, str]) -> None:
+        if not self.alive:
+            raise NoLiveCells("no cell came back")
+        self.weight = read_state(Path(directory) / "rank-0.pt", digests["rank-0.pt"])["weight"]
+
+
+class Run:
+    """A loop that adds one to the weight each rollout."""
+
+    def __init__(self, directory: Path, **options: Any) -> None:
+        plain = dict(save=str(directory), load=None, output_dir=str(directory), save_interval=1, save_retain=2)
+        self.args = argparse.Namespace(
+            **{**vars(parse_args([])), **plain, "num_rollout": 9, "use_fault_tolerance": True, **options}
+        )
+        self.log = EventLog(directory / "events.jsonl")
+        self.group: Any = Group(self.log)
+        self.data = {"next": 0}
+        prompts: Any = SimpleNamespace(state_dict=lambda: dict(self.data), load_state_dict=self.data.update)
+        self.checkpoints = Checkpoints(self.args, "run", {"actor": self.group}, prompts)
+
+    @property
+    def restored(self) -> list[str]:
+        return [event["checkpoint"] for event in read_events(self.log.path) if event.kind == "restored"]
+
+    def rollout(self, rollout_id: int) -> None:
+        self.checkpoints.keep(rollout_id, [Sample(index=rollout_id)])
+        self.group.weight += 1
+        self.group.version = self.data["next"] = rollout_id + 1
+        self.group.arbiter.committed["actor"] = (rollout_id, 0)
+        self.checkpoints.maybe_save(rollout_id)
+
+    def written(self) -> None:
+        """What was begun has ended, well or not; the next rollout finds how."""
+        if (writing := self.checkpoints._writing) is not None:
+            writing.exception(30)
+
+    def names(self) -> list[int]:
+        return [int(p.name.split("-")[1]) for p in complete(Path(self.args.save))]
+
+
+def test_the_newest_are_kept_and_rollouts_from_the_oldest_of_them_on(tmp_path: Path) -> None:
+    run = Run(tmp_path, num_rollout=5)
+    for rollout_id in range(5):
+        run.rollout(rollout_id)
+        assert max(run.names(), default=-1) >= rollout_id - 1, "complete while the next rollout runs"
+    assert run.names() == [3, 4], "the last one's is complete before the run ends"
+    kept = [rollout_id for rollout_id in range(5) if run.checkpoints.kept(rollout_id)]
+    assert kept == [4], "should checkpoint 4 be damaged, rollout 4 need not be generated again"
+    assert not list(tmp_path.glob("*.partial"))
+
+
+def test_what_a_dead_driver_had_begun_is_cleared_away(tmp_path: Path) -> None:
+    (tmp_path / "rollout-0000003.partial" / "actor").mkdir(parents=True)
+    Run(tmp_path)
+    assert not list(tmp_path.glob("*.partial"))
+
+
+def test_a_slow_one_does_not_hold_up_the_run(tmp_path: Path) -> None:
+    run = Run(tmp_path, save_interval=2)
+    run.group.fast.clear()
+    run.rollout(0)
+    run.rollout(1)
+    run.rollout(2)
+    assert run.names() == []
+    threading.Timer(0.5, run.group.fast.set).start()
+    run.rollout(3)  # the next one is due: the one before is waited for
+    assert run.names() == [1]
+
+
+def test_one_that_is_damaged_is_left_out(tmp_path: Path) -> None:
+    run = Run(tmp_path, num_rollout=3)
+    for rollout_id in range(3):
+        run.rollout(rollout_id)
+    file = tmp_path / "rollout-0000002" / "actor" / "rank-0.pt"
+    file.write_bytes(file.read_bytes()[:-100])
+    assert run.checkpoints.recover(NoLiveCells("all dead")) == 2
+    assert run.group.weight.tolist() == [2.0] * 4 and run.data["next"] == 2 and run.restored == ["rollout-0000001"]
+    run.log.close()
+    again = Run(tmp_path, load=str(tmp_path))
+    assert again.checkpoints.resume() == 2 and again.group.weight.tolist() == [2.0] * 4
+
+
+def test_one_that_fails_is_made_up_for_and_the_third_in_a_row_ends_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("megatron_rollout.fault_injection._armed", {})  # the last one stays armed
+    run = Run(tmp_path, save_interval=4)
+    for rollout_id in range(3):
+        run.rollout(rollout_id)
+    arm_fault("checkpoint", "exception")
+    run.rollout(3)
+    run.written()
+    run.rollout(4)  # finds that it failed
+    run.written()
+    run.rollout(5)
+    assert run.names() == [4]
+    failed = [e for e in read_events(tmp_path / "events.jsonl") if e.kind == "checkpoint_failed"]
+    assert [(e["checkpoint"], "InjectedFault" in e["cause"]) for e in failed] == [("rollout-0000003", True)]
+    with pytest.raises(InjectedFault):
+        for rollout_id in range(7, 20):
+            arm_fault("checkpoint", "exception")
+            run.rollout(rollout_id)
+            run.written()
+
+
+def test_without_a_way_back_the_message_has_the_command_that_goes_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.argv", ["trainer", "--rollout-backend", "megatron", "--load", "old", "--seed", "3"])
+    run = Run(tmp_path)
+    with pytest.raises(RunLost, match=r"there is no checkpoint .*megatron --seed 3$"):
+        run.checkpoints.recover(NoLiveCells("all dead"))
+    run.rollout(0)
+    run.group.alive = False
+    with pytest.raises(RunLost, match=rf"no cell came back; go on with: .*--seed 3 --load {tmp_path}$"):
+        run.checkpoints.recover(NoLiveCells("all dead"))

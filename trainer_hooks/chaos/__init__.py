@@ -1,0 +1,1 @@
+"""Chaos tests, which inject faults into real training runs and verify the recovery."""

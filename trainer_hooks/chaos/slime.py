@@ -1,0 +1,207 @@
+"""`python -m trainer_hooks.chaos --host slime`: the same failures in slime's own, unmodified `train.py`, without GPUs.
+
+Rollout cells generate and get every version of the weights, but what is trained are samples made by hand: so every run can
+be compared with one rank that trains them undisturbed. What starts slime is in the project's `tests/hosts`.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, SoakResult, TrainerRun, Trial, Verdict, survived
+from trainer_hooks.faults import Fault
+from trainer_hooks.log import Event, read_events
+
+_LAB = Path(__file__).parents[2] / "tests" / "hosts"
+#: Of a weight to the undisturbed rank's; and how far a run must move some weight at least, else it proves nothing.
+DISTANCE, MOVED = 1e-5, 2e-3
+
+_RUN = """--use-fault-tolerance --rollout-health-check-interval 1
+    --rollout-health-check-first-wait 0 --rollout-health-check-timeout 20
+    --enable-fault-injection --max-cell-restarts 20 --heartbeat-misses 40"""
+
+#: Both sides in turn, at moments of generation, step and weight update; every third rollout of a soak.
+_SOAK = (
+    "before_vote:SIGKILL:trainer:0",
+    "generate:SIGKILL:rollout:1",
+    "refit:SIGKILL:trainer:1",
+    "refit:SIGKILL:rollout:0",
+    "after_step:SIGKILL:trainer:0",
+)
+_SOAK_EVERY = 3
+#: What a process that lives all the time may grow by from the first third of a soak to its end.
+_GROWTH = 0.05
+
+
+@dataclass(frozen=True)
+class Slime:
+    """root: a checkout. python: of an environment that it runs in, made by tests/hosts/make_env.sh."""
+
+    root: Path
+    python: str
+
+    @staticmethod
+    def find(root: str | None, python: str | None) -> Slime:
+        """By option or by variable. Raises SystemExit with everything that is missing."""
+        root, python = root or os.environ.get("SLIME_ROOT"), python or os.environ.get("SLIME_PYTHON")
+        problems = []
+        if root is None or not (Path(root) / "train.py").is_file():
+            problems.append(f"--host-root or $SLIME_ROOT must be a checkout of slime (now {root}: it has no train.py)")
+        probe = "import importlib.util as u; assert u.find_spec('sglang') and u.find_spec('megatron.training')"
+        found = shutil.which(str(python))
+        if found is None or subprocess.run([found, "-c", probe], capture_output=True).returncode:
+            problems.append(
+                f"--host-python or $SLIME_PYTHON must be the Python of an environment for slime (now {python}): "
+                f"tests/hosts/make_env.sh slime DIRECTORY CHECKOUT makes one"
+            )
+        if not _LAB.is_dir():
+            problems.append(f"{_LAB} is missing: run this from a checkout of the project")
+        if problems:
+            raise SystemExit("\n".join(f"error: {problem}" for problem in problems))
+        return Slime(Path(str(root)).resolve(), os.path.abspath(str(found)))
+
+    def start(self, job: Path, output: Path, options: Sequence[str]) -> TrainerRun:
+        """tests/hosts/train_host.py with these options."""
+        paths = (_LAB, _LAB.parents[1] / "plugins", _LAB.parents[1])
+        environment = {
+            "PYTHONPATH": os.pathsep.join(map(str, paths)),
+            "GLOO_SOCKET_IFNAME": "lo",
+            "HF_HUB_OFFLINE": "1",
+            "OMP_NUM_THREADS": "1",
+        }
+        program = [self.python, str(_LAB / "train_host.py"), str(job), str(self.root)]
+        return TrainerRun(output, options, program, environment)
+
+
+class SlimeChaos(Chaos):
+    """slime: the host. The rest as `Chaos`."""
+
+    def __init__(self, slime: Slime, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.slime = slime
+        self._undisturbed: Path | None = None
+
+    def reference(self, setup: Setup) -> list[Event]:
+        """One rank trains the samples, once for all setups. There is no log: what counts are the weights that it saves."""
+        if self._undisturbed is None:
+            output = self._run([], self.longest + 1)
+            start, end = (weights(path) for path in (self.directory / "job" / "hf", output / f"weights-{self.longest}"))
+            if (moved := distance(start, end)) < MOVED:
+                raise SessionFailed(f"the run without failure proves nothing: its weights moved by {moved:.1e}")
+            self._undisturbed = output
+        return []
+
+    def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
+        options = [*_RUN.split(), *setup.options, "--rollout-python", sys.executable]
+        options += ["--rollout-function-path", "replayed.generate_rollout"]
+        options += [word for fault in faults for word in ("--inject-fault", fault)]
+        return read_events(self._run(options, rollouts) / "events.jsonl")
+
+    def _run(self, options: Sequence[str], rollouts: int) -> Path:
+        output = self._next_output()
+        saves = ["--save", str(output / "checkpoints"), "--save-hf", str(output / "weights-{rollout_id}")]
+        given = ["--num-rollout", str(rollouts), "--save-interval", "1", *saves, *options, *self.extra]
+        with self.slime.start(self.directory / "job", output, given) as run:
+            run.finish(self.deadline_s)
+        return output
+
+    def judge(self, trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
+        verdict = survived(trial, rollout, events)
+        if not verdict.held or self._undisturbed is None:  # without a reference the whole session has failed
+            return verdict
+        saved = self._output / f"weights-{rollout}"
+        if not saved.exists():
+            return replace(verdict, why=f"the weights of rollout {rollout} were not saved")
+        apart = distance(weights(saved), weights(self._undisturbed / saved.name))
+        return verdict if apart <= DISTANCE else replace(verdict, why=f"a weight is {apart:.1e} off")
+
+    def soak(self, rollouts: int) -> SoakResult:
+        """A long run that generates what it trains, with a kill every third rollout. Raises SessionFailed if it does not
+        end, or leaves something behind."""
+        kills = [f"{_SOAK[n % len(_SOAK)]}@{r}" for n, r in enumerate(range(1, rollouts - 1, _SOAK_EVERY))]
+        options = [*_RUN.split(), *Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
+        options += [
+            "--num-rollout",
+            str(rollouts),
+            *self.extra,
+            *(word for kill in kills for word in ("--inject-fault", kill)),
+        ]
+        output, began = self.directory / "soak", time.monotonic()
+        log = output / "events.jsonl"
+        memory: list[dict[int, int]] = [{}] * rollouts  # MB of each process, when so many rollouts had been trained
+        with self.slime.start(self.directory / "job", output, options) as run:
+            while run.process.poll() is None and time.monotonic() < began + self.deadline_s:
+                time.sleep(2.0)
+                done = _rollouts(read_events(log)) if log.exists() else 0
+                memory[done:] = [{pid: _resident_mb(pid) for pid in run.pids}] * (rollouts - done)
+            run.finish(max(1.0, began + self.deadline_s - time.monotonic()))
+        events = read_events(log)
+        problems = list(audit(events).problems)
+        trained, deaths = _rollouts(events), sum(e.kind == "cell_dead" for e in events)
+        if (trained, deaths) != (rollouts, len(kills)):
+            problems.append(f"{trained} of {rollouts} rollouts, {deaths} deaths after {len(kills)} kills")
+        early, late = memory[rollouts // 3], memory[-1]
+        lasting = early.keys() & late.keys()
+        before, after = (sum(sample[pid] for pid in lasting) for sample in (early, late))
+        if after > before * (1 + _GROWTH):
+            problems.append(f"the {len(lasting)} processes that live all the time grew from {before} to {after} MB")
+        seconds = round(time.monotonic() - began)
+        return problems, dict(rollouts=trained, kills=len(kills), memory_mb=[before, after], seconds=seconds)
+
+
+#: A cell that pushes weights dies, and one that trains.
+SERVER_TRIALS = [
+    Trial(Setup(2, "continue", "servers"), (Fault(moment, "SIGKILL", "trainer", 0),))
+    for moment in ("refit", "before_vote")
+]
+
+
+def host_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
+    """Those of `trials` that can be in slime, as trials there. An exception in slime's own save or in an engine's server is
+    slime's to deal with: it ends the run, or asks again. policy: of all; None: as it is."""
+
+    def exists(broken: Fault) -> bool:
+        own = broken.moment == "checkpoint" or broken.side == "rollout"
+        return broken.how == "SIGKILL" or not own
+
+    return [
+        replace(trial, setup=Setup(trial.setup.cells, policy or trial.setup.policy, "slime"))
+        for trial in trials
+        if trial.setup.kind == "plain" and all(map(exists, trial.breaks))
+    ]
+
+
+def weights(directory: Path) -> dict[str, Any]:
+    """Of a Hugging Face checkpoint, by name."""
+    from safetensors.torch import load_file
+
+    return {
+        name: tensor for path in sorted(directory.glob("*.safetensors")) for name, tensor in load_file(path).items()
+    }
+
+
+def distance(one: dict[str, Any], other: dict[str, Any]) -> float:
+    """Largest difference of a weight."""
+    return max(float((one[name].float() - other[name].float()).abs().max()) for name in one.keys() | other.keys())
+
+
+def _rollouts(events: Iterable[Event]) -> int:
+    """How many have been trained."""
+    return len({e["rollout_id"] for e in events if e.kind == "committed"})
+
+
+def _resident_mb(pid: int) -> int:
+    try:
+        pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    except (OSError, IndexError):
+        return 0
+    return pages * os.sysconf("SC_PAGE_SIZE") >> 20

@@ -1,0 +1,416 @@
+"""Which failures a chaos run tries, the runs that try them, and whether a trial held.
+
+A *trial* is one failure in a position: moment, kind, cell, number of cells, policy. A *session* is one run of the real
+trainer that goes through several trials, one a rollout, so that the processes are started once. With the policy `wait`
+every version of the weights must be bitwise that of the session's reference, the same run without failure; with
+`continue` the first step's gradient must be the reference's but for rounding.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from operator import attrgetter
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+from megatron_rollout.fault_injection import HOWS
+from megatron_rollout.process import end_with_parent
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.audit import audit
+from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
+from trainer_hooks.log import Event, read_events
+
+#: Trials of one run: each costs a restart, and the run must end within minutes.
+SESSION = 8
+
+#: Of a step that fewer cells redid, from the gradient of all, relative to its norm.
+GRADIENT_DISTANCE = 1e-5
+
+#: What a run can be like, as options of the trainer. "pairs": each trainer cell generates with its own weights.
+KINDS = {
+    "plain": "--num-rollout-cells 1",
+    "pairs": "--colocate",
+    "two ranks": "--num-rollout-cells 1 --trainer-cell-size 2 --use-distributed-optimizer",
+    "ppo": "--num-rollout-cells 1 --advantage-estimator ppo",
+    "slime": "--check-weights",  # in slime's own trainer
+    "servers": "--servers",  # there, with slime's own engine actors before rollout cells that run already
+}
+
+
+@dataclass(frozen=True, order=True)
+class Setup:
+    """What a session's run is started with. cells: trainer cells."""
+
+    cells: int
+    policy: str = "wait"
+    kind: str = "plain"
+
+    @property
+    def options(self) -> list[str]:
+        return ["--num-trainer-cells", str(self.cells), "--on-cell-failure", self.policy, *KINDS[self.kind].split()]
+
+    def __str__(self) -> str:
+        return f"{self.cells} cells, {self.policy}" + ("" if self.kind == "plain" else f", {self.kind}")
+
+
+@dataclass(frozen=True, order=True)
+class Trial:
+    """What is broken in one rollout. breaks: faults whose rollout is not chosen yet."""
+
+    setup: Setup
+    breaks: tuple[Fault, ...]
+
+    @property
+    def name(self) -> str:
+        kind = "" if self.setup.kind == "plain" else "/" + self.setup.kind.replace(" ", "-")
+        breaks = "+".join(str(fault).split("@")[0] for fault in self.breaks)
+        return f"{breaks}/{self.setup.cells}/{self.setup.policy}{kind}"
+
+    def faults(self, rollout: int) -> list[Fault]:
+        return [replace(fault, rollout=rollout) for fault in self.breaks]
+
+
+def quick_trials() -> list[Trial]:
+    """Eight that reach every part: detection, vote, decision, optimizer, exception, stopped process, both sides."""
+    return [
+        Trial(Setup(2), breaks)
+        for breaks in (
+            (Fault("before_vote", "SIGKILL", "trainer", 0),),  # before the first step of the run
+            (Fault("before_step", "SIGKILL", "trainer", 1),),  # after everybody voted to commit
+            (Fault("generate", "SIGKILL", "rollout", 0),),
+            (Fault("in_reduce", "SIGSTOP", "trainer", 1),),
+            (Fault("before_reduce", "exception", "trainer", 0),),
+            (Fault("refit", "SIGKILL", "trainer", 0), Fault("refit", "SIGKILL", "rollout", 0)),  # a pair at once
+            (Fault("checkpoint", "SIGKILL", "trainer", 0),),
+            (Fault("after_step", "SIGKILL", "trainer", 0), Fault("heal_destination", "SIGKILL", "trainer", 0)),
+        )
+    ]
+
+
+_POLICIES = ("wait", "continue")
+
+
+def all_trials() -> list[Trial]:
+    """Every combination that can exist: moment × kind of failure × cell 0 or the last × 2, 3, 4 cells × policy; and
+    the moments of a step and of generation in runs of other kinds."""
+    trials: list[Trial] = []
+    for setup in [Setup(n, policy) for n in (2, 3, 4) for policy in _POLICIES]:
+        last = setup.cells - 1
+        for how, cell in itertools.product(HOWS, (0, last)):
+            moments = STEP_MOMENTS if how == "exception" else (*DRIVER_MOMENTS, *STEP_MOMENTS)
+            trials += [Trial(setup, (Fault(moment, how, "trainer", cell),)) for moment in moments]
+            # who heals has to die first, at any moment
+            for moment, first in itertools.product(moments, ("SIGKILL", "SIGSTOP")):
+                if how == first or how == "exception":
+                    killed = Fault(moment, first, "trainer", cell)
+                    trials.append(Trial(setup, (killed, Fault("heal_destination", how, "trainer", cell))))
+                    if setup.cells > 2 or how == "exception":  # of two, the source is the last that holds the state
+                        trials.append(Trial(setup, (killed, Fault("heal_source", how, "trainer", cell))))
+        if setup.cells > 2:  # two trainer cells in one step
+            for first, second, how in itertools.product((*DRIVER_MOMENTS, *STEP_MOMENTS), STEP_MOMENTS, HOWS[:2]):
+                both = (Fault(first, how, "trainer", 0), Fault(second, "exception", "trainer", last))
+                trials.append(Trial(setup, both))
+        for how in HOWS:
+            # the first live cell writes, and refits the only rollout cell
+            trials += [Trial(setup, (Fault(moment, how, "trainer", 0),)) for moment in ("refit", "checkpoint")]
+            for moment, (other, at) in itertools.product(("generate", "refit"), itertools.product(HOWS, (0, last))):
+                rollout = Fault(moment, how, "rollout", 0)
+                trials.append(Trial(setup, (rollout,)))
+                # both sides in one iteration
+                late = ("backward", "before_vote", "after_step") if other == "exception" else ("idle", "before_step")
+                trials += [Trial(setup, (rollout, Fault(m, other, "trainer", at))) for m in late]
+    for policy, how, cell in itertools.product(_POLICIES, HOWS[:2], (0, 1)):
+        pairs = Setup(2, policy, "pairs")
+        trials += [Trial(pairs, (Fault(m, how, "rollout", cell),)) for m in ("generate", "refit_colocated")]
+        trials += [Trial(pairs, (Fault(m, how, "trainer", cell),)) for m in STEP_MOMENTS]
+    for how, cell, moment in itertools.product(HOWS, (0, 1), STEP_MOMENTS):
+        trials.append(Trial(Setup(2, "wait", "two ranks"), (Fault(moment, how, "trainer", cell),)))
+        trials += [Trial(Setup(2, "continue", "ppo"), (Fault(moment, how, s, cell),)) for s in ("trainer", "critic")]
+    return list(dict.fromkeys(trials))
+
+
+def covering(trials: Sequence[Trial], *, seed: int, most: int = 40) -> list[Trial]:
+    """At most `most` trials that together hold as many pairs of (moment, kind of failure, cell, cells, policy) as can
+    be, chosen greedily."""
+    shuffled = random.Random(seed).sample(trials, len(trials))
+    pairs = {trial: pairs_of(trial) for trial in shuffled}
+    missing = set().union(*pairs.values())
+    chosen: list[Trial] = []
+    while missing and len(chosen) < most:
+        chosen.append(max(shuffled, key=lambda trial: len(pairs[trial] & missing)))
+        missing -= pairs[chosen[-1]]
+    return chosen
+
+
+def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
+    setup = trial.setup
+    found: set[tuple[Any, Any]] = {(("kind", setup.kind), ("policy", setup.policy))}
+    for b in trial.breaks:
+        facts = {
+            "moment": (b.side == "rollout", b.moment),
+            "how": b.how,
+            "cell": min(b.cell, 1),
+            "cells": setup.cells,
+            "policy": setup.policy,
+        }
+        found |= set(itertools.combinations(facts.items(), 2))
+        found.add((("kind", setup.kind), ("side", b.side)))
+    return found
+
+
+def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
+    """Trials of one setup together, `SESSION` a run at most."""
+    by_setup = attrgetter("setup")
+    groups = itertools.groupby(sorted(trials, key=by_setup), by_setup)
+    return [(setup, run) for setup, group in groups for run in itertools.batched(group, SESSION)]
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """why: empty if the trial held. seconds: from the fault until the run noticed it."""
+
+    trial: Trial
+    why: str
+    seconds: float | None
+
+    @property
+    def held(self) -> bool:
+        return not self.why
+
+
+def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
+    """What the log of a session says about the trial of its rollout `rollout`. reference: the log of the same run
+    without failure."""
+    verdict = survived(trial, rollout, events)
+    if not verdict.held:
+        return verdict
+    if trial.setup.policy == "wait":
+        version = rollout + 2  # version 1 is the first refit, before rollout 0
+        found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
+        if found is None or found != expected:
+            return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
+    elif rollout == 0:  # later steps do not begin from equal weights: sums over fewer cells round otherwise
+        distance = relative_distance(_commits(events, 0)[0]["gradient"], _commits(reference, 0)[0]["gradient"])
+        if not distance <= GRADIENT_DISTANCE:
+            return replace(verdict, why=f"the gradient differs by {distance:.1e} of its norm")
+    return verdict
+
+
+def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
+    """Whether the trial's failures happened and were noticed, and its rollout was trained all the same."""
+    happened = {(event.kind, event.get("fault")): event for event in events}
+    seconds = 0.0
+    for fault in map(str, trial.faults(rollout)):
+        for kind, what in (("fault_injected", "injected"), ("fault_observed", "observed")):
+            if (kind, fault) not in happened:
+                return Verdict(trial, f"{fault} was not {what}", None)
+        seconds = max(seconds, happened["fault_observed", fault]["seconds"])
+    if not _commits(events, rollout):
+        return Verdict(trial, f"rollout {rollout} was not committed", seconds)
+    return Verdict(trial, "", seconds)
+
+
+def _commits(events: Iterable[Event], rollout: int) -> list[Event]:
+    """The policy's steps in that rollout."""
+    return [e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout)]
+
+
+def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
+    """Checksum of each version, the last one reported (a version after a restore counts)."""
+    return {e["version"]: e["checksum"] for e in events if e.kind == "weights" and e["model"] == "actor"}
+
+
+#: Seconds in which Ray's own processes end after the run.
+_GONE_S = 20.0
+_SHARED = "/dev/shm"
+
+
+#: What a soak finds: problems, none if the run ended as if nothing had happened to it; and figures.
+SoakResult = tuple[list[str], dict[str, Any]]
+
+
+class SessionFailed(RuntimeError):
+    """A run did not end with status 0, or left something behind; the message holds its last words."""
+
+
+#: The built-in trainer.
+BUILT_IN = (sys.executable, "-m", "trainer_hooks.trainer")
+
+
+class TrainerRun:
+    """output: directory of the run. options: of the trainer that `program` starts. environment: what is to be different in
+    its. Leaving the context ends the run if it goes on."""
+
+    def __init__(
+        self,
+        output: Path,
+        options: Sequence[str],
+        program: Sequence[str] = BUILT_IN,
+        environment: Mapping[str, str] = MappingProxyType({}),
+    ) -> None:
+        output.mkdir(parents=True, exist_ok=True)
+        self.output = output
+        self._not_ours = set(os.listdir(_SHARED))
+        # a replacement imports for 5 s with cached bytecode, three times as long without
+        variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
+        with open(output / "output.txt", "wb") as file:
+            self.process = subprocess.Popen(
+                [*program, "--output-dir", str(output), *options],
+                stdout=file,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,  # which every process of the run belongs to
+                preexec_fn=partial(end_with_parent, signal.SIGTERM),  # which ends its cells
+                env=variables,
+            )
+        self.shared_memory: set[str] = set()
+        self._all_pids = {self.process.pid}  # also of those that have ended
+        threading.Thread(target=self._watch_shared_memory, daemon=True).start()
+
+    def _watch_shared_memory(self) -> None:
+        """Other programs make such files, too, and whose one is can only be seen while its process lives."""
+        while process_stat(self.process.pid):
+            self._note_shared_memory()
+            time.sleep(1.0)
+
+    def _note_shared_memory(self) -> None:
+        self._all_pids.update(self.pids)
+        if new := set(os.listdir(_SHARED)) - self._not_ours - self.shared_memory:
+            for pid in list(self._all_pids):
+                self.shared_memory |= _owned_by(pid, new)
+
+    def finish(self, deadline_s: float) -> None:
+        """Wait for the end. Raises SessionFailed: late, another status than 0, or something was left behind."""
+        try:
+            status = self.process.wait(deadline_s)
+        except subprocess.TimeoutExpired:
+            raise SessionFailed(f"it was not done within {deadline_s:g} s") from None
+        if status != 0:
+            words = (self.output / "output.txt").read_text(errors="replace").strip().splitlines()
+            last = next((line for line in reversed(words) if "error:" in line), words[-1] if words else "")
+            raise SessionFailed(f"status {status}: {last}")
+        until = time.monotonic() + _GONE_S
+        while (left := self.left_behind()) and time.monotonic() < until:
+            time.sleep(0.2)
+        if left:
+            raise SessionFailed(f"it left behind {', '.join(left)}")
+
+    @property
+    def pids(self) -> list[int]:
+        """All live processes of the run."""
+        everybody = (int(name) for name in os.listdir("/proc") if name.isdigit())
+        return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
+
+    def left_behind(self) -> list[str]:
+        """Processes and shared memory of the run that are still there. (A port is free when its process is gone.)"""
+        processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
+        self._note_shared_memory()
+        files = self.shared_memory.intersection(os.listdir(_SHARED))
+        return processes + [f"shared memory {name}" for name in sorted(files)]
+
+    def __enter__(self) -> TrainerRun:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self.process.poll() is None:  # it ends its cells itself when it is asked to
+            self.process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(20.0)
+        for pid in self.pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.process.wait(20.0)
+
+
+#: A small run of the built-in task with everything that a failure could break: two steps a rollout, a reference model,
+#: checkpoints. The entropy bonus makes sure that every step changes the weights, whatever the rewards.
+RUN = """--rollout-backend megatron --rollout-batch-size 8 --n-samples-per-prompt 4 --global-batch-size 16
+    --kl-loss-coef 0.05 --entropy-coef 0.05 --lr-warmup-iters 0 --warmup-steps 0 --rollout-max-requests 32 --save-interval 1
+    --deterministic --check-weights --use-fault-tolerance --enable-fault-injection --max-cell-restarts 20
+    --heartbeat-misses 40"""
+
+
+@dataclass
+class Chaos:
+    """directory: of the sessions' runs. seed: of the covering subset and of the runs. extra: further options of every
+    run. deadline_s: of one session. longest: trials of one."""
+
+    directory: Path
+    seed: int
+    extra: Sequence[str]
+    deadline_s: float
+    longest: int = SESSION
+    _references: dict[Setup, list[Event]] = field(default_factory=dict)
+    _count: int = 0
+
+    def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
+        """Run the trainer once through `trials`, one a rollout, and judge them. In the last rollout nothing breaks."""
+        faults = [str(fault) for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
+        reference: list[Event] = []
+        try:
+            reference = self.reference(replace(setup, policy="wait"))
+            events = self.run(setup, len(trials) + 1, faults)
+            found = audit(events).problems
+            problem = f"audit: {found[0]} ({len(found)} in all)" if found else ""
+        except SessionFailed as error:
+            events, problem = _events(self._output), f"the run failed: {error}"
+        verdicts = [self.judge(trial, rollout, events, reference) for rollout, trial in enumerate(trials)]
+        if problem:
+            print(f"{setup}: {problem}")
+        return [Verdict(v.trial, v.why or ("see above" if problem else ""), v.seconds) for v in verdicts]
+
+    def judge(self, trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
+        return judge(trial, rollout, events, reference)
+
+    def reference(self, setup: Setup) -> list[Event]:
+        """The run without failure, as long as a session can be."""
+        if setup not in self._references:
+            events = self.run(setup, self.longest + 1, [])
+            weights = weights_by_version(events)
+            if len(set(weights.values())) != self.longest + 2:
+                raise SessionFailed(f"the run without failure proves nothing: its weights are {weights}")
+            self._references[setup] = events
+        return self._references[setup]
+
+    def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
+        """One run of the trainer; its events. Raises SessionFailed."""
+        options = [*RUN.split(), *setup.options, "--num-rollout", str(rollouts), "--seed", str(self.seed), *self.extra]
+        options += [word for fault in faults for word in ("--inject-fault", fault)]
+        with TrainerRun(self._next_output(), options) as run:
+            run.finish(self.deadline_s)
+        return _events(self._output)
+
+    def _next_output(self) -> Path:
+        self._count += 1
+        self._output = self.directory / f"run-{self._count}"
+        return self._output
+
+
+def _events(output: Path) -> list[Event]:
+    log = output / "events.jsonl"
+    return read_events(log) if log.exists() else []
+
+
+def _name(pid: int) -> str:
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    return "gone by now"
+
+
+def _owned_by(pid: int, names: set[str]) -> set[str]:
+    """Those files of shared memory that the process has mapped, or that torch has named after it."""
+    mapped = ""
+    with contextlib.suppress(OSError):
+        mapped = Path(f"/proc/{pid}/maps").read_text()
+    return {name for name in names if f" {_SHARED}/{name}\n" in mapped or name.startswith(f"torch_{pid}_")}

@@ -1,0 +1,57 @@
+"""Where the released modules and names of `trainer_hooks` are now. See `megatron_rollout.compat.aliases`."""
+
+#: Old module path -> current module path.
+MODULES = {
+    "trainer_hooks.hosts.chaos": "trainer_hooks.chaos.slime",
+    "trainer_hooks.trials": "trainer_hooks.chaos.trials",
+}
+
+#: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
+NAMES = {
+    "trainer_hooks.cells.state": {
+        "CheckpointDamaged": "trainer_hooks.cells.snapshot",
+        "Snapshot": "trainer_hooks.cells.snapshot",
+        "read_state": "trainer_hooks.cells.snapshot",
+        "receive_state": "trainer_hooks.cells.state_transfer",
+        "send_state": "trainer_hooks.cells.state_transfer",
+    },
+    "trainer_hooks.cells.sync": {
+        "RolloutFleet": "trainer_hooks.cells.rollout_fleet",
+    },
+    "trainer_hooks.chaos": {
+        "BuiltIn": "trainer_hooks.chaos.cli",
+        "KILLS": "trainer_hooks.chaos.cli",
+        "REWARD_BAND": "trainer_hooks.chaos.cli",
+        "chosen": "trainer_hooks.chaos.cli",
+        "curve_distance": "trainer_hooks.chaos.cli",
+        "heals": "trainer_hooks.chaos.cli",
+        "long_run": "trainer_hooks.chaos.cli",
+        "main": "trainer_hooks.chaos.cli",
+        "random_kills": "trainer_hooks.chaos.cli",
+        "show": "trainer_hooks.chaos.cli",
+    },
+    "trainer_hooks.hosts.slime_cells": {
+        "EngineLost": "trainer_hooks.hosts.slime_weights",
+        "SlimeRank": "trainer_hooks.hosts.slime_actor",
+        "install": "trainer_hooks.hosts.slime_actor",
+    },
+    "trainer_hooks.training.forward": {
+        "COLUMNS": "trainer_hooks.training.microbatches",
+        "MicroBatch": "trainer_hooks.training.microbatches",
+        "OBJECTIVES": "trainer_hooks.training.objectives",
+        "Replay": "trainer_hooks.training.routing_replay",
+        "Result": "trainer_hooks.training.objectives",
+        "Shard": "trainer_hooks.training.routing_replay",
+        "micro_batches": "trainer_hooks.training.microbatches",
+        "policy_objective": "trainer_hooks.training.objectives",
+        "response_logprobs": "trainer_hooks.training.objectives",
+        "rotate_packs_at_once": "megatron_rollout.model.layers.rope",
+        "supervised_objective": "trainer_hooks.training.objectives",
+        "value_objective": "trainer_hooks.training.objectives",
+    },
+    "trainer_hooks.view": {
+        "ControlServer": "trainer_hooks.control",
+        "prometheus": "trainer_hooks.control",
+        "shown": "trainer_hooks.control",
+    },
+}

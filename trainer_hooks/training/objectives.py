@@ -1,0 +1,63 @@
+"""Training objectives: from the model output for a micro-batch to its loss and metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from trainer_hooks.training.losses import policy_loss, token_logprobs_and_entropy, value_loss
+from trainer_hooks.training.microbatches import MicroBatch
+
+#: The loss of this rank's tokens, and additive metrics.
+Result = tuple[torch.Tensor, dict[str, torch.Tensor]]
+
+
+def response_logprobs(batch: MicroBatch, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Logprobs [N] and entropy of the response tokens. Backward writes over the logits."""
+    spec, group = batch.spec, batch.vocabulary_group
+    return token_logprobs_and_entropy(
+        logits, batch.targets, temperature=spec.temperature, group=group, invariant=spec.true_on_policy
+    )
+
+
+def policy_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
+    """Clipped policy loss on the columns `weights`, `advantages` and what the options ask for. Without `log_probs` this is
+    the only step of its rollout: the old policy is the present one."""
+    logprobs, entropy = response_logprobs(batch, logits)
+    return policy_loss(
+        logprobs,
+        batch.columns.get("log_probs", logprobs.detach()),
+        batch.column("advantages"),
+        batch.column("weights"),
+        batch.spec.loss,
+        ref_logprobs=batch.columns.get("ref_log_probs"),
+        entropy=entropy,
+        rollout_logprobs=batch.columns.get("rollout_log_probs"),
+    )
+
+
+def value_objective(batch: MicroBatch, output: torch.Tensor) -> Result:
+    """Clipped value loss on the columns `weights`, `returns` and `values` (old). The output at a response token's
+    predictor position is the value of the state before that token, so nothing is shifted here."""
+    return value_loss(
+        output.squeeze(-1),
+        batch.column("values"),
+        batch.column("returns"),
+        batch.column("weights"),
+        value_clip=batch.spec.value_clip,
+    )
+
+
+def supervised_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
+    """Cross entropy of the response tokens, weighted by `weights`. The rollout's temperature has no part in it."""
+    logprobs, _ = token_logprobs_and_entropy(logits, batch.targets, group=batch.vocabulary_group)
+    loss = -(batch.column("weights") * logprobs).sum()
+    return loss, {"loss": loss.detach().clone()}
+
+
+OBJECTIVES: dict[str, Callable[[MicroBatch, torch.Tensor], Result]] = {
+    "policy": policy_objective,
+    "supervised": supervised_objective,
+    "value": value_objective,
+}
