@@ -1,86 +1,81 @@
-"""`python -m trainer_hooks.audit LOG`: proves a run's event log, or says what is wrong with it.
+"""Verify from a run's event log that no sample was lost or trained twice and that no cell diverged.
 
-Exit status: 0 the log proves the run; 1 it does not, or it is damaged; 2 it cannot be read.
+`python -m trainer_hooks.audit LOG` exits with 0 for a clean log, 1 for problems or damage, and 2 if it cannot read the
+log. It streams the log and checks four groups of rules:
 
-What is proved: that nothing was lost, nothing was counted twice, and nothing diverged (a broken rule is a problem that
-names the event):
-1. samples and steps: every accepted sample was generated, is accepted once, and is committed exactly once for each role
-   it was accepted for; commits voided by a later `restored` do not count and must be made up for. A commit rests
-   on one decision, to which every member has agreed; one commit a step; the cells' shards of the committed attempt are
-   disjoint and add up to the committed samples;
-2. membership: who leaves a quorum was declared dead or suspended, who enters it healed; a dead process does not return;
-   quorum ids only grow;
-3. weights: all cells of either side report the same checksum for the same model and version; versions only grow;
-4. faults: every injected fault was observed and had its effect, and in a run with injected faults no other cell died.
+1. Samples and steps. Every accepted sample was generated, is accepted once and is committed once per role. Commits that
+a restore has voided must be repeated. Each step has one commit, which all members voted for, and their shards partition
+its samples.
+2. Membership. A cell leaves a quorum only when it is dead or suspended, and joins only after a heal. Quorum ids
+increase.
+3. Weights. All cells report the same checksum for the same model and version. Versions never decrease.
+4. Faults. Every injected fault was observed and had its effect. In a run with injected faults, no other cell died.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 from trainer_hooks.cells.quorum import Attempt, Position, Step
-from trainer_hooks.log import Event, LogCorrupt, read_events
+from trainer_hooks.formats import UnsupportedFormat
+from trainer_hooks.log import Event, LogCorrupt, iter_events
+from trainer_hooks.sample_table import SampleLists, SampleTable, slot_of
+
+__all__ = ["AuditReport", "audit"]
 
 Problems = Iterator[str]
 
-#: Before every step, those of a warm-up too.
+#: A position before all steps, including those of the warm-up.
 _START: Position = (-sys.maxsize, 0)
 
 
 @dataclass
 class AuditReport:
-    """problems: empty iff the log proves all of the above. counts: for people."""
+    """The violated rules, one message each, and counts of events, committed samples, shrinks and heals."""
 
     problems: list[str]
     counts: dict[str, int]
 
+    @property
+    def clean(self) -> bool:
+        return not self.problems
 
-def audit(events: Sequence[Event], *, unfinished: bool = False) -> AuditReport:
-    """Checks a whole log (as `read_events` returns it: the chain is already verified).
 
-    unfinished: accept a log that does not end with `run_finished`; samples that are not committed yet are then fine.
+def audit(
+    events: Iterable[Event], *, unfinished: bool = False, shrinks: int | None = None, heals: int | None = None
+) -> AuditReport:
+    """Check a whole log in one pass.
+
+    Args:
+        events: The log, from `iter_events` or `read_events`, which verify the checksum chain.
+        unfinished: Accept a log without `run_finished`, and samples that have not been committed yet.
+        shrinks: Require that exactly this many cells left a quorum.
+        heals: Require that exactly this many cells were healed by a peer.
     """
-    counts = Counter(event.kind for event in events)
-    problems = list(_begins_and_ends(events, unfinished))
-    groups = [StepRules(counts), MembershipRules(counts), WeightRules(counts)]
+    counts: Counter[str] = Counter()
+    problems: list[str] = []
+    groups = [rules(counts) for rules in (RunRules, StepRules, MembershipRules, WeightRules, FaultRules)]
     for event in events:
+        counts[event.kind] += 1
         for rules in groups:
             problems += [f"{event}: {problem}" for problem in rules.see(event)]
     for rules in groups:
         problems += rules.end(unfinished)
-    problems += _faults_and_deaths(events)
+    for name, expected in (("shrinks", shrinks), ("heals", heals)):
+        if expected not in (None, counts[name]):
+            problems.append(f"expected {expected} {name}, the log holds {counts[name]}")
     return AuditReport(problems, dict(sorted(counts.items())))
 
 
-def _begins_and_ends(events: Sequence[Event], unfinished: bool) -> Problems:
-    """A log begins with a run's start and ends with its end; what follows is a resumed run."""
-    if not events:
-        yield "the log is empty"
-        return
-    if events[0].kind != "run_started":
-        yield f"{events[0]}: the log must begin with run_started"
-    for before, event in pairwise(events):
-        resumes = event.kind == "run_started" and event.get("resumed", False)
-        if before.kind == "run_finished" and not resumes:
-            yield f"{event}: follows run_finished, and is no resume"
-        elif event.kind == "run_started" and not resumes:
-            yield f"{event}: a second run_started that is not a resume"
-    if not unfinished and events[-1].kind != "run_finished":
-        yield f"the log ends with {events[-1].kind} (event {events[-1].seq}), not with run_finished"
-
-
 class Rules:
-    """A group of rules: a method `on_<kind>` for each kind of event that it looks at, which yields what is wrong.
-
-    run: the newest `run_started`."""
+    """A group of rules. Its `on_<kind>` methods yield the problems of an event. `run` is the latest `run_started`."""
 
     def __init__(self, counts: Counter[str]) -> None:
         self.counts = counts
@@ -93,8 +88,31 @@ class Rules:
         return (handler(event) or ()) if handler is not None else ()
 
     def end(self, unfinished: bool) -> Iterable[str]:
-        """The log is over."""
+        """Return the problems that only show at the end of the log."""
         return ()
+
+
+class RunRules(Rules):
+    """A log begins with `run_started` and ends with `run_finished`. Every later start is a resume."""
+
+    _last: Event | None = None
+
+    def see(self, event: Event) -> Problems:
+        before, self._last = self._last, event
+        resumes = event.kind == "run_started" and event.get("resumed", False)
+        if before is None:
+            if event.kind != "run_started":
+                yield "the log must begin with run_started"
+        elif before.kind == "run_finished" and not resumes:
+            yield "follows run_finished, and is no resume"
+        elif event.kind == "run_started" and not resumes:
+            yield "a second run_started that is not a resume"
+
+    def end(self, unfinished: bool) -> Problems:
+        if self._last is None:
+            yield "the log is empty"
+        elif not unfinished and self._last.kind != "run_finished":
+            yield f"the log ends with {self._last.kind} (event {self._last.seq}), not with run_finished"
 
 
 @dataclass
@@ -106,20 +124,33 @@ class _Tried:
     decision: str | None = None
 
 
+@dataclass
+class _Batch:
+    """The samples of one `accepted` event. `uncommitted` counts, per role, those that it still has to train."""
+
+    rollout_id: int
+    samples: range
+    uncommitted: dict[str, int]
+
+
 class StepRules(Rules):
     """Samples and optimizer steps."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
         self._continues_another_log = False
-        self._generated: set[Any] = set()
-        self._accepted: dict[Any, Event] = {}
-        self._committed: Counter[tuple[Any, str]] = Counter()
+        self._lists = SampleLists()
+        self._generated = SampleTable("B")
+        #: Each accepted sample has the key of its batch in `_batches`. Keys start at 1.
+        self._accepted = SampleTable("I")
+        self._batches: dict[int, _Batch] = {}
+        #: How often each role has committed each sample.
+        self._committed: dict[str, SampleTable] = defaultdict(lambda: SampleTable("B"))
         self._tries: dict[Attempt, _Tried] = {}
-        #: decided commit, and not committed yet
+        #: Steps with a decision to commit that have not been committed yet.
         self._promised: dict[Step, Attempt] = {}
-        #: of each role, the steps that stand and their samples
-        self._steps: dict[str, dict[Position, Sequence[Any]]] = defaultdict(dict)
+        #: The committed steps of each role, each with the handle of its samples in `_lists`.
+        self._steps: dict[str, dict[Position, range]] = defaultdict(dict)
         self._checkpoints: dict[str | None, dict[str, Any]] = {}
 
     def on_run_started(self, event: Event) -> None:
@@ -127,16 +158,21 @@ class StepRules(Rules):
             self._continues_another_log = event.get("resumed", False)
 
     def on_generated(self, event: Event) -> None:
-        self._generated.update(event["samples"])
+        for sample in event["samples"]:
+            self._generated[slot_of(sample)] = 1
 
     def on_accepted(self, event: Event) -> Problems:
-        generates = self.run.get("generates", True)
-        for sample in event["samples"]:
-            if sample in self._accepted:
+        generates = self.run.get("generates", True) and not self._continues_another_log
+        key, samples = self.counts["accepted"], event["samples"]
+        uncommitted = dict.fromkeys(event["roles"], len(samples))
+        self._batches[key] = _Batch(event["rollout_id"], self._lists.put(samples), uncommitted)
+        for sample in samples:
+            slot = slot_of(sample)
+            if self._accepted[slot] in self._batches:
                 yield f"sample {sample!r} is accepted a second time"
-            if generates and sample not in self._generated and not self._continues_another_log:
+            if generates and not self._generated[slot]:
                 yield f"sample {sample!r} is accepted but was never generated"
-            self._accepted[sample] = event
+            self._accepted[slot] = key
 
     def on_attempt(self, event: Event) -> Problems:
         attempt = Attempt.from_dict(event.fields)
@@ -147,7 +183,7 @@ class StepRules(Rules):
         self._tries[attempt] = _Tried(tuple(event["cells"]))
 
     def _tried(self, event: Event) -> tuple[Attempt, _Tried]:
-        """The attempt that the event is about. One that was never opened has no cells."""
+        """Look up the event's attempt. An attempt that was never opened has no cells."""
         attempt = Attempt.from_dict(event.fields)
         return attempt, self._tries.get(attempt, _Tried(()))
 
@@ -174,6 +210,8 @@ class StepRules(Rules):
             if attempt.step in self._promised or self._stands(attempt.step):
                 yield f"{attempt.step} is decided commit a second time"
             self._promised[attempt.step] = attempt
+        else:
+            tried.shards.clear()
 
     def on_committed(self, event: Event) -> Problems:
         attempt, tried = self._tried(event)
@@ -190,19 +228,23 @@ class StepRules(Rules):
             yield f"{attempt}: {len(samples)} samples are committed, its shards held {len(trained)} distinct ones"
         for sample in samples:
             yield from self._commit(sample, step)
-        self._steps[step.role][step.position] = samples
+        self._steps[step.role][step.position] = self._lists.put(samples)
+        tried.shards.clear()
 
     def _commit(self, sample: Any, step: Step) -> Problems:
-        accepted = self._accepted.get(sample)
-        if accepted is None:
+        slot, committed = slot_of(sample), self._committed[step.role]
+        batch = self._batches.get(self._accepted[slot])
+        if batch is None:
             yield f"sample {sample!r} is committed but not accepted"
             return
-        if step.role not in accepted["roles"] or step.rollout_id != accepted["rollout_id"]:
-            wanted = f"rollout {accepted['rollout_id']} for {', '.join(accepted['roles'])}"
+        if step.role not in batch.uncommitted or step.rollout_id != batch.rollout_id:
+            wanted = f"rollout {batch.rollout_id} for {', '.join(batch.uncommitted)}"
             yield f"sample {sample!r} of {wanted} is committed by {step}"
-        self._committed[sample, step.role] += 1
-        if (count := self._committed[sample, step.role]) > 1:
+        committed[slot] = count = min(committed[slot] + 1, 255)
+        if count > 1:
             yield f"sample {sample!r} is committed {count} times for {step.role}"
+        elif step.role in batch.uncommitted:
+            batch.uncommitted[step.role] -= 1
 
     def on_checkpoint(self, event: Event) -> Problems:
         self._checkpoints[event["checkpoint"]] = event["steps"]
@@ -222,20 +264,26 @@ class StepRules(Rules):
             yield f"checkpoint {name!r} holds steps {known}, restored are {steps}"
         for role in set(self._steps) | set(steps):
             self._go_back(role, steps.get(role))
-        for sample, accepted in list(self._accepted.items()):
-            if accepted["rollout_id"] in event["lost_rollouts"]:
-                if any(self._committed[sample, role] > 0 for role in accepted["roles"]):
-                    yield f"rollout {accepted['rollout_id']} is lost, but its sample {sample!r} is committed"
-                del self._accepted[sample]
+        for key, batch in list(self._batches.items()):
+            if batch.rollout_id in event["lost_rollouts"]:
+                for sample in self._lists.get(batch.samples):
+                    if any(self._committed[role][slot_of(sample)] for role in batch.uncommitted):
+                        yield f"rollout {batch.rollout_id} is lost, but its sample {sample!r} is committed"
+                del self._batches[key]
 
     def _go_back(self, role: str, at: Sequence[int] | None) -> None:
-        """The steps of `role` after `at` are void, and so is a decision that no cell lived to carry out."""
+        """Void the steps of `role` after `at`, including decisions that no cell survived to apply."""
         last = _START if at is None else (at[0], at[1])
         for position in [p for p in self._steps[role] if p > last]:
             self.counts["voided commits"] += 1
-            self._committed.subtract((sample, role) for sample in self._steps[role].pop(position))
+            committed = self._committed[role]
+            for slot in map(slot_of, self._lists.get(self._steps[role].pop(position))):
+                count, batch = committed[slot], self._batches.get(self._accepted[slot])
+                committed[slot] = max(0, count - 1)
+                if count == 1 and batch and role in batch.uncommitted:
+                    batch.uncommitted[role] += 1
         if at is not None:
-            self._steps[role].setdefault(last, ())  # where the run began in another log
+            self._steps[role].setdefault(last, self._lists.put([]))  # The run may have begun in another log.
         for step in [s for s in self._promised if s.role == role and s.position > last]:
             del self._promised[step]
 
@@ -244,22 +292,24 @@ class StepRules(Rules):
         return step.position <= next(reversed(self._steps[step.role]), _START)
 
     def end(self, unfinished: bool) -> Problems:
-        self.counts["samples committed"] = sum(count > 0 for count in self._committed.values())
+        self.counts["samples committed"] = sum(table.count_nonzero() for table in self._committed.values())
         if unfinished:
             return
         for step, attempt in self._promised.items():
             yield f"{step} was decided commit ({attempt}) and never committed"
         missing = [
             f"{sample!r} for {role}"
-            for sample, accepted in self._accepted.items()
-            for role in accepted["roles"]
-            if not self._committed[sample, role]
+            for batch in self._batches.values()
+            if any(batch.uncommitted.values())
+            for sample in self._lists.get(batch.samples)
+            for role in batch.uncommitted
+            if not self._committed[role][slot_of(sample)]
         ]
         if missing:
             yield f"accepted and not committed: {', '.join(missing[:5])} ({len(missing)} in all)"
 
 
-#: Whose cell ("actor", "critic" or "rollout"), and its index.
+#: The role of a cell ("actor", "critic" or "rollout") and its index.
 _Cell = tuple[str, int]
 
 
@@ -268,7 +318,7 @@ def _cell(event: Event) -> _Cell:
 
 
 class MembershipRules(Rules):
-    """Who trains: the quorums of each role. A process is a cell and its incarnation."""
+    """The quorums of each role. A member is identified by its cell and incarnation."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
@@ -279,7 +329,7 @@ class MembershipRules(Rules):
         self._healed: set[tuple[_Cell, int]] = set()
 
     def on_run_started(self, event: Event) -> None:
-        """No process outlives its driver: incarnations may begin again, quorum ids go on."""
+        """A new driver starts new processes, so incarnations may repeat. Quorum ids keep increasing."""
         for processes in (self._dead, self._gone, self._healed):
             processes.clear()
         self._quorums = {role: (quorum_id, set()) for role, (quorum_id, _) in self._quorums.items()}
@@ -333,13 +383,13 @@ class MembershipRules(Rules):
 
 
 class WeightRules(Rules):
-    """What the cells of both sides hold."""
+    """Weight checksums and versions of trainer cells and rollout cells."""
 
     def __init__(self, counts: Counter[str]) -> None:
         super().__init__(counts)
-        #: (model, version) → who reported it first, and its checksum
+        #: Maps (model, version) to the first cell that reported it and its checksum.
         self._checksums: dict[tuple[str, int], tuple[str, str]] = {}
-        #: the newest version that a cell reported; None: it has died since, and owes nothing
+        #: The latest version that each cell reported, or None if the cell has died since.
         self._reported: dict[_Cell, int | None] = {}
         self._sent = -1
         self._unproven: dict[_Cell, str] = {}
@@ -363,7 +413,7 @@ class WeightRules(Rules):
                     self._unproven[cell] = f"{cell[0]} cell {cell[1]} did not report its weights of version {version}"
 
     def on_cell_dead(self, event: Event) -> None:
-        """What it held is nobody's business any more; its replacement has to prove its weights anew."""
+        """A dead cell no longer has to report its checksum."""
         self._reported[_cell(event)] = None
         self._unproven.pop(_cell(event), None)
 
@@ -379,8 +429,24 @@ class WeightRules(Rules):
         return self._unproven.values()
 
 
+class FaultRules(Rules):
+    """Injected faults and cell deaths. These events are rare, so they are kept and matched at the end."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        self._events: list[Event] = []
+
+    def on_run_started(self, event: Event) -> None:
+        self._events.append(event)
+
+    on_fault_injected = on_fault_observed = on_cell_dead = on_run_started
+
+    def end(self, unfinished: bool) -> Problems:
+        return _faults_and_deaths(self._events)
+
+
 def _faults_and_deaths(events: Sequence[Event]) -> Problems:
-    """What was broken on purpose, and who died."""
+    """Match each injected fault with its observation and with the death that it caused."""
     faults: dict[str, Event] = {}
     for event in events:
         if event.kind == "fault_injected":
@@ -406,7 +472,7 @@ def _faults_and_deaths(events: Sequence[Event]) -> Problems:
     colocated = next((event.get("colocated") for event in reversed(events) if event.kind == "run_started"), False)
     for death in unexplained:
         other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
-        if colocated and other is not None:  # the pair is one process
+        if colocated and other is not None:  # Both cells share their processes.
             explained.remove(other)
             continue
         yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without a fault for it"
@@ -415,18 +481,25 @@ def _faults_and_deaths(events: Sequence[Event]) -> Problems:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__.splitlines()[0])
     parser.add_argument("log", help="event log of a run (JSONL)")
-    parser.add_argument("--unfinished", action="store_true", help="the run still goes on, or was killed")
+    parser.add_argument("--unfinished", action="store_true", help="accept a run that is still running or was killed")
+    parser.add_argument("--shrinks", type=int, help="require that exactly this many cells left a quorum")
+    parser.add_argument("--heals", type=int, help="require that exactly this many cells were healed by a peer")
     options = parser.parse_args(argv)
     try:
-        events = read_events(options.log)
-        torn = Path(options.log).read_bytes()[-1:] not in (b"", b"\n")
+        events = iter_events(options.log)
+        report = audit(events, unfinished=options.unfinished, shrinks=options.shrinks, heals=options.heals)
+        with open(options.log, "rb") as file:
+            file.seek(max(0, os.path.getsize(options.log) - 1))
+            torn = file.read(1) not in (b"", b"\n")
+    except UnsupportedFormat as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
     except LogCorrupt as damage:
         print(f"DAMAGED  {damage}")
         return 1
     except OSError as cause:
         print(f"{options.log}: {cause.strerror or cause}", file=sys.stderr)
         return 2
-    report = audit(events, unfinished=options.unfinished)
     for problem in report.problems:
         print(f"PROBLEM  {problem}")
     if torn:
@@ -437,5 +510,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # `| head` has read enough: end as other tools do
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit quietly when piped into `head`.
     sys.exit(main())

@@ -1,14 +1,12 @@
-"""The run's append-only event log: one JSON object a line, each chained to the one before it.
+"""The append-only event log of a run: one JSON object per line, chained by checksums.
 
     {"sum":"<32 hex>","seq":17,"time":1722.25,"kind":"decision",…}
 
-`sum` is blake2b-128 over the previous line's sum and this line's bytes after the sum, so that a line that was edited,
-moved, repeated or removed breaks the chain. A line reaches the kernel whole, in one write, before `append` returns
-(it survives the driver's death); kinds marked durable in `KINDS` are also fsynced, which carries everything before
-them to disk too (they survive the machine's). A crash may leave a torn last line, and only that: a reader drops a last
-line without its newline and nothing else.
+`sum` is the BLAKE2b-128 hash of the previous line's sum and the rest of this line, so an edited, moved, repeated or
+removed line breaks the chain. The chain detects damage. It is not a signature.
 
-The chain finds damage and mistakes. It is no signature: who can write the file can write a consistent one.
+Each line is written before `append` returns, so it survives a crash of the driver. Durable kinds are also fsynced, so
+they and all earlier events survive a crash of the machine. A crash can leave a torn last line, which readers ignore.
 """
 
 from __future__ import annotations
@@ -28,6 +26,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from trainer_hooks.compat.stored_runs import migrate_event
+from trainer_hooks.formats import EVENT_LOG_FORMAT, check_format
+
+__all__ = ["KINDS", "Event", "EventError", "EventLog", "LogCorrupt", "LogInUse", "iter_events", "read_events"]
+
 SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
 SAMPLES = "a list of sample ids"
@@ -35,13 +38,13 @@ SAMPLES = "a list of sample ids"
 _STEP: dict[str, Any] = {"role": str, "rollout_id": int, "step_index": int}
 _ATTEMPT: dict[str, Any] = {**_STEP, "quorum_id": int, "attempt": int}
 _CELL: dict[str, Any] = {"side": SIDES, "cell": int, "incarnation": int}
-#: Where a run has several train groups, `role` says whose cell it is.
+#: In a run with a critic, `role` says which train group the cell belongs to.
 _ROLE: dict[str, Any] = {"role": str}
 
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of event. durable: on disk before `EventLog.append` returns."""
+    """The schema of one kind of event. A durable event is on disk before `EventLog.append` returns."""
 
     doc: str
     required: Mapping[str, Any]
@@ -51,7 +54,7 @@ class Kind:
 
 KINDS: dict[str, Kind] = {
     "run_started": Kind(
-        "A driver began (again). trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
+        "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
         "`weights` after each committed version and each refit (default true). colocated: trainer cell i is rollout cell i, "
         "and they die together. generates: whether samples come from rollout cells of this run (default true).",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
@@ -79,7 +82,7 @@ KINDS: dict[str, Kind] = {
         "A cell finished forward and backward on its shard.", {**_ATTEMPT, "cell": int, "samples": SAMPLES}
     ),
     "decision": Kind(
-        'The arbiter\'s decision; votes: [[cell, why the step must not count], …], "" where nobody objects. A discarded '
+        'The arbiter\'s decision; votes: [[cell, its objection], …], with "" for a vote to commit. A discarded '
         "attempt's gradients are thrown away everywhere.",
         {**_ATTEMPT, "decision": DECISIONS, "votes": list},
         durable=True,
@@ -103,12 +106,12 @@ KINDS: dict[str, Kind] = {
     ),
     "cell_dead": Kind("A cell was declared dead.", {**_CELL, "cause": str}, {**_ROLE, "detail": str}, durable=True),
     "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),
-    "cell_given_up": Kind("Its restart budget is spent.", _CELL, {**_ROLE, "cause": str}, durable=True),
-    "cell_suspended": Kind("An operator took it out.", _CELL, _ROLE),
-    "cell_resumed": Kind("An operator put it back.", _CELL, _ROLE),
+    "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),
+    "cell_suspended": Kind("An operator suspended the cell.", _CELL, _ROLE),
+    "cell_resumed": Kind("An operator resumed the cell.", _CELL, _ROLE),
     "heal": Kind(
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
-        "quorum. start_seconds: what its process took until it could take the state; seconds, bytes: of the transfer.",
+        "quorum. start_seconds: startup time of its processes; seconds, bytes: of the transfer.",
         {"cell": int, "incarnation": int, "source": (int, None), "version": int},
         {**_ROLE, "side": SIDES, "start_seconds": float, "seconds": float, "bytes": int},
     ),
@@ -123,7 +126,7 @@ KINDS: dict[str, Kind] = {
         {"seconds": float},
         durable=True,
     ),
-    "checkpoint_failed": Kind("One was begun and thrown away.", {"checkpoint": str, "cause": str}),
+    "checkpoint_failed": Kind("Writing a checkpoint failed.", {"checkpoint": str, "cause": str}),
     "restored": Kind(
         "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are void; "
         "so are the accepted samples of `lost_rollouts`, which are generated again.",
@@ -131,7 +134,7 @@ KINDS: dict[str, Kind] = {
         durable=True,
     ),
     "fault_injected": Kind(
-        "A test broke something. fault: its id. kills: whether this cell's death is the expected effect; where one "
+        "A fault was injected. fault: its id. kills: whether this cell's death is the expected effect; where one "
         "fault kills several cells (a node), each gets an event with an id of its own.",
         {"fault": str, "side": (*SIDES, "driver", "node"), "cell": int, "how": str, "kills": bool},
         {**_ROLE, "moment": str},
@@ -143,11 +146,11 @@ KINDS: dict[str, Kind] = {
 
 
 class EventError(ValueError):
-    """An event that does not fit its kind; names kind, field and what is wrong."""
+    """An event does not match the schema of its kind."""
 
 
 class LogCorrupt(ValueError):
-    """The log is not what a driver wrote; the message names the file, the line and what is wrong with it."""
+    """The log is damaged. The message names the file, the line and the problem."""
 
 
 class LogInUse(RuntimeError):
@@ -156,7 +159,7 @@ class LogInUse(RuntimeError):
 
 @dataclass(frozen=True)
 class Event:
-    """seq: position in the log, from 0. time: seconds since the epoch, when it was written."""
+    """A logged event. `seq` is its position in the log, from 0, and `time` is in seconds since the epoch."""
 
     seq: int
     time: float
@@ -174,18 +177,19 @@ class Event:
 
 
 class EventLog:
-    """The writer. Thread-safe; one writer a file, enforced by a lock that the kernel releases with the process.
+    """A thread-safe writer. A file lock ensures that each log has only one.
 
-    An existing log is verified and continued: a torn last line is cut off, the chain goes on.
+    An existing log is verified and continued, after a torn last line has been removed.
 
     Raises:
-        LogInUse: another process holds it.
-        LogCorrupt: the existing log is damaged.
+        LogInUse: Another process is writing the log.
+        LogCorrupt: The existing log is damaged.
+        UnsupportedFormat: A newer release wrote the existing log.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
-        #: called with every event after it was written, on the thread that wrote it; they must not raise
+        #: Called with each event after it is written, on the writer's thread. Listeners must not raise.
         self.listeners: list[Callable[[Event], None]] = []
         self._lock = threading.Lock()
         self._broken: BaseException | None = None
@@ -211,11 +215,11 @@ class EventLog:
         return (event for event, _, _ in islice(_read(self.path), self._recovered))
 
     def append(self, kind: str, **fields: Any) -> Event:
-        """Writes one event; on disk when this returns if its kind is durable.
+        """Write an event and return it.
 
         Raises:
-            EventError: the fields do not fit the kind (nothing is written).
-            OSError: the write failed. If not even its traces could be removed, every later call raises too.
+            EventError: The fields do not match the kind. Nothing is written.
+            OSError: The write failed. If the partial line could not be removed, all later calls fail too.
         """
         check(kind, fields)
         with self._lock:
@@ -232,7 +236,7 @@ class EventLog:
         return event
 
     def close(self) -> None:
-        """Puts everything on disk and releases the lock. Safe to call again."""
+        """Flush the log to disk and release the lock. Calling this again has no effect."""
         with self._lock:
             if self._fd < 0:
                 return
@@ -265,19 +269,25 @@ class EventLog:
         try:
             os.fsync(self._fd)
         except OSError as cause:
-            # After a failed fsync nobody knows what is on disk, and asking again would report success.
+            # After a failed fsync the contents on disk are unknown, and a retry would falsely report success.
             self._broken = cause
             raise
 
 
-def read_events(path: str | os.PathLike[str]) -> list[Event]:
-    """All events of a log; a torn last line is dropped.
+def iter_events(path: str | os.PathLike[str]) -> Iterator[Event]:
+    """Yield the events of a log one at a time, migrated to the current format. A torn last line is ignored.
 
     Raises:
-        LogCorrupt: any other damage, with file and line number.
-        OSError: the file cannot be read.
+        LogCorrupt: The log is damaged. The message names the file and the line.
+        UnsupportedFormat: A newer release wrote the log.
+        OSError: The file cannot be read.
     """
-    return [event for event, _, _ in _read(Path(path))]
+    return (event for event, _, _ in _read(Path(path)))
+
+
+def read_events(path: str | os.PathLike[str]) -> list[Event]:
+    """Read all events of a log into memory. See `iter_events`."""
+    return list(iter_events(path))
 
 
 def check(kind: str, fields: Mapping[str, Any]) -> None:
@@ -297,12 +307,12 @@ def check(kind: str, fields: Mapping[str, Any]) -> None:
 
 
 def _fits(value: Any, expected: Any) -> bool:
-    """expected: a type, a word, None, or a tuple of such alternatives."""
+    """Check a value against a type, a literal string, None, or a tuple of such alternatives."""
     if isinstance(expected, tuple):
         return any(_fits(value, one) for one in expected)
     if expected is SAMPLES:
         return isinstance(value, list | tuple) and all(_fits(one, (int, str)) for one in value)
-    if isinstance(value, bool):  # for Python it is an int too
+    if isinstance(value, bool):  # bool is a subclass of int.
         return expected is bool
     if expected is float:
         return isinstance(value, int | float) and math.isfinite(value)
@@ -323,8 +333,10 @@ _LINE = re.compile(rb'\{"sum":"([0-9a-f]{32})",(.*)\n')
 
 
 def _encode(event: Event, previous: str) -> tuple[bytes, str]:
-    """The event's line and its sum."""
+    """Return the event's line and its checksum."""
     payload = {"seq": event.seq, "time": event.time, "kind": event.kind, **event.fields}
+    if event.kind == "run_started":
+        payload["format"] = EVENT_LOG_FORMAT
     body = json.dumps(payload, separators=(",", ":"), allow_nan=False).encode()[1:]
     chained = _chain(previous, body)
     return b'{"sum":"%s",%s\n' % (chained.encode(), body), chained
@@ -335,8 +347,8 @@ def _chain(previous: str, body: bytes) -> str:
 
 
 def _read(path: Path) -> Iterator[tuple[Event, str, int]]:
-    """Each event of a log, the sum of its line and its size in bytes. Raises LogCorrupt."""
-    previous = _FIRST
+    """Yield each event with the checksum and the size in bytes of its line."""
+    previous, version = _FIRST, EVENT_LOG_FORMAT
     with open(path, "rb") as file:
         for seq, line in enumerate(file):
             if not line.endswith(b"\n"):
@@ -353,7 +365,13 @@ def _read(path: Path) -> Iterator[tuple[Event, str, int]]:
                     f"{previous}): edited, moved, repeated, or lines before it are missing"
                 )
             fields = json.loads(b"{" + body)
-            yield Event(fields.pop("seq"), fields.pop("time"), fields.pop("kind"), fields), previous, len(line)
+            kind = fields.pop("kind")
+            if kind == "run_started":
+                version = fields.pop("format", 1)
+                check_format(version, EVENT_LOG_FORMAT, where)
+            if version == 1:
+                fields = migrate_event(kind, fields)
+            yield Event(fields.pop("seq"), fields.pop("time"), kind, fields), previous, len(line)
 
 
 def _sync_directory(directory: Path) -> None:

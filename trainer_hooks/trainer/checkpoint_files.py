@@ -1,0 +1,147 @@
+"""Find checkpoints on disk and verify that `--load` can use them. Nothing in this module writes a file."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from copy import copy
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from trainer_hooks.cells.snapshot import CheckpointDamaged, check_digest
+from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank_state, migrate_run_state
+from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
+from trainer_hooks.log import iter_events
+from trainer_hooks.trainer.data import PromptData
+from trainer_hooks.trainer.spill import Spill
+
+#: The driver's state. It is written last, so its presence marks a checkpoint as complete.
+STATE = "run.json"
+_FIELDS = {"run": str, "shards": str, "rollout_id": int, "version": int, "data": dict, "steps": dict, "files": dict}
+_DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "vocab_size")
+
+
+def save_directory(args: argparse.Namespace) -> Path:
+    return Path(args.save or Path(args.output_dir) / "checkpoints")
+
+
+def complete(directory: Path) -> list[Path]:
+    """List the complete checkpoints in `directory`, oldest first."""
+    return sorted(p.parent for p in directory.glob(f"rollout-*/{STATE}") if not p.parent.name.endswith(".partial"))
+
+
+def read_state(checkpoint: Path) -> dict[str, Any]:
+    """Read the driver's state of a checkpoint, migrated to the current format.
+
+    Raises:
+        CheckpointDamaged: The file is not valid JSON or lacks a field.
+        UnsupportedFormat: A newer release wrote it.
+    """
+    path = checkpoint / STATE
+    try:
+        state = dict(json.loads(path.read_text()))
+    except (TypeError, ValueError) as error:
+        raise CheckpointDamaged(f"{path} is damaged: {error}") from error
+    check_format(state.get("format", 1), CHECKPOINT_FORMAT, path)
+    if invalid := [name for name, kind in _FIELDS.items() if not isinstance(state.get(name), kind)]:
+        raise CheckpointDamaged(f"{path} is damaged: missing or invalid fields: {', '.join(invalid)}")
+    migrate_run_state(state, path)
+    return state
+
+
+def loaded_state(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the newest readable driver state in `--load`, or raise ValueError."""
+    return _newest(args, verify=False)[1]
+
+
+def _newest(args: argparse.Namespace, *, verify: bool) -> tuple[Path, dict[str, Any]]:
+    """Find the newest undamaged checkpoint in `--load`. With `verify`, the digests of its rank files must match too."""
+    problems = []
+    for checkpoint in reversed(complete(Path(args.load))):
+        try:
+            state = read_state(checkpoint)
+            if verify:
+                with ThreadPoolExecutor() as pool:
+                    for role, files in state["files"].items():
+                        list(pool.map(check_digest, [checkpoint / role / name for name in files], files.values()))
+            return checkpoint, state
+        except CheckpointDamaged as error:
+            problems.append(str(error))
+    raise ValueError(f"--load {args.load}: {'; '.join(problems) or 'the directory has no complete checkpoint'}")
+
+
+def shards(args: argparse.Namespace) -> str:
+    """Describe the parallel layout that rank files depend on. Checkpoints store this text, so it must not change."""
+    tp, pp = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    return f"TP {tp}, PP {pp} and {args.trainer_cell_size} ranks"
+
+
+def model_dimensions(args: argparse.Namespace) -> dict[str, int]:
+    return {name: value for name, value in vars(args).items() if name in _DIMENSIONS}
+
+
+def goes_on(args: argparse.Namespace) -> bool:
+    """Return whether `--load` resumes the run whose event log is in the output directory."""
+    log = Path(args.output_dir) / "events.jsonl"
+    if args.load is None or not log.exists():
+        return False
+    with open(log) as file, suppress(ValueError, KeyError):
+        return bool(json.loads(file.readline())["run"] == loaded_state(args)["run"])
+    return False
+
+
+def first_day(args: argparse.Namespace) -> datetime:
+    """Return the start time of the resumed run, or the current time for a new run."""
+    return datetime.now() if args.load is None else datetime.fromisoformat(loaded_state(args)["data"]["day"])
+
+
+def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
+    """Raise ValueError if `--load` cannot resume this run, or if the run would save among another run's checkpoints."""
+    if args.load is not None:
+        _check_load(args, prompts)
+    directory = save_directory(args)
+    own = args.load is not None and Path(args.load).resolve() == directory.resolve()
+    if (args.save or args.save_interval) and not own and (found := complete(directory)):
+        option = "--save" if args.save else "--output-dir"
+        raise ValueError(
+            f"{option}: {directory} holds checkpoints of another run, up to {found[-1].name}; "
+            f"resume it (--load {directory}) or save somewhere else"
+        )
+
+
+def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
+    checkpoint, state = _newest(args, verify=True)
+    if (saved := state["shards"]) != (now := shards(args)):
+        raise ValueError(f"--load: {args.load} was saved by cells of {saved}, this run's are of {now}")
+    try:
+        copy(prompts).load_state_dict(migrate_data_position(state["data"], prompts))
+    except ValueError as error:
+        raise ValueError(f"--load: {error}") from error
+    except KeyError as error:
+        raise ValueError(f"--load: {checkpoint / STATE} is damaged: its data position has no {error}") from error
+    if args.use_critic and "critic" not in state["files"]:
+        raise ValueError(f"--load: {checkpoint} has no critic, but this run needs one; use the saved run's options")
+    settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
+    if changed := [f"{k} {v} (now {getattr(args, k)})" for k, v in settings.items() if v != getattr(args, k)]:
+        raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
+    if goes_on(args):
+        deque(iter_events(Path(args.output_dir) / "events.jsonl"), maxlen=0)  # Reading verifies the log.
+        Spill(Path(args.output_dir) / "spill", args).check_formats()
+
+
+def _settings_of_ranks(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any]:
+    """Infer the model size and the optimizer from the first rank file, without loading its tensors."""
+    if not (files := state["files"].get("actor")):
+        return {}
+    path = checkpoint / "actor" / min(files)
+    _, rank = migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True, mmap=True))
+    return {
+        "hidden_size": rank["model"]["embedding.word_embeddings.weight"].shape[1],
+        "use_distributed_optimizer": "inner" in rank["optimizer"][0],
+    }
