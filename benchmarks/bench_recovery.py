@@ -187,7 +187,7 @@ _KILLS = (REDONE, HEALED, RESTARTED)
 
 def main(argv: Sequence[str] | None = None) -> int:
     from megatron_rollout.device import on_gpu
-    from trainer_hooks.trainer.tiny_checkpoint import make_task
+    from trainer_hooks.trainer.task import make_task
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true")

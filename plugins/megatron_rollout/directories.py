@@ -1,4 +1,4 @@
-"""Directories that a run writes and its user owns: two runs never write one, and no file of the user's is lost."""
+"""Lock output directories and publish files into them without overwriting the user's own files."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from typing import IO
 _LOCK = ".lock"
 #: Names of the files in a directory that `publish` wrote.
 _RECORD = ".saved.json"
-#: Below a directory: where files wait until all are there.
+#: The subdirectory in which files are collected before they are published.
 STAGING = ".saving"
-#: What an empty directory may hold; the second one is where a disk is mounted.
-_NOBODYS = (_LOCK, "lost+found")
+#: A directory with only these entries counts as empty.
+_IGNORED = (_LOCK, "lost+found")
 
 
 def lock(directory: Path) -> IO[bytes]:
@@ -37,19 +37,29 @@ def lock(directory: Path) -> IO[bytes]:
     return file
 
 
+def write_atomically(path: Path, text: str) -> None:
+    """Replace the file at `path` so that a crash leaves either its old or its new contents."""
+    partial = path.with_name(f"{path.stem}.partial")
+    with open(partial, "w") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(partial, path)
+
+
 def set_aside(path: Path) -> None:
-    """What is there becomes PATH.1, PATH.2 …"""
+    """Rename `path`, if it exists, to the first free name among PATH.1, PATH.2 and so on."""
     if path.exists():
         names = (path.with_name(f"{path.name}.{number}") for number in itertools.count(1))
         path.rename(next(name for name in names if not name.exists()))
 
 
 def claim(directory: Path) -> None:
-    """Make `directory` one that may be published into. Raises ValueError: it holds files, and none of ours."""
+    """Mark `directory` as a target for `publish`. Raise ValueError if it has files and no run has written it."""
     directory.mkdir(parents=True, exist_ok=True)
     if (directory / _RECORD).exists():
         return
-    if found := sorted(path.name for path in directory.iterdir() if path.name not in _NOBODYS):
+    if found := sorted(path.name for path in directory.iterdir() if path.name not in _IGNORED):
         raise ValueError(
             f"{directory} is neither empty nor written by a run: {', '.join(found[:3])} … would be mixed up"
         )
@@ -57,10 +67,10 @@ def claim(directory: Path) -> None:
 
 
 def stage(directory: Path) -> None:
-    """Make an empty STAGING inside `directory`, for what will be published there. Raises as `claim`."""
+    """Claim `directory` and create an empty `STAGING` subdirectory in it."""
     claim(directory)
     path = directory / STAGING
-    if path.exists():  # a save that did not end
+    if path.exists():  # Left by an interrupted save.
         shutil.rmtree(path)
     path.mkdir()
 
@@ -86,14 +96,10 @@ def publish(directory: Path, *, last: str) -> None:
 
 
 def _note(directory: Path, files: Iterable[str]) -> None:
-    partial = directory / f"{_RECORD}.partial"
-    partial.write_text(json.dumps(sorted(files)))
-    os.replace(partial, directory / _RECORD)
+    write_atomically(directory / _RECORD, json.dumps(sorted(files)))
 
 
-# -- weights on disk: below a root one directory for each version, there whole or not at all ------------------------------
-
-#: How many versions stay: the newest, and the one before it for readers that are still opening it.
+#: Weight versions kept on disk. Readers may still be opening the one before the newest.
 _KEPT = 2
 #: The version in the name of a directory.
 _NUMBER = re.compile(r"v0*(\d+)$")
@@ -104,7 +110,7 @@ def directory_of(root: str | Path, version: int) -> Path:
 
 
 def versions(root: str | Path) -> list[int]:
-    """Versions that are there whole, ascending."""
+    """List the complete weight versions under `root` in ascending order."""
     if not Path(root).is_dir():
         return []
     found = [_NUMBER.match(path.name) for path in Path(root).iterdir() if path.is_dir()]

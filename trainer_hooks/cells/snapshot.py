@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from megatron_rollout.fault_injection import fault_point
+from trainer_hooks.compat.stored_runs import migrate_rank_state
 
 
 class CheckpointDamaged(RuntimeError):
@@ -41,15 +42,20 @@ class Snapshot:
         return digest
 
 
-def read_state(path: Path, digest: str) -> Any:
-    """The state in a file that `Snapshot.write` wrote. Raises CheckpointDamaged (also where the file is missing)."""
+def check_digest(path: Path, digest: str) -> None:
+    """Raise `CheckpointDamaged` if the file is missing or differs from what was written."""
     try:
         found = _digest(path)
     except OSError as cause:
         raise CheckpointDamaged(f"{path}: {cause.strerror}") from cause
     if found != digest:
-        raise CheckpointDamaged(f"{path} has digest {found}, it was written with {digest}")
-    return torch.load(path, map_location="cpu", weights_only=True)
+        raise CheckpointDamaged(f"{path} is damaged: it has digest {found}, it was written with {digest}")
+
+
+def read_state(path: Path, digest: str) -> Any:
+    """Verify and load a file that `Snapshot.write` wrote, in this or an earlier release."""
+    check_digest(path, digest)
+    return migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True))
 
 
 def _digest(path: Path) -> str:

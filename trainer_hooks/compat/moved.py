@@ -8,6 +8,12 @@ MODULES = {
 
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
+    "trainer_hooks.trainer.checkpoint": dict.fromkeys(
+        ("check_checkpoints", "first_day", "goes_on", "loaded_state"), "trainer_hooks.trainer.checkpoint_files"
+    ),
+    "trainer_hooks.trainer.tiny_checkpoint": dict.fromkeys(
+        ("PPO_RECIPE", "RECIPE", "make_task"), "trainer_hooks.trainer.task"
+    ),
     "trainer_hooks.cells.state": {
         "CheckpointDamaged": "trainer_hooks.cells.snapshot",
         "Snapshot": "trainer_hooks.cells.snapshot",

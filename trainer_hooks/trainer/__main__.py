@@ -1,7 +1,6 @@
-"""`python -m trainer_hooks.trainer`: options to a run, and its errors to exit states.
+"""The entry point of the built-in trainer, `python -m trainer_hooks.trainer`.
 
-0: the run finished. 2: options, files or data are wrong (one line each, nothing was started). 1: the run failed.
-130: interrupted; everything was ended.
+It exits with 0 when the run finishes, 1 when it fails, 2 for invalid options or inputs, and 130 when interrupted.
 """
 
 from __future__ import annotations
@@ -12,8 +11,8 @@ import signal
 import sys
 from collections.abc import Sequence
 
-os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # else every worker would run uv again
-os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # else a cell that starts as the run ends begins another node
+os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
+os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # Otherwise a late cell restart starts a second Ray node.
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -38,6 +37,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 if __name__ == "__main__":
     status = main()
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError):  # nobody reads it any more
+        with contextlib.suppress(OSError):  # The reader may have closed the pipe.
             stream.flush()
-    os._exit(status)  # all is closed: no thread that is left may hold the process
+    os._exit(status)  # Everything is closed, and leftover threads must not delay the exit.

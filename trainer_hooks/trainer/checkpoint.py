@@ -1,4 +1,4 @@
-"""Checkpoints of a run, and the rollouts since then: written beside the training, whole or not at all."""
+"""Save checkpoints of the built-in trainer in the background, and restore them."""
 
 from __future__ import annotations
 
@@ -13,41 +13,41 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
-from copy import deepcopy
-from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout.directories import write_atomically
 from trainer_hooks.cells.health import death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.snapshot import CheckpointDamaged
+from trainer_hooks.compat.stored_runs import migrate_data_position
+from trainer_hooks.formats import CHECKPOINT_FORMAT
+from trainer_hooks.trainer.checkpoint_files import STATE, complete, model_dimensions, read_state, save_directory, shards
 from trainer_hooks.trainer.data import PromptData, Sample
+from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.training.group import ModelGroup
 
 logger = logging.getLogger(__name__)
 
-#: The driver's own state; the last file of a checkpoint.
-STATE = "run.json"
-#: Checkpoints in a row that may fail, nobody having died, before the run ends: a full disk is no passing trouble.
+#: The run ends after this many consecutive checkpoint failures that no cell death explains, such as a full disk.
 _FAILURES = 3
 
 
 class RunLost(RuntimeError):
-    """The run cannot go on by itself; the message ends with the command that does."""
+    """The run cannot recover by itself. The message ends with the command that resumes it."""
 
 
 class Checkpoints:
-    """Saves and restores the state of each role (of one cell; all hold the same), data position and weight version.
+    """Saves and restores each role's training state, the data position and the weight version.
 
-    A checkpoint costs the run the time of a copy in memory. It counts when every file is on disk and was read back;
-    one that fails is made up for after the next rollout.
+    All cells of a role hold the same state, so one of them saves it. Training pauses only for a copy to host memory. A
+    checkpoint is complete once every file has been read back. A failed save is retried after the next rollout.
     """
 
     def __init__(
         self, args: argparse.Namespace, run: str, groups: Mapping[str, ModelGroup], prompts: PromptData
     ) -> None:
-        """run: its name in the event log. groups: its trainer cells by role."""
+        """`run` is the run's name in the event log, and `groups` has its trainer cells by role."""
         self.args = args
         self.run = run
         self.groups = groups
@@ -55,44 +55,42 @@ class Checkpoints:
         self.log = self.actor.log
         self.prompts = prompts
         self.directory = save_directory(args)
-        self._thread = ThreadPoolExecutor(1, "checkpoint")  # waits for the files while the run goes on
+        self._thread = ThreadPoolExecutor(1, "checkpoint")  # Waits for the files while training continues.
         self._writing: Future[None] | None = None
         self._failures = 0
-        for unfinished in self.directory.glob("rollout-*.partial"):  # of a driver that died
+        for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
             shutil.rmtree(unfinished)
         self.spill = Spill(Path(args.output_dir) / "spill", args)
         self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
-        if not self._accepted:  # what is there is another run's
+        if not self._accepted:  # Any existing spill files belong to another run.
             self.spill.forget_through(math.inf)
 
     def keep(self, rollout_id: int, samples: Sequence[Sample]) -> None:
-        """A finished rollout, before the log says that it is accepted."""
+        """Spill a finished rollout. Call this before logging it as accepted."""
         self._accepted.add(rollout_id)
         if self.args.save or self.args.save_interval:
             self.spill.write(rollout_id, samples)
 
     def kept(self, rollout_id: int) -> list[Sample] | None:
-        """A rollout that was finished and accepted before a restore, None if it has to be generated."""
+        """Return a rollout that was accepted before a restore, or None if it has to be generated."""
         return self.spill.read(rollout_id) if rollout_id in self._accepted else None
 
-    # -- going back ---------------------------------------------------------------------------------------------
-
     def resume(self) -> int:
-        """Restore the newest complete checkpoint of `--load`; returns the rollout to go on with (0: from the start)."""
+        """Restore the newest checkpoint in `--load` and return the next rollout id, which is 0 without `--load`."""
         if self.args.load is None:
             return 0
         return self._restore(complete(Path(self.args.load)))
 
     def recover(self, cause: NoLiveCells) -> int:
-        """No cell holds the run's state any more: go back to the newest complete checkpoint within this run. Returns the
-        rollout to go on with.
+        """Restore the newest checkpoint after all trainer cells were lost, and return the next rollout id.
 
-        Raises RunLost with the command that goes on: cells are not replaced, none came back, or there is no checkpoint.
+        Raises:
+            RunLost: Fault tolerance is off, no cell could be restarted, or there is no usable checkpoint.
         """
         self._settle(wait=True)
-        saves = self.args.save or self.args.save_interval  # else what is there is another run's
+        saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
         found = complete(self.directory) if saves else []
-        if not found and self.args.load is not None:  # it had not saved one of its own yet
+        if not found and self.args.load is not None:  # This run has not saved a checkpoint yet.
             found = complete(Path(self.args.load))
         if not found or not self.args.use_fault_tolerance:
             raise RunLost(f"{cause}; {_hint(found)}") from cause
@@ -102,32 +100,27 @@ class Checkpoints:
             raise RunLost(f"{error}; {_hint(found)}") from error
 
     def _restore(self, found: list[Path]) -> int:
-        """Load the newest checkpoint that is whole; returns the rollout after it.
-
-        Raises CheckpointDamaged: none is; NoLiveCells.
-        """
+        """Load the newest undamaged checkpoint and return the next rollout id."""
         for checkpoint in reversed(found):
             try:
-                state = _read_state(checkpoint)
+                state = read_state(checkpoint)
                 for role, group in self.groups.items():
                     group.restart_from(str(checkpoint / role), state["files"][role])
                 break
             except CheckpointDamaged as damage:
-                logger.warning("%s is left out: %s", checkpoint, first_line(damage))
+                logger.warning("skipping %s: %s", checkpoint, first_line(damage))
                 if checkpoint == found[0]:
                     raise
-        self.actor.version = max(self.actor.version, state["version"])  # never back: rollout cells may hold newer ones
-        # rollouts that were accepted after it are taken from the spill; those that are not there are generated again
+        self.actor.version = max(self.actor.version, state["version"])  # Rollout cells may hold a later version.
+        # Rollouts accepted after the checkpoint are read from the spill, or generated again if they are missing.
         lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
         self._accepted.difference_update(lost)
         self.actor.arbiter.restore(checkpoint.name, state["steps"], self.actor.version, lost)
-        self.prompts.load_state_dict(state["data"])
+        self.prompts.load_state_dict(migrate_data_position(state["data"], self.prompts))
         return int(state["rollout_id"]) + 1
 
-    # -- saving -------------------------------------------------------------------------------------------------
-
     def maybe_save(self, rollout_id: int) -> None:
-        """After a rollout. The last one's checkpoint is complete when this returns."""
+        """Start a checkpoint if one is due after this rollout. After the last rollout, also wait for it."""
         self._settle(wait=False)
         every = self.args.save_interval
         last = rollout_id + 1 == self.args.num_rollout
@@ -150,20 +143,19 @@ class Checkpoints:
             (partial / role).mkdir(parents=True)
             savings[role] = group.begin_save(str(partial / role))
         state = {
+            "format": CHECKPOINT_FORMAT,
             "run": self.run,
+            "model": model_dimensions(self.args),
             "shards": shards(self.args),
             "rollout_id": rollout_id,
             "version": self.actor.version,
             "data": self.prompts.state_dict(),
-            "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},  # the last that stand
+            "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
         }
         self._writing = self._thread.submit(self._complete, partial, state, savings, began)
 
     def _settle(self, *, wait: bool) -> None:
-        """Finish the checkpoint that is being written, if it is ready or `wait`.
-
-        Raises OSError, CheckpointDamaged: the third in a row, and nobody died of it.
-        """
+        """Collect the result of the save in progress, and raise its error if saves keep failing."""
         writing = self._writing
         if writing is None or not (wait or writing.done()):
             return
@@ -176,14 +168,14 @@ class Checkpoints:
     def _complete(
         self, partial: Path, state: dict[str, Any], savings: dict[str, Callable[[], dict[str, str]]], began: float
     ) -> None:
-        """When the files are there: give the checkpoint its name, and drop what it replaces."""
+        """Wait for the rank files, publish the checkpoint, and delete older checkpoints and spill files."""
         try:
             files = {role: digests() for role, digests in savings.items()}
-            _write(partial / STATE, json.dumps({**state, "files": files}, indent=1))
+            write_atomically(partial / STATE, json.dumps({**state, "files": files}, indent=1))
             target = partial.with_suffix("")
             shutil.rmtree(target, ignore_errors=True)
             os.replace(partial, target)
-        except Exception as error:  # whatever it was: the state is still there, and saved again
+        except Exception as error:  # The cells still hold the state, so the save can be retried.
             shutil.rmtree(partial, ignore_errors=True)
             self.log.append("checkpoint_failed", checkpoint=partial.stem, cause=first_line(error))
             logger.warning("checkpoint %s failed: %s", partial.stem, first_line(error))
@@ -198,12 +190,12 @@ class Checkpoints:
         found = complete(self.directory)
         for old in found[: -self.args.save_retain]:
             shutil.rmtree(old)
-        oldest = found[-self.args.save_retain :][0]  # it may have to stand in for the newest
+        oldest = found[-self.args.save_retain :][0]  # The fallback if newer checkpoints are damaged.
         self.spill.forget_through(int(oldest.name.split("-")[1]))
 
 
 def _hint(found: list[Path]) -> str:
-    """The original command, plus `--load` where there is something to load."""
+    """Return the command line that resumes or restarts this run."""
     words = ["python", "-m", "trainer_hooks.trainer", *sys.argv[1:]]
     while "--load" in words:
         at = words.index("--load")
@@ -211,139 +203,3 @@ def _hint(found: list[Path]) -> str:
     if not found:
         return f"there is no checkpoint (see --save-interval); start again with: {shlex.join(words)}"
     return f"go on with: {shlex.join([*words, '--load', str(found[-1].parent)])}"
-
-
-def _write(path: Path, text: str) -> None:
-    """On disk when this returns, whole or not at all."""
-    partial = path.with_suffix(".partial")
-    with open(partial, "w") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(partial, path)
-
-
-# -- what is there before a run begins ------------------------------------------------------------------------------
-
-
-def save_directory(args: argparse.Namespace) -> Path:
-    return Path(args.save or Path(args.output_dir) / "checkpoints")
-
-
-def complete(directory: Path) -> list[Path]:
-    """Complete checkpoints in `directory`, oldest first."""
-    return sorted(p.parent for p in directory.glob(f"rollout-*/{STATE}") if not p.parent.name.endswith(".partial"))
-
-
-def _read_state(checkpoint: Path) -> dict[str, Any]:
-    """The driver's own state of a checkpoint. Raises CheckpointDamaged."""
-    try:
-        return dict(json.loads((checkpoint / STATE).read_text()))
-    except ValueError as error:
-        raise CheckpointDamaged(f"{checkpoint / STATE} is damaged: {error}") from error
-
-
-def loaded_state(args: argparse.Namespace) -> dict[str, Any]:
-    """Of the newest checkpoint of `--load` in which it can be read. Raises ValueError: there is none."""
-    problem = "no complete checkpoint in there"
-    for checkpoint in reversed(complete(Path(args.load))):
-        try:
-            return _read_state(checkpoint)
-        except CheckpointDamaged as error:
-            problem = str(error)
-    raise ValueError(f"--load {args.load}: {problem}")
-
-
-def shards(args: argparse.Namespace) -> str:
-    """What the files of a cell's state depend on."""
-    tp, pp = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
-    return f"TP {tp}, PP {pp} and {args.trainer_cell_size} ranks"
-
-
-def goes_on(args: argparse.Namespace) -> bool:
-    """Whether `--load` goes on with the run that left its log in the output directory."""
-    log = Path(args.output_dir) / "events.jsonl"
-    if args.load is None or not log.exists():
-        return False
-    with open(log) as file, suppress(ValueError, KeyError):
-        return bool(json.loads(file.readline())["run"] == loaded_state(args)["run"])
-    return False
-
-
-def first_day(args: argparse.Namespace) -> datetime:
-    """When the run began that `--load` goes on with, now for a new one."""
-    return datetime.now() if args.load is None else datetime.fromisoformat(loaded_state(args)["data"]["day"])
-
-
-def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
-    """Raises ValueError: `--load` has no checkpoint that fits this run, or the run would save among another one's: one that
-    loses its trainers goes back to the newest that is there."""
-    if args.load is not None:
-        state = loaded_state(args)
-        if (saved := state["shards"]) != (now := shards(args)):
-            raise ValueError(f"--load: {args.load} was saved by cells of {saved}, this run's are of {now}")
-        try:
-            deepcopy(prompts).load_state_dict(state["data"])
-        except ValueError as error:
-            raise ValueError(f"--load: {error}") from error
-    directory = save_directory(args)
-    own = args.load is not None and Path(args.load).resolve() == directory.resolve()
-    if (args.save or args.save_interval) and not own and (found := complete(directory)):
-        option = "--save" if args.save else "--output-dir"
-        raise ValueError(
-            f"{option}: {directory} holds checkpoints of another run, up to {found[-1].name}; "
-            f"go on with it (--load {directory}) or save somewhere else"
-        )
-
-
-# -- finished rollouts ----------------------------------------------------------------------------------------------
-
-#: A spilled rollout fits a run only if these are what they were.
-_SHAPE = (
-    "rollout_batch_size",
-    "n_samples_per_prompt",
-    "rollout_seed",
-    "prompt_data",
-    "rm_type",
-    "custom_rm_path",
-    "reward_key",
-)
-
-
-class Spill:
-    """Finished rollouts on disk until a checkpoint holds what was learned from them, so that none has to be made again.
-
-    A rollout that is taken up again after a restore is the one that was accepted: its samples are in the event log already
-    and were made with the very weights that the checkpoint restored (or, some rollouts after it, with those that the run
-    comes to again). Samples that JSON cannot hold (a reward function's own objects) are not kept; such a rollout is
-    generated again.
-    """
-
-    def __init__(self, directory: Path, args: argparse.Namespace) -> None:
-        self.directory = directory
-        self._shape = {name: getattr(args, name) for name in _SHAPE}
-
-    def write(self, rollout_id: int, samples: Sequence[Sample]) -> None:
-        """Keep a finished rollout, on disk when this returns."""
-        try:
-            text = "\n".join([json.dumps(self._shape), *(json.dumps(s.to_dict()) for s in samples)])
-        except (TypeError, ValueError):
-            return
-        self.directory.mkdir(parents=True, exist_ok=True)
-        _write(self._path(rollout_id), text)
-
-    def read(self, rollout_id: int) -> list[Sample] | None:
-        """The samples of a rollout, None if it is not here or was made with other options."""
-        if not self._path(rollout_id).exists():
-            return None
-        shape, *samples = map(json.loads, self._path(rollout_id).read_text().splitlines())
-        return [Sample.from_dict(sample) for sample in samples] if shape == self._shape else None
-
-    def forget_through(self, rollout_id: float) -> None:
-        """A checkpoint holds what was learned from these."""
-        for path in self.directory.glob("rollout-*"):
-            if int(path.stem.split("-")[1]) <= rollout_id:
-                path.unlink(missing_ok=True)
-
-    def _path(self, rollout_id: int) -> Path:
-        return self.directory / f"rollout-{rollout_id:07d}.jsonl"

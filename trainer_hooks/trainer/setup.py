@@ -1,4 +1,4 @@
-"""From options to a job that can start: the default task, the number of cells, tokenizer, data, reward."""
+"""Turn parsed options into a job that is ready to start, and into the configurations of its cells."""
 
 from __future__ import annotations
 
@@ -16,21 +16,22 @@ from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.checkpoint import check_checkpoints, first_day, goes_on
+from trainer_hooks.trainer.checkpoint_files import check_checkpoints, first_day, goes_on
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
-from trainer_hooks.trainer.tiny_checkpoint import PPO_RECIPE, RECIPE, make_task
+from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE, make_task, task_files, task_options
 from trainer_hooks.training.group import OptimizerSpec, TrainSpec
 from trainer_hooks.training.losses import PolicyLossConfig
 
 
 @dataclass
 class Job:
-    """A run with everything that can be wrong about its input already read.
+    """A run whose inputs have all been read and validated.
 
-    warmup: prompts whose labels are the answers of a supervised warm-up. open: what is to be closed after the run: the
-    reward's process and the locks of the directories that it writes.
+    Attributes:
+        warmup: Prompts whose labels are the targets of the supervised warm-up.
+        open: The reward process and the directory locks, to be closed after the run.
     """
 
     args: argparse.Namespace
@@ -43,15 +44,19 @@ class Job:
 
 
 def prepare(args: argparse.Namespace) -> Job:
-    """Check the options, fill in what they leave open and read every input.
+    """Validate the options, fill in defaults and read all inputs.
 
-    Raises OSError or ValueError naming option, file and line.
+    Raises:
+        OSError, ValueError: An input is unusable. The message names the option, file and line.
     """
     validate(args)
-    with ExitStack() as opened:
-        lock_directories(args, opened)
+    with ExitStack() as opened, tempfile.TemporaryDirectory() as scratch:
+        # With --load, nothing is written to the run's directories until every check has passed.
+        if args.load is None:
+            lock_directories(args, opened)
+        tries_task = args.hf_checkpoint is None and args.load is not None and not _has_own_task(args)
         if args.hf_checkpoint is None:
-            use_task(args)
+            use_task(args, Path(scratch) if tries_task else None)
         count_cells(args)
         count_steps(args)
         check_cells(args)
@@ -60,7 +65,14 @@ def prepare(args: argparse.Namespace) -> Job:
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
         check_types(args, prompts.prompts)
+        task = Path(args.output_dir) / "task"
+        if tries_task:
+            vars(args).update({name: path for name, path in task_files(task).items() if name not in args.given})
         rewards = opened.enter_context(closing(RewardProcess(args)))
+        if args.load is not None:
+            lock_directories(args, opened)
+        if tries_task:
+            make_task(task, seed=args.seed, kind=args.model_family)
         if not goes_on(args):
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
@@ -68,9 +80,11 @@ def prepare(args: argparse.Namespace) -> Job:
 
 
 def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
-    """Make the directories that the run writes, and keep other runs out of them until `opened` is closed.
+    """Create the run's output directories and lock them until `opened` is closed.
 
-    Raises OSError naming the option: nothing can be written there, or another run does; ValueError: see `check_target`.
+    Raises:
+        OSError: A directory is not writable, or another run is writing it.
+        ValueError: See `check_target`.
     """
     locked = set()
     for name in ("output_dir", "save", "save_hf", "update_weight_disk_dir"):
@@ -93,7 +107,7 @@ def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
 
 
 def check_target(args: argparse.Namespace) -> None:
-    """Raises ValueError: `--save-hf` is a model that the run begins with, or holds files of somebody else's."""
+    """Raise ValueError if `--save-hf` would overwrite an input model or mix with unrelated files."""
     for option, source in {"--hf-checkpoint": args.hf_checkpoint, "--critic-load": args.critic_load}.items():
         if source is not None and os.path.realpath(source) == os.path.realpath(args.save_hf):
             raise ValueError(f"--save-hf {args.save_hf} is {option}, which it would replace")
@@ -103,9 +117,17 @@ def check_target(args: argparse.Namespace) -> None:
         raise ValueError(f"--save-hf: {error}") from error
 
 
-def use_task(args: argparse.Namespace) -> None:
-    """The built-in task's files, and what learns it, where nothing else was given. Raises ValueError."""
-    options = make_task(Path(args.output_dir) / "task", seed=args.seed, kind=args.model_family)
+def _has_own_task(args: argparse.Namespace) -> bool:
+    return goes_on(args) and (Path(args.output_dir) / "task").is_dir()
+
+
+def use_task(args: argparse.Namespace, parent: Path | None = None) -> None:
+    """Set the options that were not given to those of the built-in task.
+
+    The task is written under `parent`, by default the output directory. A resumed run keeps the files that it has.
+    """
+    task = Path(parent or args.output_dir) / "task"
+    options = task_options(task) if _has_own_task(args) else make_task(task, seed=args.seed, kind=args.model_family)
     options |= PPO_RECIPE if args.use_critic else RECIPE
     given = set(args.given)
     if args.custom_rm_path:
@@ -121,9 +143,10 @@ def use_task(args: argparse.Namespace) -> None:
 
 
 def count_cells(args: argparse.Namespace) -> None:
-    """How many cells: from the GPUs where they are given, else as many rollout cells as trainer cells.
+    """Derive the cell counts from the GPU counts. By default there is one rollout cell per trainer cell.
 
-    Raises ValueError: the GPUs do not make whole cells, or are fewer than the cells need.
+    Raises:
+        ValueError: The GPUs cannot be divided into whole cells, or there are too few.
     """
     args.num_trainer_cells = _cells(args.num_trainer_cells, args.trainer_cell_size, "actor", args.actor_num_gpus) or 1
     if args.rollout_backend == "sglang":
@@ -147,7 +170,7 @@ def count_cells(args: argparse.Namespace) -> None:
 
 
 def _cells(cells: int | None, ranks: int, side: str, gpus: int | None) -> int | None:
-    """How many cells of so many ranks: `cells`, or as many as `gpus` make; None if neither was given."""
+    """Return the number of cells that `cells` or `gpus` asks for, or None if neither is given."""
     if gpus is None:
         return cells
     if gpus % ranks:
@@ -158,10 +181,7 @@ def _cells(cells: int | None, ranks: int, side: str, gpus: int | None) -> int | 
 
 
 def count_steps(args: argparse.Namespace) -> None:
-    """Optimizer steps of a rollout, from `--num-steps-per-rollout` or `--global-batch-size`.
-
-    Raises ValueError where the two disagree.
-    """
+    """Set the optimizer steps per rollout from `--num-steps-per-rollout` or `--global-batch-size`, which must agree."""
     samples = args.rollout_batch_size * args.n_samples_per_prompt
     asked, size = args.num_steps_per_rollout, None if args.use_dynamic_global_batch_size else args.global_batch_size
     made = None if size is None else math.ceil(samples / size)
@@ -170,11 +190,11 @@ def count_steps(args: argparse.Namespace) -> None:
             f"--num-steps-per-rollout {asked}: {samples} samples with --global-batch-size {size} make {made} steps"
         )
     args.num_steps_per_rollout = asked or made or 1
-    args.disable_rollout_trim_samples = True  # what fills no step makes a smaller one
+    args.disable_rollout_trim_samples = True  # Leftover samples form a smaller step.
 
 
 def check_cells(args: argparse.Namespace) -> None:
-    """Raises ValueError: an option is about cells or rollouts that the run does not have."""
+    """Raise ValueError if an option refers to a cell or rollout that the run does not have."""
     cells = {"rollout": args.num_rollout_cells}
     for text in args.inject_fault:
         fault = parse_fault(text)
@@ -189,7 +209,7 @@ def check_cells(args: argparse.Namespace) -> None:
 
 
 def add_dimensions(args: argparse.Namespace) -> None:
-    """The model's, under Megatron's names for them: what `--balance-by flops` computes with. And its context."""
+    """Copy the model's dimensions and context length into `args` under Megatron's option names."""
     model = read_architecture(args.hf_checkpoint)
     args.num_layers, args.hidden_size, args.ffn_hidden_size = model.num_layers, model.hidden_size, model.active_ffn_size
     args.num_attention_heads, args.num_query_groups = model.num_heads, model.num_kv_heads
@@ -200,7 +220,7 @@ def add_dimensions(args: argparse.Namespace) -> None:
 
 
 def read_tokenizer(args: argparse.Namespace) -> Any:
-    """Raises ValueError."""
+    """Load the tokenizer and fix its chat template's date to the start of the run. Raise ValueError on failure."""
     from transformers import AutoTokenizer
 
     try:
@@ -213,7 +233,7 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
 
 
 def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, PromptData | None, list[Prompt]]:
-    """The prompts to train on, those to evaluate with, and those of the warm-up. Raises OSError, ValueError."""
+    """Read the training, evaluation and warm-up prompts. Raise OSError or ValueError for unusable files."""
 
     def read(path: str, option: str, **more: Any) -> PromptData:
         return PromptData(
@@ -242,11 +262,8 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
     return prompts, held_out, read(args.warmup_data, "--warmup-data").prompts if warms_up else []
 
 
-# -- what the options mean for cells --------------------------------------------------------------------------------
-
-
 def train_spec(args: argparse.Namespace) -> TrainSpec:
-    """What a trainer cell is built from."""
+    """Build the configuration of the actor's trainer cells."""
     return TrainSpec(
         **_same_names(TrainSpec, args),
         tp=args.tensor_model_parallel_size,
@@ -266,7 +283,7 @@ def train_spec(args: argparse.Namespace) -> TrainSpec:
 
 
 def critic_spec(args: argparse.Namespace) -> TrainSpec:
-    """The critic's: the policy's options, but for its own layout, weights and learning rate."""
+    """Build the critic's configuration, which has its own layout, initial weights and learning rate."""
     actor = train_spec(args)
     lr = args.lr if args.critic_lr is None else args.critic_lr
     return replace(
@@ -283,7 +300,7 @@ def critic_spec(args: argparse.Namespace) -> TrainSpec:
 
 
 def rollout_config(args: argparse.Namespace) -> RolloutConfig:
-    """The rollout side's. Raises ConfigError."""
+    """Build the configuration of the rollout cells. Raise ConfigError for invalid options."""
     engine = EngineConfig.for_device(
         "cuda" if on_gpu() else "cpu",
         max_sequence_length=args.rollout_max_context_len,
@@ -314,10 +331,10 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
 
 
 def _dtype(args: argparse.Namespace) -> str:
-    """Of weights and activations, on both sides."""
+    """Return the dtype of weights and activations for both training and generation."""
     return "bfloat16" if args.bf16 or (on_gpu() and not args.fp32) else "float32"
 
 
 def _same_names(spec: Any, args: argparse.Namespace) -> dict[str, Any]:
-    """The fields of a dataclass that are options of the same name."""
+    """Return the options that have the same name as a field of the dataclass `spec`."""
     return {field.name: getattr(args, field.name) for field in fields(spec) if hasattr(args, field.name)}

@@ -38,7 +38,7 @@ def test_a_damaged_file_is_not_loaded(tmp_path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
-    with pytest.raises(CheckpointDamaged, match=r"rank\.pt has digest"):
+    with pytest.raises(CheckpointDamaged, match=r"rank\.pt is damaged: it has digest"):
         read_state(path, digest)
     path.unlink()
     with pytest.raises(CheckpointDamaged, match="No such file"):

@@ -261,6 +261,7 @@ def test_a_checkpoint_of_other_prompts_is_refused(
     (tmp_path / "saved" / "rollout-0000003").mkdir(parents=True)
     position = {"prompts": "7 prompts", "content": "0", "shuffle": False, "day": "2026-07-26"}
     state = {"shards": "TP 1, PP 1 and 1 ranks", "data": position}
+    state |= {"run": "another", "rollout_id": 3, "version": 4, "steps": {}, "files": {}}
     (tmp_path / "saved" / "rollout-0000003" / "run.json").write_text(json.dumps(state))
     (line,) = refuse(
         capsys, "--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts), "--rm-type", "exact_match",
@@ -278,7 +279,8 @@ def test_samples_of_an_earlier_run_are_kept_where_another_one_is_loaded(
     job.open.close()
     (tmp_path / "out" / "samples").mkdir()
     (tmp_path / "saved" / "rollout-0000003").mkdir(parents=True)
-    state = {"run": "another", "shards": "TP 1, PP 1 and 1 ranks", "data": job.prompts.state_dict()}
+    state = {"shards": "TP 1, PP 1 and 1 ranks", "data": job.prompts.state_dict()}
+    state |= {"run": "another", "rollout_id": 3, "version": 4, "steps": {}, "files": {}}
     (tmp_path / "saved" / "rollout-0000003" / "run.json").write_text(json.dumps(state))
     prepare(parse_args([*options, "--load", str(tmp_path / "saved")])).open.close()
     assert [path.name for path in (tmp_path / "out").glob("samples*")] == ["samples.1"]

@@ -10,7 +10,7 @@ import pytest
 
 from megatron_rollout.directories import set_aside
 from trainer_hooks.log import EventLog
-from trainer_hooks.trainer.checkpoint import STATE, check_checkpoints, goes_on, shards
+from trainer_hooks.trainer.checkpoint_files import STATE, check_checkpoints, goes_on, shards
 from trainer_hooks.trainer.report import Report
 
 
@@ -50,6 +50,10 @@ def options(output: Path, **values: object) -> Namespace:
     return Namespace(**layout | plain | values)
 
 
+def state(**fields):
+    return json.dumps(dict(run="a", shards="", rollout_id=1, version=1, data={}, steps={}, files={}) | fields)
+
+
 def checkpoint(directory: Path, rollout: int, text: str) -> None:
     (directory / f"rollout-{rollout:07d}").mkdir(parents=True)
     (directory / f"rollout-{rollout:07d}" / STATE).write_text(text)
@@ -57,9 +61,9 @@ def checkpoint(directory: Path, rollout: int, text: str) -> None:
 
 def test_a_log_goes_on_only_with_a_checkpoint_of_its_own_run(tmp_path: Path) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
-    checkpoint(ours, 1, '{"run": "a"}')
+    checkpoint(ours, 1, state(run="a"))
     checkpoint(ours, 2, '{"run": "a", "steps": {')  # damaged: the one before counts
-    checkpoint(theirs, 1, '{"run": "b"}')
+    checkpoint(theirs, 1, state(run="b"))
     assert not goes_on(options(tmp_path, load=str(ours))), "there is no log yet"
     with EventLog(tmp_path / "events.jsonl") as log:
         log.append("run_started", run="a", trainer_cells=1, rollout_cells=1, checksums=False)
@@ -70,7 +74,7 @@ def test_a_log_goes_on_only_with_a_checkpoint_of_its_own_run(tmp_path: Path) -> 
 
 def test_a_checkpoint_of_another_layout_is_refused(tmp_path: Path) -> None:
     args = options(tmp_path, load=str(tmp_path), tensor_model_parallel_size=2, trainer_cell_size=2)
-    checkpoint(tmp_path, 1, json.dumps({"shards": shards(options(tmp_path)), "data": {}}))
+    checkpoint(tmp_path, 1, state(shards=shards(options(tmp_path))))
     with pytest.raises(
         ValueError, match="saved by cells of TP 1, PP 1 and 1 ranks, this run's are of TP 2, PP 1 and 2"
     ):

@@ -9,8 +9,8 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.trainer.checkpoint import Spill
 from trainer_hooks.trainer.data import Sample
+from trainer_hooks.trainer.spill import Spill
 
 
 def args(**changed: object) -> argparse.Namespace:
