@@ -32,10 +32,10 @@ sys.path.insert(0, str(HOSTS))
 
 import conftest  # noqa: E402, F401  the environment of the hosts' tests
 import slime  # noqa: E402
-from job import make_job, options  # noqa: E402
 from result_file import commit, machine  # noqa: E402
 
 from trainer_hooks.audit import audit  # noqa: E402
+from trainer_hooks.chaos.testbed.job import make_job, options  # noqa: E402
 from trainer_hooks.log import Event, read_events  # noqa: E402
 
 TRAIN = Path(slime.__file__).parents[1] / "train.py"
@@ -74,7 +74,7 @@ def train(job: Path, *more: str, launcher: bool) -> float:
     began = time.monotonic()
     with open(job / "train.log", "w") as log:
         subprocess.run(
-            [sys.executable, str(HOSTS / "on_ray.py"), "2", *words],
+            [sys.executable, "-m", "trainer_hooks.chaos.testbed.on_ray", "2", *words],
             check=True,
             timeout=DEADLINE_S,
             stdout=log,

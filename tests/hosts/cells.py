@@ -15,12 +15,12 @@ from unittest import mock
 import forked
 import ray
 import torch
-from job import ROLLOUTS
 from megatron.core.transformer.moe import moe_utils
-from no_gpu import HOST, host_module
 from worlds import Host, TrainActor, Weights, bare_manager
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import ROLLOUTS
+from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 from trainer_hooks.hosts.args import add_host_arguments
 from trainer_hooks.log import read_events
 

@@ -9,14 +9,16 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-PATHS = [str(path) for path in (HERE, HERE.parents[1] / "plugins", HERE.parents[1])]
+ROOT = HERE.parents[1]
+PATHS = [str(path) for path in (HERE, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
 sys.path[:0] = PATHS
 os.environ["PYTHONPATH"] = os.pathsep.join([*PATHS, os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
-os.environ |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+os.environ |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "SLIME_HOST_IP": "127.0.0.1"}
 os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
-import no_gpu  # noqa: E402
 import pytest  # noqa: E402
+
+from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
 
 #: What this environment is for, by the names in the mark `only`.
 HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.HOST
@@ -47,13 +49,13 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
 
 @pytest.fixture(scope="session")
 def dense(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from job import make_job
+    from trainer_hooks.chaos.testbed.job import make_job
 
     return make_job(tmp_path_factory.mktemp("dense"))
 
 
 @pytest.fixture(scope="session")
 def experts(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from job import make_job
+    from trainer_hooks.chaos.testbed.job import make_job
 
     return make_job(tmp_path_factory.mktemp("experts"), experts=8)

@@ -22,11 +22,16 @@ from typing import Any
 from unittest import mock
 
 import ray
-from no_gpu import HOST
 from ray import cloudpickle
 
+from trainer_hooks.chaos.testbed.no_gpu import HOST
+
 #: What a process of the host imports is imported once, by the server that all actors are forked from.
-_PRELOAD = ["no_gpu", f"{HOST}.backends.megatron_utils.actor", f"trainer_hooks.hosts.{HOST}_cells"]
+_PRELOAD = [
+    "trainer_hooks.chaos.testbed.no_gpu",
+    f"{HOST}.backends.megatron_utils.actor",
+    f"trainer_hooks.hosts.{HOST}_cells",
+]
 
 
 class Actor:

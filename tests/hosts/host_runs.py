@@ -11,7 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
-from no_gpu import HOST
+
+from trainer_hooks.chaos.testbed.no_gpu import HOST
 
 LIMIT_S = 900.0
 _PR_SET_CHILD_SUBREAPER = 36
@@ -25,7 +26,7 @@ def running(job: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[st
     this = psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(HOST).__path__))).parent
-    command = [sys.executable, str(Path(__file__).with_name("train_host.py")), str(job), str(checkout), *options]
+    command = [sys.executable, "-m", "trainer_hooks.chaos.testbed.train_host", str(job), str(checkout), *options]
     with log.open("w") as output:
         run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True)
     try:

@@ -1,7 +1,8 @@
 """slime's own trainer in two cells that share one GPU, against one rank: the largest difference of a weight, calm and with a
 cell killed before a vote or after a step.
 
-    PYTHONPATH=tests/hosts:plugins:. CELLS_GPU=1 SLIME_ENVIRONMENT/bin/python tests/hosts/on_gpu.py DIRECTORY
+    export PYTHONPATH=tests/hosts:trainer_hooks/chaos/testbed/site:plugins:.
+    CELLS_GPU=1 SLIME_ENVIRONMENT/bin/python tests/hosts/on_gpu.py DIRECTORY
 
 Prints a JSON line a run; `off` should be below 1e-4. Without CELLS_GPU it runs on the CPU. The driver sees no GPU. The ranks
 are spawned, not forked, and this file is what each of them imports first.
@@ -29,21 +30,22 @@ import torch  # noqa: E402
 
 if GPU and RANK:  # SGLang wants its kernels where it sees CUDA; it looks once
     available, torch.cuda.is_available = torch.cuda.is_available, lambda: False
-    import no_gpu  # noqa: F401  (torch.compile)
     import ray  # noqa: F401  (brings psutil)
     import sglang.srt.layers.quantization
     import sglang.srt.server_args
     import sglang.srt.utils
     import sglang.srt.weight_sync.tensor_bucket  # noqa: F401
 
+    from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  (torch.compile)
+
     torch.cuda.is_available = available
 
 import cells as harness  # noqa: E402
-import no_gpu  # noqa: E402, F401, F811
 import worlds  # noqa: E402
-from job import ROLLOUTS, make_job  # noqa: E402
 
 from trainer_hooks.cells.state import optimizer_state  # noqa: E402
+from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401, F811
+from trainer_hooks.chaos.testbed.job import ROLLOUTS, make_job  # noqa: E402
 from trainer_hooks.hosts import group as host_group  # noqa: E402
 
 FAULTS = {

@@ -34,10 +34,9 @@ HERE = Path(__file__).parent
 if __name__ == "__main__":
     sys.path[:0] = [str(HERE), str(HERE.parents[1] / "plugins"), str(HERE.parents[1]), sys.argv[1]]
 
-from no_gpu import HOST, host_module  # noqa: E402
-
 from megatron_rollout.config import ConfigError  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
+from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module  # noqa: E402
 from trainer_hooks.hosts.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60

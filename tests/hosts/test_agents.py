@@ -19,12 +19,12 @@ import httpx
 import pytest
 import torch
 import transformers
-from job import make_job, options
-from no_gpu import host_module
 from test_rollouts import PYTHON
-from train_host import live_options, servers
 
 from megatron_rollout.distributed.ports import bind_socket
+from trainer_hooks.chaos.testbed.job import make_job, options
+from trainer_hooks.chaos.testbed.no_gpu import host_module
+from trainer_hooks.chaos.testbed.train_host import live_options, servers
 from trainer_hooks.hosts.args import add_host_arguments
 
 TOOL = {

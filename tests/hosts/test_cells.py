@@ -14,9 +14,10 @@ import httpx
 import pytest
 import torch
 from cells import Engine, Manager, Run, cells_of, train_in_cells, whole_batch
-from job import ANSWERS, PROMPTS, ROLLOUTS
 from test_worlds import train
 from worlds import Host, Weights, call, distance, weights
+
+from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 
 slime = pytest.mark.only("slime")
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import torch
 from host_runs import LIMIT_S, running
-from job import ROLLOUTS
 from test_rollouts import break_in_update, breakable, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights
+from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.log import read_events
 
 

@@ -13,13 +13,13 @@ from typing import Any
 
 import pydantic
 import pytest
-from job import options
-from no_gpu import host_module
 from scripts import alone
-from train_host import live_options
 
 from megatron_rollout.serve import args as serve_args
 from trainer_hooks import miles
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.no_gpu import host_module
+from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.hosts.launch import install
 
 pytestmark = pytest.mark.only("miles")

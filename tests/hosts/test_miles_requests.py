@@ -14,11 +14,12 @@ import pytest
 import torch
 import torch.distributed as dist
 from host_runs import LIMIT_S, running
-from job import make_job
-from no_gpu import host_module
 from test_rollouts import PYTHON, versions
-from train_host import servers
 from transformers import AutoModelForCausalLM
+
+from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.no_gpu import host_module
+from trainer_hooks.chaos.testbed.train_host import servers
 
 pytestmark = pytest.mark.only("miles")
 

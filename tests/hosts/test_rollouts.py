@@ -25,10 +25,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from host_runs import LIMIT_S, running
-from job import make_job
-from no_gpu import HOST, on_gpu
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.no_gpu import HOST, on_gpu
 from trainer_hooks.log import read_events
 
 ROLLOUTS, KILLED_AFTER = 4, 1

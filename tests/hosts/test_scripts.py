@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 from names import differences
-from no_gpu import HOST, host_module
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantised_all
+from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 
 ROOT = Path(host_module("utils").__path__[0]).parents[1]
 STARTER = {

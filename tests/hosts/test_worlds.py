@@ -6,8 +6,9 @@ import os
 from pathlib import Path
 
 import pytest
-from job import ROLLOUTS
 from worlds import Host, TrainActor, answers, call, distance, weights
+
+from trainer_hooks.chaos.testbed.job import ROLLOUTS
 
 
 def train(host: Host, size: int, rollouts: int = ROLLOUTS) -> list[dict]:

@@ -26,8 +26,10 @@ from unittest import mock
 
 import ray
 import torch
-from job import options
-from no_gpu import HOST, host_module
+
+from trainer_hooks.chaos.slime import distance as distance
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]
@@ -186,12 +188,6 @@ def without_failures(found: list[list[Any]]) -> list[list[Any]]:
 def weights(worlds: list[World]) -> list[Weights]:
     """Of each world, the experts of all its ranks together."""
     return [{name: t for rank in ranks for name, t in rank.items()} for ranks in call(worlds, "weights")]
-
-
-def distance(a: Weights, b: Weights) -> float:
-    """The largest difference of a weight."""
-    assert a.keys() == b.keys()
-    return max(float((a[name] - b[name]).abs().max()) for name in a)
 
 
 @functools.cache

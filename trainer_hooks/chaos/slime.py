@@ -6,6 +6,7 @@ be compared with one rank that trains them undisturbed. What starts slime is in 
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 import subprocess
@@ -21,7 +22,6 @@ from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, SoakResult, 
 from trainer_hooks.faults import Fault
 from trainer_hooks.log import Event, read_events
 
-_LAB = Path(__file__).parents[2] / "tests" / "hosts"
 #: Of a weight to the undisturbed rank's; and how far a run must move some weight at least, else it proves nothing.
 DISTANCE, MOVED = 1e-5, 2e-3
 
@@ -61,24 +61,25 @@ class Slime:
         if found is None or subprocess.run([found, "-c", probe], capture_output=True).returncode:
             problems.append(
                 f"--host-python or $SLIME_PYTHON must be the Python of an environment for slime (now {python}): "
-                f"tests/hosts/make_env.sh slime DIRECTORY CHECKOUT makes one"
+                "see docs/slime.md"
             )
-        if not _LAB.is_dir():
-            problems.append(f"{_LAB} is missing: run this from a checkout of the project")
         if problems:
             raise SystemExit("\n".join(f"error: {problem}" for problem in problems))
         return Slime(Path(str(root)).resolve(), os.path.abspath(str(found)))
 
-    def start(self, job: Path, output: Path, options: Sequence[str]) -> TrainerRun:
+    def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
         """tests/hosts/train_host.py with these options."""
-        paths = (_LAB, _LAB.parents[1] / "plugins", _LAB.parents[1])
+        paths, root = [Path(__file__).with_name("testbed") / "site"], Path(__file__).parents[2]
+        if (root / "plugins/megatron_rollout").is_dir():  # Without a checkout, slime's environment has its own copy.
+            paths += [root / "plugins", root]
         environment = {
             "PYTHONPATH": os.pathsep.join(map(str, paths)),
             "GLOO_SOCKET_IFNAME": "lo",
+            "SLIME_HOST_IP": "127.0.0.1",
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }
-        program = [self.python, str(_LAB / "train_host.py"), str(job), str(self.root)]
+        program = [self.python, "-m", f"trainer_hooks.chaos.testbed.{runner}", str(job), str(self.root)]
         return TrainerRun(output, options, program, environment)
 
 
@@ -102,7 +103,7 @@ class SlimeChaos(Chaos):
 
     def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
         options = [*_RUN.split(), *setup.options, "--rollout-python", sys.executable]
-        options += ["--rollout-function-path", "replayed.generate_rollout"]
+        options += ["--rollout-function-path", "trainer_hooks.chaos.testbed.replayed.generate_rollout"]
         options += [word for fault in faults for word in ("--inject-fault", fault)]
         return read_events(self._run(options, rollouts) / "events.jsonl")
 
@@ -121,7 +122,10 @@ class SlimeChaos(Chaos):
         saved = self._output / f"weights-{rollout}"
         if not saved.exists():
             return replace(verdict, why=f"the weights of rollout {rollout} were not saved")
-        apart = distance(weights(saved), weights(self._undisturbed / saved.name))
+        try:
+            apart = distance(weights(saved), weights(self._undisturbed / saved.name))
+        except ValueError as error:
+            return replace(verdict, why=str(error))
         return verdict if apart <= DISTANCE else replace(verdict, why=f"a weight is {apart:.1e} off")
 
     def soak(self, rollouts: int) -> SoakResult:
@@ -190,8 +194,12 @@ def weights(directory: Path) -> dict[str, Any]:
 
 
 def distance(one: dict[str, Any], other: dict[str, Any]) -> float:
-    """Largest difference of a weight."""
-    return max(float((one[name].float() - other[name].float()).abs().max()) for name in one.keys() | other.keys())
+    """Return the largest absolute difference of any weight. Raises ValueError for a non-finite weight."""
+    names = one.keys() | other.keys()
+    gaps = {name: float((one[name].float() - other[name].float()).abs().max()) for name in names}
+    if broken := sorted(name for name, gap in gaps.items() if not math.isfinite(gap)):
+        raise ValueError(f"these weights are not finite: {', '.join(broken)}")
+    return max(gaps.values())
 
 
 def _rollouts(events: Iterable[Event]) -> int:

@@ -13,7 +13,7 @@ from dist_utils import wait_for
 from megatron_rollout.fault_injection import InjectedFault, arm_fault, fault_point
 from trainer_hooks import faults
 from trainer_hooks.cells.fleet import Cell
-from trainer_hooks.chaos.slime import Slime, host_trials
+from trainer_hooks.chaos.slime import Slime, distance, host_trials
 from trainer_hooks.chaos.trials import (
     Setup,
     TrainerRun,
@@ -248,3 +248,11 @@ def test_a_trial_holds_only_if_everything_happened(
     events = log_of(tmp_path / "log.jsonl", **happened)
     verdict = judge(Trial(Setup(2, policy), KILLED.breaks), 0, events, reference)
     assert verdict.held == (why == "") and why in verdict.why
+
+
+@pytest.mark.parametrize("name", "abc")
+def test_weight_comparison_rejects_nan(name):
+    finite = dict.fromkeys("abc", torch.zeros(2))
+    assert distance(finite, finite | {name: torch.tensor([0.0, 0.5])}) == 0.5
+    with pytest.raises(ValueError, match=f"not finite: {name}"):
+        distance(finite, finite | {name: torch.tensor([0.0, torch.nan])})

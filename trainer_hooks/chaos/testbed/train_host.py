@@ -1,11 +1,10 @@
-"""The host's own training script as users start it, without GPUs.
+"""Run the framework's own training script without GPUs. The directory `site` must be on PYTHONPATH.
 
-python train_host.py DIRECTORY CHECKOUT --num-rollout N [further options of the host]    with this folder on PYTHONPATH
+python -m trainer_hooks.chaos.testbed.train_host DIRECTORY CHECKOUT --num-rollout N [framework options]
 
-One rank trains the samples of the job in DIRECTORY, which is made if there is none. With --num-trainer-cells, cells do, and
-with --rollout-python, of an environment that has the project, rollout cells generate behind a real router. With --servers
-they are servers of their own, to which slime speaks through its own `SGLangEngine`. With --colocate they share the GPUs of
-the trainer.
+By default, one rank trains the synthetic job in DIRECTORY, which is created if needed. --num-trainer-cells trains in
+cells. --rollout-python generates with Megatron rollout servers behind a real router, and --servers starts them
+externally.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
-import on_ray
-from job import make_job, options
-from no_gpu import HOST
 
 from megatron_rollout.distributed.ports import bind_socket
+from trainer_hooks.chaos.testbed import on_ray
+from trainer_hooks.chaos.testbed.job import make_job, options
+from trainer_hooks.chaos.testbed.no_gpu import HOST
 
 WORDS = ["abc", "hello", "good day", "what", "where", "tree house", "lake", "mountain"]
 ROLLOUT_CELLS = 2
@@ -79,7 +78,7 @@ def live_options(job: Path, gpus: int = ROLLOUT_CELLS) -> list[str]:
 
 @contextlib.contextmanager
 def router(python: str) -> Iterator[int]:
-    """The port of a real sglang-router."""
+    """Start a real sglang-router and yield its port."""
     with bind_socket("127.0.0.1") as one, bind_socket("127.0.0.1") as other:
         port, metrics = one.getsockname()[1], other.getsockname()[1]
     options = f"""--host 127.0.0.1 --port {port} --prometheus-port {metrics} --log-level warn --policy round_robin
@@ -102,7 +101,7 @@ def router(python: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def servers(python: str, checkpoint: Path) -> Iterator[list[str]]:
-    """URLs of rollout cells that run already."""
+    """Start external rollout servers and yield their URLs."""
     options = f"--hf-checkpoint {checkpoint} --rollout-kv-cache-gb 0.01 --rollout-max-requests 16"
     command = [python, "-m", "megatron_rollout.serve", *options.split()]
     processes = [
@@ -117,7 +116,7 @@ def servers(python: str, checkpoint: Path) -> Iterator[list[str]]:
 
 
 def outside() -> dict[str, str]:
-    """The variables of a program that runs in the environment of the rollout cells."""
+    """Return the environment variables for a program in the rollout servers' Python environment."""
     return {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
 
 

@@ -1,8 +1,7 @@
-"""Lets the unmodified trainers of Miles and slime run without GPUs, in float32 and on this machine alone.
+"""Stand-ins that let the unmodified trainers of slime and Miles run on one machine without GPUs, in float32.
 
-Each hook runs when the module that it is about has been imported. They are there for who imports this module first, and in
-every process with this folder on PYTHONPATH (`sitecustomize.py`): Ray's workers, too. In a process that sees a GPU the
-trainer computes and sends there as it always does, in its own precision.
+Each hook runs when its target module is imported. `site/sitecustomize.py` installs them in Ray's workers. A process
+that sees a GPU uses it as usual, in the framework's own precision.
 """
 
 from __future__ import annotations
@@ -13,16 +12,19 @@ import functools
 import importlib
 import importlib.util
 import os
+import socket
 import sys
+import time
 import types
 from typing import Any
-from unittest import mock
 
 import wrapt
 
+from megatron_rollout.patches import patched
+
 _find: Any = importlib.util.find_spec
 _slime = _find("slime")
-#: The host that this environment is for. slime's has the package miles, too; a folder named slime is no package.
+#: The framework of this environment. slime's environment also contains the package miles.
 HOST = "slime" if _slime and _slime.origin else "miles"
 #: The package miles-rl is Miles as of May 2026, without its scripts.
 PACKAGED = HOST == "miles" and not os.path.isdir(os.path.join(os.path.dirname(_find("miles").origin), "ray", "specs"))
@@ -32,7 +34,7 @@ def host_module(name: str) -> Any:
     return importlib.import_module(f"{HOST}.{name}")
 
 
-@functools.cache  # not the answer that SGLang gets below
+@functools.cache  # Cached before `do_without_its_kernels` hides CUDA.
 def on_gpu() -> bool:
     import torch
 
@@ -41,8 +43,7 @@ def on_gpu() -> bool:
 
 @wrapt.when_imported("torch")
 def compile_nothing(torch: Any) -> None:
-    """megatron-core and the hosts decorate functions while they are imported, which loads torch's compiler: half of the
-    time that a process takes to start."""
+    """Disable `torch.compile`, because loading the compiler doubles the start time of a process."""
     torch.compile = lambda model=None, **options: (lambda f: f) if model is None else model
 
 
@@ -60,7 +61,7 @@ def stay_on_this_machine(misc: Any) -> None:
 
 @wrapt.when_imported(f"{HOST}.utils.arguments")
 def train_in_float32(arguments: Any) -> None:
-    """The hosts know half precision only, in which two runs cannot be compared."""
+    """Train in float32. The frameworks support only half precision, which is too coarse to compare two runs."""
     import torch
 
     if on_gpu():
@@ -78,7 +79,7 @@ def train_in_float32(arguments: Any) -> None:
 
 @wrapt.when_imported("slime.utils.accelerator")
 def register_cpu(accelerator: Any) -> None:
-    """slime lets backends be added; Miles asks `torch.cuda`."""
+    """Register the CPU as an accelerator backend of slime."""
     import torch
     from slime.utils.accelerator.torch_accelerator import TorchAccelerator
 
@@ -108,6 +109,60 @@ def register_cpu(accelerator: Any) -> None:
     accelerator.register_accelerator("cpu", CPU, is_available=lambda: True)
 
 
+@wrapt.when_imported("slime.utils.reloadable_process_group")
+def take_the_nccl_branch(module: Any) -> None:
+    """Make slime destroy all process groups when it offloads, which it otherwise does only with NCCL."""
+    module._uses_accelerator_backend = lambda backend: True
+
+
+@wrapt.when_imported("slime.ray.actor_group")
+def start_without_memory_saver(module: Any) -> None:
+    """Do not preload torch_memory_saver into slime's train actors on a machine without a CUDA driver."""
+    if ctypes.util.find_library("cuda") is None:
+        add_defaults = module.add_default_ray_env_vars
+        module.add_default_ray_env_vars = lambda variables: add_defaults(variables | {"LD_PRELOAD": ""})
+
+
+@wrapt.when_imported("slime.ray.rollout")
+def wait_for_the_router(module: Any) -> None:
+    """Wait until slime's router listens. slime allows it 3 s, which is too short on a busy machine."""
+    start = module._start_router
+
+    def start_router(*args: Any, **kwargs: Any) -> Any:
+        address = start(*args, **kwargs)
+        for _ in range(600):
+            with contextlib.suppress(OSError), socket.create_connection(address, timeout=1):
+                break
+            time.sleep(0.2)
+        return address
+
+    module._start_router = start_router
+
+
+@wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")
+def load_checkpoints_into_torch_adam(module: Any) -> None:
+    """Fix checkpoint loading for torch's Adam, whose state starts empty and needs one step counter per parameter."""
+    import torch
+
+    if module.HAVE_APEX_OR_TE:
+        return
+    optimizer = module.DistributedOptimizer
+    sharded_state_dict, load_state_dict = optimizer.sharded_state_dict, optimizer.load_state_dict
+
+    def with_allocated_state(self: Any, *args: Any, **kwargs: Any) -> Any:
+        for parameter in (p for group in self.optimizer.param_groups for p in group["params"]):
+            moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+            self.optimizer.state.setdefault(parameter, {"step": torch.tensor(0.0), **moments})
+        return sharded_state_dict(self, *args, **kwargs)
+
+    def with_separate_counters(self: Any, saved: Any) -> None:
+        load_state_dict(self, saved)
+        for state in self.optimizer.state.values():
+            state["step"] = torch.tensor(float(saved["optimizer"]["param_groups"][0]["step"]))
+
+    optimizer.sharded_state_dict, optimizer.load_state_dict = with_allocated_state, with_separate_counters
+
+
 @wrapt.when_imported("torch_memory_saver")
 def stand_in_for_memory_saver(module: Any) -> None:
     if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # how the real one starts
@@ -116,14 +171,13 @@ def stand_in_for_memory_saver(module: Any) -> None:
 
 @wrapt.when_imported("torch_memory_saver.utils")
 def preload_nothing(utils: Any) -> None:
-    """Miles lets its train actors start with the real one, which they cannot where there is no driver."""
+    """Do not preload torch_memory_saver into Miles' train actors on a machine without a CUDA driver."""
     if ctypes.util.find_library("cuda") is None:
         utils.get_binary_path_from_package = lambda name: ""
 
 
 class Memory:
-    """Nothing is given back, but whoever breaks torch_memory_saver's rule ends: only what is there can be paused, only what
-    was paused can come back."""
+    """A torch_memory_saver that frees nothing but, like the real one, exits on a double pause or resume."""
 
     paused = False
 
@@ -148,8 +202,7 @@ class Memory:
 
 @wrapt.when_imported("sglang.srt.utils.patch_torch")
 def send_tensors_without_devices(patch_torch: Any) -> None:
-    """SGLang changes which device a tensor says it is on when it goes to another process. Shared memory goes there by name:
-    torch hands descriptors to relatives only."""
+    """Send CPU tensors through named shared memory instead of SGLang's patched CUDA IPC."""
     import torch
 
     if not on_gpu():
@@ -159,20 +212,19 @@ def send_tensors_without_devices(patch_torch: Any) -> None:
 
 @wrapt.when_imported("sglang")
 def do_without_its_kernels(_: Any) -> None:
-    """SGLang looks for CUDA once, while it is imported, and wants its kernels then. A trainer needs none of them."""
+    """Hide CUDA while SGLang is imported, so that it does not load its kernels."""
     import torch
 
     if not on_gpu():
         return
-    with mock.patch.object(torch.cuda, "is_available", lambda: False):
+    with patched(torch.cuda, "is_available", lambda: False, reason="The chaos testbed has no SGLang kernels."):
         for name in ("layers.quantization", "server_args", "utils", "weight_sync.tensor_bucket"):
             importlib.import_module(f"sglang.srt.{name}")
 
 
 @wrapt.when_imported("slime.backends.sglang_utils.sglang_engine")
 def say_what_is_given_back(module: Any) -> None:
-    """To the file $GPU_MEMORY_LOG: calls that give a server's memory back or take it again, and the bytes that are free
-    on the GPU before and after it."""
+    """Log the free GPU memory before and after each offload and onload of a server to $GPU_MEMORY_LOG."""
     import torch
 
     def logged(call: Any) -> Any:
@@ -193,7 +245,7 @@ def say_what_is_given_back(module: Any) -> None:
 
 @wrapt.when_imported("miles.utils.http_utils")
 def say_what_is_asked(_: Any) -> None:
-    """To the file $REQUEST_LOG: port, path and status of each request that Miles makes."""
+    """Log the port, path and status of each of Miles' requests to $REQUEST_LOG."""
     import httpx
 
     async def logged(client: Any, request: Any, **options: Any) -> Any:
@@ -208,7 +260,7 @@ def say_what_is_asked(_: Any) -> None:
 
 @wrapt.when_imported("miles.utils.replay_base")
 def replay_as_slime_does(replay_base: Any) -> None:
-    """megatron-core is patched for the routing replay of Miles; slime has a patch that says the same of its own."""
+    """Redirect the routing replay hooks of Miles' megatron-core to slime's implementation."""
     if HOST != "slime":
         return
     from slime.utils import routing_replay
@@ -220,15 +272,14 @@ def replay_as_slime_does(replay_base: Any) -> None:
 
 @wrapt.when_imported("miles.utils.distributed_utils")
 def push_weights_over_gloo(distributed_utils: Any) -> None:
-    """Miles names NCCL there; slime asks its accelerator."""
+    """Use gloo for weight updates, for which Miles hard-codes NCCL."""
     join = distributed_utils.init_process_group
     distributed_utils.init_process_group = lambda backend=None, **options: join(backend="gloo", **options)
 
 
 @wrapt.when_imported("sglang.srt.server_args")
 def add_launch_gate(server_args: Any) -> None:
-    """Miles needs an SGLang with a gate before its launch, which no index has, and an option of later releases. Nothing is
-    looked up on the missing GPU."""
+    """Add the options of Miles' unreleased SGLang fork to the released `ServerArgs`."""
     import dataclasses
 
     released = server_args.ServerArgs
@@ -271,7 +322,7 @@ def add_encoding(openai: Any) -> None:
         sys.modules[name] = openai.encoding_dsv4 = types.ModuleType(name)
 
 
-if HOST == "miles":  # imports it for weights pushed from peer to peer; the package wants InfiniBand's libraries
+if HOST == "miles":  # Miles imports mooncake, which needs InfiniBand libraries.
     engine: Any = types.ModuleType("mooncake.engine")
     engine.TransferEngine = None
     sys.modules.update({"mooncake": types.ModuleType("mooncake"), "mooncake.engine": engine})

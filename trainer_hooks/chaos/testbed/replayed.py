@@ -1,5 +1,6 @@
-"""For slime's --rollout-function-path: the engines generate, and then the job's samples made by hand are trained, which any
-other run can train, too."""
+"""A slime rollout function that generates as usual but returns the job's synthetic samples, so that runs are
+comparable.
+"""
 
 from __future__ import annotations
 

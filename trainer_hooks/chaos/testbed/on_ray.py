@@ -1,6 +1,6 @@
-"""A training script of the host on a Ray of its own that takes this machine for one with GPUs.
+"""Run a training script on a private Ray node with simulated GPUs.
 
-python on_ray.py GPUS train.py|trainer_hooks.slime [options]    with this folder on PYTHONPATH
+python -m trainer_hooks.chaos.testbed.on_ray GPUS train.py|trainer_hooks.slime [options]
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from megatron_rollout.placement import start_ray
 
 
 def main(gpus: str, program: str, *arguments: str) -> None:
-    """program: a script's path or a module's name."""
+    """Run `program`, which is a script's path or a module's name."""
     start_ray(num_cpus=16, num_gpus=int(gpus), object_store_memory=100 << 20, _node_ip_address="127.0.0.1")
     sys.argv = [program, *arguments]
     if program.endswith(".py"):

@@ -1,5 +1,4 @@
-"""For the hosts' option --spec: layers of torch alone whose parameters have the names that Transformer Engine gives them, so
-that the hosts load, save and push weights as they always do."""
+"""A `--spec` of pure torch layers with Transformer Engine's parameter names, so that weight conversion is unchanged."""
 
 from __future__ import annotations
 

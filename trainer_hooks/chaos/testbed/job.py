@@ -1,4 +1,4 @@
-"""A small training job for either host: a checkpoint, rollouts made by hand, and the command line."""
+"""A tiny training job for either framework: a checkpoint, synthetic rollouts and the command line."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 import transformers
-from no_gpu import HOST
 from safetensors.torch import save_file
 
+from trainer_hooks.chaos.testbed.no_gpu import HOST
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
@@ -21,7 +21,7 @@ ADAM_EPS = 1e-6
 
 
 def make_job(directory: Path, *, experts: int = 0, rollouts: int = ROLLOUTS, **shape: Any) -> Path:
-    """experts: 0 for a dense Qwen3, else a Qwen3-MoE with so many. shape: as `make_checkpoint` takes it."""
+    """Write a Qwen3 job to `directory`, as an MoE model if `experts` > 0. `shape` is passed to `make_checkpoint`."""
     shape = {"characters": "abcdefghijklmnopqrstuvwxyz0123456789 ", "tied": False, "max_positions": 256, **shape}
     make_checkpoint(directory / "hf", **shape)
     if experts:
@@ -53,7 +53,7 @@ def _sample(rng: random.Random, index: int) -> dict[str, object]:
 
 
 def _replace_by_experts(directory: Path, experts: int) -> None:
-    """One tensor an expert, as on the Hub; `save_pretrained` would fuse them."""
+    """Write an MoE checkpoint with one tensor per expert, as on the Hub. `save_pretrained` would fuse them."""
     dense = json.loads((directory / "config.json").read_text())
     sizes = ("vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "head_dim")
     others = ("intermediate_size", "max_position_embeddings", "tie_word_embeddings", "eos_token_id", "pad_token_id")
@@ -89,8 +89,7 @@ def _replace_by_experts(directory: Path, experts: int) -> None:
 
 
 def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False) -> list[str]:
-    """The host's options for the job in `directory`; of an option given twice the last one counts. generates: its rollouts
-    are not those made by hand."""
+    """Return the framework's command line for a job. Unless `generates` is set, it trains on the synthetic rollouts."""
     config = json.loads((directory / "hf" / "config.json").read_text())
     load = {"miles": f"--ref-load {directory}/iter_0000000", "slime": f"--load {directory}/hf"}[HOST]
     experts = ""
@@ -115,7 +114,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
         --swiglu --disable-bias-linear --normalization RMSNorm --norm-epsilon {config["rms_norm_eps"]} --qk-layernorm
         --use-rotary-position-embeddings --untie-embeddings-and-output-weights --make-vocab-size-divisible-by 8
         --attention-dropout 0 --hidden-dropout 0 --accumulate-allreduce-grads-in-fp32
-        --transformer-impl local --spec layers spec {experts}
+        --transformer-impl local --spec trainer_hooks.chaos.testbed.layers spec {experts}
         --no-rope-fusion --no-masked-softmax-fusion --no-bias-swiglu-fusion --no-gradient-accumulation-fusion
         --no-persist-layer-norm --distributed-backend gloo
     """

@@ -1,0 +1,6 @@
+"""Installs the CPU stand-ins in every Python process that has this directory on its PYTHONPATH, such as Ray's workers."""
+
+import importlib.util
+
+if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
+    import trainer_hooks.chaos.testbed.no_gpu  # noqa: F401
