@@ -22,7 +22,8 @@ from trainer_hooks.cells.rollout_fleet import RolloutFleet
 from trainer_hooks.log import EventLog, read_events
 
 KILLED = DeathCause(DeathKind.EXIT, "killed")
-QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=50)
+#: No test here stops a process, and a busy machine must not be mistaken for one.
+QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=5000)
 
 
 class Bench:

@@ -40,7 +40,7 @@ def group_of(
     *,
     wait: bool = False,
     ranks: int = 1,
-    timeouts: CellTimeouts = QUICK,
+    timeouts: CellTimeouts = PATIENT,
 ) -> Iterator[tuple[TrainGroup, EventLog]]:
     with EventLog(path) as log, Threads() as threads:
         log.append("run_started", run="r", trainer_cells=cells, rollout_cells=0, checksums=False)
@@ -102,7 +102,7 @@ def test_a_run_in_which_anything_breaks(seed: int, tmp_path: Path) -> None:
     """In each piece of work up to all cells but one break, each at a moment of its own, sometimes the heal as well."""
     rng = random.Random(seed)
     cells, rollouts, steps, samples = rng.choice([2, 3, 4]), 6, rng.choice([1, 3]), rng.choice([1, 5, 16])
-    with group_of(cells, tmp_path / "log", wait=rng.random() < 0.5) as (group, log):
+    with group_of(cells, tmp_path / "log", wait=rng.random() < 0.5, timeouts=QUICK) as (group, log):
         expected = 1
         data = batches(rollouts * steps, samples)
         for rollout_id in range(rollouts):
@@ -199,7 +199,11 @@ def test_a_source_that_dies_while_it_heals_another_is_replaced_by_another(tmp_pa
     failed = [(e["cell"], e["source"]) for e in events if e.kind == "heal_failed"]
     assert failed == [(2, broken[0])]
     healed = {e["cell"]: e["source"] for e in events if e.kind == "heal" and e["source"] is not None}
-    assert healed.keys() == {2, broken[0]} and healed[2] != broken[0]
+    assert healed.keys() == {2, broken[0]}
+    # Either replacement may be healed first. Only the survivor can heal that one, which may then heal the other.
+    first, second = healed
+    survivor = 1 - broken[0]
+    assert healed[first] == survivor and healed[second] in (survivor, first)
 
 
 def test_nobody_is_left(tmp_path: Path) -> None:
