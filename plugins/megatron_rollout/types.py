@@ -1,6 +1,6 @@
-"""What crosses the border between a rollout cell's processes and its owner. Light: neither torch, ray nor megatron-core.
+"""Requests, outputs and errors shared by the driver, the HTTP APIs and the engine.
 
-Every layer speaks these, from the driver down to the engine and both HTTP wires. They pickle, and hold plain values only.
+They hold plain values and can be pickled. This module imports neither torch, Ray nor megatron-core.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
-#: Temperatures below it are 0: dividing logits by them would overflow.
+#: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6
 
 
 def several(value: Any) -> tuple[Any, ...]:
-    """One value or several, of a tensor or an array as well, as a tuple of plain ones. None is none at all."""
+    """Convert None, a value, a collection, a tensor or an array to a tuple of plain values."""
     value = value.tolist() if hasattr(value, "tolist") else value
     if value is None:
         return ()
@@ -24,24 +24,63 @@ def several(value: Any) -> tuple[Any, ...]:
 
 
 @dataclass(frozen=True)
-class SamplingParams:
-    """How to sample one response.
+class PromptScoring:
+    """What to compute for a prompt when `SamplingParams.prompt_logprobs` is set.
 
-    temperature: 0 (or below `GREEDY_BELOW`) means greedy (argmax); negative or not finite is refused. Logprobs are those
-        of the distribution that was sampled from after temperature and before top-p/top-k cut it:
-        log_softmax(logits / temperature); under greedy, log_softmax(logits). That is what training recomputes.
-    top_p: nucleus, in (0, 1]; 1 is off. 0 is defined as "the most likely token only".
-    top_k: number of tokens kept; -1 or 0 is off.
-    max_new_tokens: most tokens to generate (0 is allowed: the prompt is scored and nothing is generated).
-    stop: strings; generation ends when one appears in the text. stop_token_ids: ids that end it beside the
-        tokenizer's EOS (`ignore_eos` turns the latter off). The token that ended it is part of the response.
-    seed: noise of this sample; the same seed draws the same noise on whatever cell the sample runs. None: the
-        engine draws one.
-    top_logprobs: how many alternatives to report with each token.
-    prompt_logprobs: also score the prompt.
-    repetition_penalty: divides (negative ones: multiplies) the logits of tokens that the response has already; 1 is off.
-    frequency_penalty, presence_penalty: taken off them, once for each time they are there and once for all.
-    min_new_tokens: before so many, no token ends the response.
+    Attributes:
+        start: The first position to score. Position 0 has no logprob.
+        top_k: How many of the most likely tokens to report per position.
+        token_ids: Chosen tokens to score: one row per prompt position, or a single row for all positions.
+        use_temperature: Whether the sampling temperature scales the logits, as it does for the response.
+    """
+
+    start: int = 1
+    top_k: int = 0
+    token_ids: tuple[tuple[int, ...], ...] = ()
+    use_temperature: bool = True
+
+    def token_ids_at(self, position: int) -> tuple[int, ...]:
+        return self.token_ids[position if len(self.token_ids) > 1 else 0] if self.token_ids else ()
+
+    def table_size(self, prompt_length: int) -> int:
+        """Return how many top and chosen-token logprobs a prompt of this length gets."""
+        if not (self.top_k or self.token_ids):
+            return 0
+        return sum(self.top_k + len(self.token_ids_at(position)) for position in range(self.start, prompt_length))
+
+    def check(self, prompt_length: int, vocab_size: int) -> None:
+        """Raise ValueError unless these options fit the prompt and the model."""
+        if self.start < 1:
+            raise ValueError(f"the first position to score must be at least 1, got {self.start}")
+        if not 0 <= self.top_k <= vocab_size:
+            raise ValueError(f"{self.top_k} top logprobs do not fit the vocabulary of {vocab_size}")
+        if len(self.token_ids) not in (0, 1, prompt_length):
+            raise ValueError(f"{len(self.token_ids)} lists of token ids for a prompt of {prompt_length} tokens")
+        if outside := [token for row in self.token_ids for token in row if not 0 <= token < vocab_size]:
+            raise ValueError(f"token {outside[0]} is outside the vocabulary of {vocab_size}")
+
+
+@dataclass(frozen=True)
+class SamplingParams:
+    """How to sample one response. Raises ValueError with every invalid value.
+
+    Logprobs are log_softmax(logits / temperature) before top-k, top-p and penalties, which is what training
+    recomputes. Greedy sampling reports log_softmax(logits).
+
+    Attributes:
+        temperature: Values below `GREEDY_BELOW` mean greedy sampling.
+        top_p: The nucleus mass. 1 disables it, and 0 keeps only the most likely token.
+        top_k: The number of tokens kept. -1 and 0 disable it.
+        max_new_tokens: The token budget. With 0 the prompt is only scored.
+        stop, stop_token_ids: Strings and tokens that end the response. The last token stays in the response.
+        ignore_eos: Whether to continue past the model's EOS tokens.
+        seed: Seeds this sample's RNG, independently of the cell that runs it. With None the engine chooses one.
+        top_logprobs: How many of the most likely tokens to report per generated token.
+        prompt_logprobs: Whether to score the prompt, as `prompt_scoring` specifies.
+        repetition_penalty: Divides positive and multiplies negative logits of tokens already in the response.
+        frequency_penalty, presence_penalty: Subtracted from those logits, per occurrence and once.
+        min_new_tokens: No token ends the response before it has this length.
+        return_nucleus: Whether to report the tokens that top-k and top-p kept at each step.
     """
 
     temperature: float = 1.0
@@ -58,9 +97,11 @@ class SamplingParams:
     frequency_penalty: float = 0.0
     presence_penalty: float = 0.0
     min_new_tokens: int = 0
+    return_nucleus: bool = False
+    prompt_scoring: PromptScoring = PromptScoring()
 
     def __post_init__(self) -> None:
-        for name in ("stop", "stop_token_ids"):  # a single string is not its letters
+        for name in ("stop", "stop_token_ids"):  # A single value is accepted as well.
             object.__setattr__(self, name, several(getattr(self, name)))
         problems = []
         if not math.isfinite(self.temperature) or self.temperature < 0:
@@ -88,7 +129,7 @@ class SamplingParams:
 
     @property
     def penalised(self) -> bool:
-        """Whether what the response has already changes how it goes on."""
+        """Whether the tokens generated so far change the logits."""
         penalties = (self.repetition_penalty, self.frequency_penalty, self.presence_penalty, self.min_new_tokens)
         return penalties != (1, 0, 0, 0)
 
@@ -97,9 +138,11 @@ class SamplingParams:
 class GenerationRequest:
     """One sample to generate.
 
-    request_id: unique among the requests in flight. group: samples of one prompt share it (prefix affinity).
-    output_ids/logprobs/weight_versions: what an aborted earlier run of this sample had generated already; the engine
-    goes on from there with what is left of `sampling.max_new_tokens`.
+    Attributes:
+        request_id: Unique among the requests in flight.
+        group: Shared by the samples of one prompt, for prefix affinity.
+        output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from
+            there with the rest of `sampling.max_new_tokens`.
     """
 
     request_id: str
@@ -112,11 +155,11 @@ class GenerationRequest:
 
     @property
     def cost(self) -> int:
-        """Tokens this request may still put through an engine: what the router balances."""
+        """The most tokens that this request can take. The dispatcher balances cells by it."""
         return len(self.prompt_ids) + self.sampling.max_new_tokens
 
     def ended(self, finish_reason: str, **rest: Any) -> GenerationOutput:
-        """The output of this request if nothing more comes of it than it has already. rest: other fields of it."""
+        """Return the output of this request without any new token. `rest` sets further fields."""
         return GenerationOutput(
             request_id=self.request_id,
             prompt_ids=self.prompt_ids,
@@ -130,26 +173,32 @@ class GenerationRequest:
 
 @dataclass(frozen=True)
 class TokenDelta:
-    """Tokens that a request gained since the last delta (streaming). weight_versions: of the whole response so far."""
+    """The tokens that a streaming request gained. Only `weight_versions` covers the whole response so far."""
 
     request_id: str
     output_ids: tuple[int, ...]
     logprobs: tuple[float, ...]
     top_logprobs: tuple[tuple[tuple[int, float], ...], ...] = ()  # per token: ((id, logprob), ...) best first
     weight_versions: tuple[tuple[int, int], ...] = ()
+    nucleus: tuple[bytes, ...] = ()
+    nucleus_logprobs: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
 class GenerationOutput:
-    """What became of one request. `output_ids` and `logprobs` always have equal lengths.
+    """The result of one request. `output_ids` and `logprobs` have equal lengths; bytes are little-endian.
 
-    weight_versions: spans ((start, version), ...): output tokens from `start` (0-based, within the response) up to the
-        next span were produced by `version`. Never empty if there is a token.
-    finish_reason: "stop", "length", "abort" (with what was generated so far) or "error" (see `error`). matched_stop: the
-        stop string or token id that ended it.
-    prompt_logprobs: [len(prompt)], first None, if asked for.
-    routed_experts: numbers of the experts that each token but the last went through, int32 [tokens, layers, k] as bytes,
-        where the engine notes them.
+    Attributes:
+        finish_reason: "stop", "length", "abort" (with the partial response) or "error" (see `error`).
+        matched_stop: The stop string or token id that ended the response.
+        weight_versions: `((start, version), ...)`: the weight version of the response tokens from each start on.
+        prompt_logprobs: [prompt tokens] if requested, with None before `PromptScoring.start`.
+        routed_experts: With routing replay, the MoE experts of each token but the last: int32 [tokens, layers, top_k].
+        nucleus: For each token that this call generated, the int32 ids that top-k and top-p kept.
+        nucleus_logprobs: The logprob of each of those tokens, renormalized over its nucleus.
+        prompt_top_ids, prompt_top_logprobs: int32 and float32 [scored positions, `PromptScoring.top_k`], best first.
+        prompt_chosen_logprobs: The float32 logprobs of `PromptScoring.token_ids`, concatenated over the scored
+            positions.
     """
 
     request_id: str
@@ -165,6 +214,11 @@ class GenerationOutput:
     routed_experts: bytes | None = None
     error: str | None = None
     cell: int | None = None
+    nucleus: tuple[bytes, ...] = ()
+    nucleus_logprobs: tuple[float, ...] = ()
+    prompt_top_ids: bytes = b""
+    prompt_top_logprobs: bytes = b""
+    prompt_chosen_logprobs: bytes = b""
 
 
 class EngineFailed(RuntimeError):
@@ -176,16 +230,18 @@ class CommandError(RuntimeError):
 
 
 class OtherRankFailed(RuntimeError):
-    """Another rank of this cell failed its part of a command, for the cause in the message; this one did its own."""
+    """This rank completed its part of a command, but another rank of the cell failed."""
 
 
 @dataclass(frozen=True)
 class RolloutSpec:
     """What every rank of a rollout cell is built from.
 
-    engine: a `config.EngineConfig`. load_weights: as version 0, False leaves them to the first refit; the cell serves
-    nothing before it. releasable_weights: their memory can be given back while the cell sleeps (colocated, with a model
-    of its own). trust_remote_code: run a tokenizer that comes as code with the checkpoint.
+    Attributes:
+        engine: A `config.EngineConfig`.
+        load_weights: Whether to load the checkpoint as version 0. Otherwise the cell waits for its first refit.
+        releasable_weights: Whether the weights' GPU memory can be released while the cell sleeps.
+        trust_remote_code: Whether to run tokenizer code that comes with the checkpoint.
     """
 
     hf_checkpoint: str
@@ -200,19 +256,19 @@ class RolloutSpec:
 
 @dataclass(frozen=True)
 class CellFailed:
-    """The cell's engine failed with `cause`; what it had in flight will not come."""
+    """Reports that a cell's engine failed and that its requests in flight are lost."""
 
     cause: str
 
 
 def sample_seed(rollout_seed: int, rollout_id: int, sample_index: int, draw: int = 0) -> int:
-    """63-bit seed of one sample: a hash of the run's seed, the rollout, the sample and how often it was drawn anew."""
+    """Derive a sample's 63-bit seed from the run's seed, the rollout, the sample and its attempt."""
     key = f"{rollout_seed}/{rollout_id}/{sample_index}/{draw}".encode()
     return int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "big") >> 1
 
 
 def check_version(version: object, newest: int) -> None:
-    """Raises ValueError unless `version` is an integer >= 0 (no bool) and not below `newest`: versions only grow."""
+    """Raise ValueError unless `version` is a non-negative integer that is not below `newest`."""
     if isinstance(version, bool) or not isinstance(version, int) or version < 0:
         raise ValueError(f"a weight version is an integer >= 0, got {version!r}")
     if version < newest:

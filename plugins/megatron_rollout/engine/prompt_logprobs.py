@@ -1,7 +1,12 @@
-"""Logprobs of prompt tokens."""
+"""Prompt logprobs: of the prompt's own tokens, of the top-k tokens and of chosen tokens.
+
+A prompt is scored by one forward pass outside the KV cache. Logits exist for one chunk of positions at a time, so
+memory does not grow with prompt length times vocabulary size.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -11,60 +16,130 @@ from megatron.core.inference.utils import InferenceMode
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
 from megatron_rollout.device import device
+from megatron_rollout.types import GenerationRequest, PromptScoring
 
-#: Positions whose logits exist at once: a long prompt times the vocabulary would not fit.
-_POSITIONS = 1024
+#: Positions whose logits exist at once: 0.3 GB in float32 for a vocabulary of 150,000.
+_POSITIONS = 512
 
 
-@torch.no_grad()
+def score_prompt(
+    model: torch.nn.Module, request: GenerationRequest, *, raw_logprobs: bool, vocab_size: int, groups: Any
+) -> dict[str, Any]:
+    """Score a request's prompt. Collective over the ranks of the cell, which all get the result.
+
+    Args:
+        model: This rank's part of the model.
+        request: Its `sampling.prompt_scoring` must have passed `PromptScoring.check`.
+        raw_logprobs: Whether the engine reports all logprobs without temperature.
+        vocab_size: The vocabulary without padding.
+        groups: The cell's process groups.
+
+    Returns:
+        The prompt-related fields of `GenerationOutput`, or nothing if the request does not ask for them.
+    """
+    params, scoring = request.sampling, request.sampling.prompt_scoring
+    if not params.prompt_logprobs:
+        return {}
+    scaled = scoring.use_temperature and not (params.greedy or raw_logprobs)
+    return _score(model, request.prompt_ids, scoring, params.temperature if scaled else 1.0, vocab_size, groups)
+
+
 def prompt_logprobs(
     model: torch.nn.Module, ids: tuple[int, ...], *, temperature: float, vocab_size: int, groups: Any
 ) -> tuple[float | None, ...]:
-    """log_softmax(logits / temperature) of every token of `ids` given those before it; the first has none.
+    """Return log_softmax(logits / temperature) of each token, and None for the first. Collective over the cell."""
+    return _score(model, ids, PromptScoring(), temperature, vocab_size, groups)["prompt_logprobs"]
 
-    One plain forward, beside the paged batch of the engine. model: this rank's part. Collective over the ranks of the
-    cell; all of them get the result.
-    """
-    pipeline, tp = groups.pp, groups.tp
-    width = len(ids) + -len(ids) % (tp.size() if model.config.sequence_parallel else 1)
-    tokens = torch.zeros((1, width), dtype=torch.long, device=device())
-    tokens[0, : len(ids)] = torch.tensor(ids, device=device())
-    positions = torch.arange(width, device=device())[None]
-    scores = torch.zeros(len(ids), device=device())
 
-    def score(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> torch.Tensor:
-        """Instead of the logits of all positions: those of a chunk at a time."""
+@torch.no_grad()
+def _score(
+    model: torch.nn.Module,
+    ids: tuple[int, ...],
+    scoring: PromptScoring,
+    temperature: float,
+    vocab_size: int,
+    groups: Any,
+) -> dict[str, Any]:
+    tokens = torch.tensor(ids, device=device())
+    first = min(scoring.start, len(ids))
+    count = len(ids) - first
+    own = torch.empty(count, device=device())
+    top_logprobs = torch.empty(count, scoring.top_k, device=device())
+    top_ids = torch.empty_like(top_logprobs, dtype=torch.int32)
+    chosen = torch.empty(scoring.table_size(len(ids)) - top_ids.numel(), device=device())
+    written = 0
+
+    def record(start: int, end: int, logits: torch.Tensor) -> None:
+        nonlocal written
+        logprobs = logits[:, :vocab_size].float().div_(temperature)
+        logprobs -= logprobs.logsumexp(-1, keepdim=True)
+        rows = slice(start - first, end - first)
+        own[rows] = logprobs.gather(-1, tokens[start:end, None])[:, 0]
+        if scoring.top_k:
+            top_logprobs[rows], top_ids[rows] = logprobs.topk(scoring.top_k)
+        if scoring.token_ids:
+            values = _gather_chosen(logprobs, scoring, start)
+            chosen[written : written + len(values)] = values
+            written += len(values)
+
+    _forward(model, tokens, first, record, groups)
+    for result in (own, top_ids, top_logprobs, chosen):
+        if groups.pp.size() > 1 and result.numel():
+            dist.broadcast(result, group=groups.pp, group_src=groups.pp.size() - 1)
+    return {
+        "prompt_logprobs": (*[None] * first, *own.tolist()),
+        "prompt_top_ids": top_ids.cpu().numpy().tobytes(),
+        "prompt_top_logprobs": top_logprobs.cpu().numpy().tobytes(),
+        "prompt_chosen_logprobs": chosen.cpu().numpy().tobytes(),
+    }
+
+
+def _gather_chosen(logprobs: torch.Tensor, scoring: PromptScoring, start: int) -> torch.Tensor:
+    """Select the chosen tokens, row after row, from logprobs [positions from `start` on, vocabulary]."""
+    if len(scoring.token_ids) == 1:
+        return logprobs[:, list(scoring.token_ids[0])].flatten()
+    rows = scoring.token_ids[start : start + len(logprobs)]
+    return logprobs[[i for i, row in enumerate(rows) for _ in row], [token for row in rows for token in row]]
+
+
+def _forward(
+    model: torch.nn.Module,
+    tokens: torch.Tensor,
+    first: int,
+    record: Callable[[int, int, torch.Tensor], None],
+    groups: Any,
+) -> None:
+    """Run the pipeline. The last stage calls `record(start, end, logits)` with the logits that predict these positions."""
+    pipeline, length = groups.pp, len(tokens)
+    shards = groups.tp.size() if model.config.sequence_parallel else 1
+    padded = torch.nn.functional.pad(tokens, (0, -length % shards))
+
+    def project(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> torch.Tensor:
         sharded, output_layer.sequence_parallel = output_layer.sequence_parallel, False
         try:
             if sharded:
-                hidden_states = gather_from_sequence_parallel_region(hidden_states, group=tp)
-            for start in range(0, len(ids) - 1, _POSITIONS):
-                end = min(start + _POSITIONS, len(ids) - 1)
-                logits, _ = output_layer(hidden_states[start:end], weight=output_weight, runtime_gather_output=True)
-                scaled = logits[:, 0, :vocab_size].float() / temperature
-                target = tokens[0, start + 1 : end + 1, None]
-                scores[start + 1 : end + 1] = scaled.gather(-1, target)[:, 0] - scaled.logsumexp(-1)
+                hidden_states = gather_from_sequence_parallel_region(hidden_states, group=groups.tp)
+            for start in range(first, length, _POSITIONS):
+                end = min(start + _POSITIONS, length)
+                hidden = hidden_states[start - 1 : end - 1]
+                record(start, end, output_layer(hidden, weight=output_weight, runtime_gather_output=True)[0][:, 0])
         finally:
             output_layer.sequence_parallel = sharded
-        return scores
+        return hidden_states
 
-    first, last = pipeline.rank() == 0, pipeline.rank() == pipeline.size() - 1
-    if not first:
-        rows = width // tp.size() if model.config.sequence_parallel else width
-        arriving = torch.empty((rows, 1, model.config.hidden_size), dtype=model.config.params_dtype, device=device())
+    if pipeline.rank() > 0:
+        shape = (len(padded) // shards, 1, model.config.hidden_size)
+        arriving = torch.empty(shape, dtype=model.config.params_dtype, device=device())
         recv_from_prev_pipeline_rank_(arriving, pipeline)
         model.set_input_tensor(arriving)
     serving = InferenceMode.is_active()
-    InferenceMode.unset_active()  # as a forward of training: without the paged KV cache
+    InferenceMode.unset_active()  # Run as in training, without the paged KV cache.
     try:
-        output = model(tokens, positions, None, output_processor=score)
+        output = model(padded[None], torch.arange(len(padded), device=device())[None], None, output_processor=project)
     finally:
         if serving:
             InferenceMode.set_active()
-    if not last:
-        send_to_next_pipeline_rank(output, pipeline)
-    if pipeline.size() > 1:
-        dist.broadcast(scores, group=pipeline, group_src=pipeline.size() - 1)
-        if not first:
+        if pipeline.rank() > 0:
             model.set_input_tensor(None)
-    return (None, *scores[1:].tolist())
+    if pipeline.rank() < pipeline.size() - 1:
+        send_to_next_pipeline_rank(output, pipeline)
