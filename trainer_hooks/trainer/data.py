@@ -1,7 +1,7 @@
-"""Samples, and the prompts that they come from: slime's `--prompt-data`, in epochs, with an exact position.
+"""Samples and the prompt data that they come from, iterated in epochs with a resumable position.
 
-A file is JSON Lines: one object a line, the prompt under `--input-key`, what the reward compares with under
-`--label-key`, anything else a reward needs under `--metadata-key`. `FILE.jsonl@[0:100]` takes a slice of its prompts.
+Each record of `--prompt-data` has the prompt under `--input-key`, the reference answer under `--label-key`, tool
+schemas under `--tool-key`, and anything else that a reward needs under `--metadata-key`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import hashlib
 import json
 import random
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -19,33 +20,36 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-_SLICE = re.compile(r"(?P<path>.*)@\[(?P<start>-?\d*):(?P<stop>-?\d*)\]")
+from trainer_hooks.trainer.prompt_files import read_records
+from trainer_hooks.trainer.prompt_files import split_slice as split_slice
+
 #: How chat templates ask for the date: a function that transformers gives them.
 _TODAY = re.compile(r"""strftime_now\(\s*(?P<quote>["'])(?P<form>.*?)(?P=quote)\s*\)""")
-#: What other files than JSON Lines begin with.
-_OTHERS = {b"PAR1": "Parquet", b"[": "a JSON array"}
 
 
 @dataclass
 class Sample:
-    """A prompt and, once generated, its response.
+    """A prompt and, once generated, its response. Users may add attributes; `to_dict` and `from_dict` keep them.
 
-    index: unique in the run. group_index: shared by the samples of one prompt.
-    prompt: text, after the chat template. label: what the reward compares the response with.
-    tokens: prompt and response. response_length: how many of them, at the end, are the response.
-    loss_mask, rollout_log_probs: [response_length].
-    rollout_routed_experts: the experts that each token but the last went through, int32 [tokens - 1, layers, k] in base64
-        as servers send them, with `--use-rollout-routing-replay`. Rewards do not see them.
-    weight_versions: spans [[start, version], …] over the response: its tokens from `start` to the next span are by
-        `version`.
-    reward: a number, or a mapping of which `--reward-key` names the one that counts.
-    metadata: what the line of the file held under `--metadata-key`. train_metadata: for the loss, not for the reward.
-    remove_sample: keep it out of the loss. cell: which generated it; -1: none has.
-    Fields of a user's own may be set as attributes; `to_dict` and `from_dict` carry them.
+    Attributes:
+        index: Unique within the run.
+        group_index: Shared by the samples of one prompt.
+        prompt: The text after the chat template.
+        label: What the reward compares the response with.
+        tokens: Prompt and response. The last `response_length` of them are the response.
+        loss_mask, rollout_log_probs: [response_length].
+        rollout_routed_experts: With routing replay, base64 of int32 [tokens - 1, layers, top_k]. Rewards do not see
+            it.
+        weight_versions: `[[start, version], ...]`: the weight version of the response tokens from each start on.
+        reward: A number, or a mapping from which `--reward-key` selects one.
+        metadata: The record's `--metadata-key` column, and its tools under "tools".
+        train_metadata: Passed to the loss, not to the reward.
+        remove_sample: Whether to exclude the sample from the loss.
+        cell: The rollout cell that generated it, or -1.
     """
 
     class Status(Enum):
-        """How far a sample came. FAILED: an error that ended it (its response may hold something valid)."""
+        """The state of generation. A FAILED sample may still hold a valid partial response."""
 
         PENDING = "pending"
         COMPLETED = "completed"
@@ -72,44 +76,45 @@ class Sample:
     train_metadata: dict[str, Any] | None = None
 
     def to_dict(self) -> dict[str, Any]:
-        """Every attribute, a user's own included; the status by its value."""
+        """Return all attributes, including those that a user added."""
         return {**self.__dict__, "status": self.status.value}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Sample:
-        """The inverse of `to_dict`; keys that are no fields become attributes. ValueError for an unknown status."""
+        """Invert `to_dict`. Raises ValueError for an unknown status."""
         sample = cls()
         vars(sample).update(data)
         sample.status = cls.Status(sample.status)
         return sample
 
 
-# -- prompts --------------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True)
 class Prompt:
-    """One line of the file: the prompt (text, after the chat template if asked for), its label and metadata."""
+    """One record: the prompt text after any chat template, its label and its metadata."""
 
     prompt: str
     label: Any
     metadata: dict[str, Any]
 
     def sample(self, index: int, group_index: int) -> Sample:
-        """A fresh one, which shares nothing with others."""
+        """Create a sample with its own copy of the metadata."""
         metadata = deepcopy(self.metadata)
         return Sample(index=index, group_index=group_index, prompt=self.prompt, label=self.label, metadata=metadata)
 
 
 class PromptData:
-    """Batches of prompts, each as a group of `n_samples_per_prompt` samples; endless, epoch after epoch.
+    """An endless source of prompt batches, each prompt as a group of `n_samples_per_prompt` samples.
 
-    tokenizer: whose chat template makes the prompts, with `template_kwargs`; None: they are there as text. shuffle: each
-    epoch in an order of its own, from `seed` and the epoch's number only. option: what errors call the file. day: when the
-    run began, kept with the position (see `on_day`).
+    Args:
+        path: A file that `prompt_files.py` reads. `FILE@[0:100]` selects a slice.
+        option: The flag that error messages name.
+        tokenizer: Its chat template renders the prompts, with `template_kwargs`. None uses them as they are.
+        shuffle: Whether to shuffle each epoch. The order depends only on `seed` and the epoch.
+        day: When the run started. It is saved with the position (see `on_day`).
 
-    Raises OSError for a file that cannot be read and ValueError for a line that cannot be used; both name option and
-    file, the latter also the line.
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: A record is invalid. The message gives its line, row or item number.
     """
 
     def __init__(
@@ -126,6 +131,7 @@ class PromptData:
         shuffle: bool = False,
         seed: int = 0,
         day: datetime | None = None,
+        tool_key: str = "tools",
     ) -> None:
         if tokenizer is not None and not getattr(tokenizer, "chat_template", None):
             raise ValueError("--apply-chat-template: the tokenizer of --hf-checkpoint has no chat template")
@@ -139,26 +145,30 @@ class PromptData:
         for where, record in read_records(path, option):
             value = _value(record, input_key, "--input-key", where)
             label = _value(record, label_key, "--label-key", where) if label_key else None
-            metadata = {} if record.get(metadata_key) is None else record[metadata_key]
+            metadata = _json_column(record.get(metadata_key))
+            metadata = {} if metadata is None else metadata
             if not isinstance(metadata, dict):
                 got = type(metadata).__name__
-                raise ValueError(f"{where}: {metadata_key!r} (--metadata-key) must be an object, got {got}")
-            text = value
-            if tokenizer is not None:
-                if record.get("tools"):
-                    raise ValueError(f"{where}: 'tools' for the chat template are not supported")
-                text = _templated(value, input_key, tokenizer, template_kwargs or {}, where)
-            self.prompts.append(Prompt(_checked(text, input_key, where), label, metadata))
+                raise ValueError(f"{where}: {metadata_key!r} (--metadata-key) must be an object or its JSON, got {got}")
             used = {"prompt": value, "label": label, "metadata": metadata}
+            text, tools = value, _json_column(record.get(tool_key))
+            if tokenizer is not None:
+                options = dict(template_kwargs or {})
+                if tools:
+                    options["tools"] = used["tools"] = _checked_tools(tools, tool_key, tokenizer, where)
+                text = _templated(value, input_key, tokenizer, options, where)
+            if isinstance(tools, list):
+                metadata = {"tools": tools} | metadata
+            self.prompts.append(Prompt(_checked(text, input_key, where), label, metadata))
             content.update(json.dumps(used, sort_keys=True).encode())
         self._content = content.hexdigest()[:16]
         if not self.prompts:
             raise ValueError(f"{option} {path}: there is no prompt in it")
         self._samples = 0
-        self._groups = 0  # prompts that were handed out, in all epochs
+        self._groups = 0  # Prompts handed out so far, over all epochs.
 
     def next_batch(self, prompts: int) -> list[Sample]:
-        """The next `prompts` groups, the samples of one prompt together. An epoch's end may fall inside a batch."""
+        """Return the samples of the next `prompts` groups. A batch may span two epochs."""
         samples: list[Sample] = []
         for _ in range(prompts):
             epoch, position = divmod(self._groups, len(self.prompts))
@@ -172,17 +182,17 @@ class PromptData:
         return samples
 
     def all(self) -> list[Sample]:
-        """One fresh sample of every prompt, in file order (evaluation)."""
+        """Return one new sample per prompt, in file order, for evaluation."""
         return [prompt.sample(i, i) for i, prompt in enumerate(self.prompts)]
 
     def state_dict(self) -> dict[str, Any]:
-        """Where the next batch begins, and of what: JSON values only."""
+        """Return the position and a fingerprint of the data, as JSON values."""
         return {"samples": self._samples, "groups": self._groups, "day": self.day.isoformat(), **self._identity()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on exactly where `state` was taken; `n_samples_per_prompt` may have changed.
+        """Resume at a saved position. `n_samples_per_prompt` may have changed.
 
-        Raises ValueError with every difference if the position belongs to other prompts or another order of them.
+        Raises ValueError with every difference if the data or their order have changed.
         """
         names = {"prompts": self.option, "shuffle": "--rollout-shuffle", "seed": "--rollout-seed"}
         names["content"] = f"the content of {self.option}"
@@ -196,13 +206,12 @@ class PromptData:
         self._samples, self._groups = state["samples"], state["groups"]
 
     def _identity(self) -> dict[str, Any]:
-        """All that the sequence of prompts depends on: the file's records, whatever a chat template makes of them, and the
-        seed where it matters."""
+        """Return what the sequence of prompts depends on. The chat template is not part of it."""
         identity = {"prompts": f"{len(self.prompts)} prompts", "content": self._content, "shuffle": self.shuffle}
         return {**identity, "seed": self.seed} if self.shuffle else identity
 
 
-@lru_cache(maxsize=1)  # the present epoch's
+@lru_cache(maxsize=1)  # Only the current epoch is needed.
 def _shuffled(size: int, seed: str) -> list[int]:
     order = list(range(size))
     random.Random(seed).shuffle(order)
@@ -210,64 +219,18 @@ def _shuffled(size: int, seed: str) -> list[int]:
 
 
 def prompt_ids(tokenizer: Any, prompt: str) -> list[int]:
-    """A prompt's tokens; a chat template has written the special ones."""
+    """Tokenize a prompt without adding special tokens, which the chat template has written."""
     return list(tokenizer(prompt, add_special_tokens=False)["input_ids"])
 
 
 def response_text(tokenizer: Any, ids: Sequence[int]) -> str:
-    """What a reward sees: without special tokens, and with every space, which Llama 3's tokenizers drop if allowed to."""
+    """Decode a response for the reward: no special tokens, and no clean-up of spaces (Llama 3 asks for one)."""
     return str(tokenizer.decode(list(ids), skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
 
 def on_day(chat_template: str, day: datetime) -> str:
-    """`chat_template` with `day` wherever it writes today's date: a run that goes on tomorrow has the same prompts."""
+    """Replace today's date in a chat template by `day`, so that a resumed run gets the same prompts."""
     return _TODAY.sub(lambda call: json.dumps(day.strftime(call["form"])), chat_template)
-
-
-def split_slice(path: str | Path) -> tuple[str, slice]:
-    """`FILE@[start:stop]` as the file and the slice of its prompts (all of them without one)."""
-    match = _SLICE.fullmatch(str(path))
-    if match is None:
-        return str(path), slice(None)
-    bounds = (int(text) if text else None for text in (match["start"], match["stop"]))
-    return match["path"], slice(*bounds)
-
-
-def read_records(path: str | Path, option: str) -> list[tuple[str, dict[str, Any]]]:
-    """("option file, line n", object) of every line that is not empty.
-
-    Raises OSError for a file that cannot be read, ValueError for a line that is not one JSON object in UTF-8.
-    """
-    path, part = split_slice(path)
-    records = []
-    try:
-        with open(path, "rb") as file:
-            for number, line in enumerate(file, 1):
-                if number == 1:
-                    line = line.removeprefix(b"\xef\xbb\xbf")
-                    for begins, kind in _OTHERS.items():
-                        if line.startswith(begins):
-                            raise ValueError(f"{option} {path} is {kind}: JSON Lines are needed, one object a line")
-                if line.strip():
-                    where = f"{option} {path}, line {number}"
-                    records.append((where, _record(where, line)))
-    except OSError as error:
-        raise type(error)(f"{option} {path}: {error.strerror}") from error
-    return records[part]
-
-
-def _record(where: str, line: bytes) -> dict[str, Any]:
-    try:
-        record = deepcopy(json.loads(line.decode("utf-8")))  # as each sample will copy it
-    except UnicodeDecodeError as error:
-        raise ValueError(f"{where}: not UTF-8 text: {error.reason} at byte {error.start}") from error
-    except json.JSONDecodeError as error:
-        raise ValueError(f"{where}: not valid JSON: {error}") from error
-    except RecursionError as error:
-        raise ValueError(f"{where}: nested too deeply") from error
-    if not isinstance(record, dict):
-        raise ValueError(f"{where}: a JSON object is needed, got {type(record).__name__}")
-    return record
 
 
 def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
@@ -276,8 +239,24 @@ def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
     return record[key]
 
 
+def _json_column(value: Any) -> Any:
+    """Decode a column that holds JSON as a string. Any other value is returned as it is."""
+    try:
+        return json.loads(value or "null") if isinstance(value, str) else value
+    except (ValueError, RecursionError):
+        return value
+
+
+def _checked_tools(tools: Any, key: str, tokenizer: Any, where: str) -> list[dict[str, Any]]:
+    if not isinstance(tools, list) or not all(isinstance(tool, dict) for tool in tools):
+        raise ValueError(f"{where}: {key!r} (--tool-key) must be a list of objects or its JSON, got {tools!r:.80}")
+    if "tools" not in str(tokenizer.chat_template):
+        warnings.warn(f"the chat template does not show the column {key!r} (--tool-key) to the model", stacklevel=1)
+    return tools
+
+
 def _checked(text: Any, key: str, where: str) -> str:
-    """A prompt that can be tokenised."""
+    """Return `text` if it can be tokenized, and raise ValueError otherwise."""
     if not isinstance(text, str):
         hint = "; a conversation needs --apply-chat-template" if isinstance(text, list) else ""
         raise ValueError(f"{where}: {key!r} must be a string, got {type(text).__name__}{hint}")
@@ -286,19 +265,24 @@ def _checked(text: Any, key: str, where: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"{where}: {key!r} has half a character at position {error.start}") from error
+        raise ValueError(
+            f"{where}: {key!r} has half a character (a lone surrogate) at position {error.start}"
+        ) from error
     return text
 
 
 def _templated(value: Any, key: str, tokenizer: Any, options: Mapping[str, Any], where: str) -> str:
-    # here: the process that only rewards samples starts without them
+    # Imported late, so that reward processes start without them.
     from jinja2 import TemplateError
 
     from megatron_rollout.http.openai import plain_message
 
-    messages = value if isinstance(value, list) else [{"role": "user", "content": value}]
+    messages = value if isinstance(value, list) else [{"role": "user", "content": _checked(value, key, where)}]
     if not messages or not all(isinstance(message, dict) and "role" in message for message in messages):
         raise ValueError(f"{where}: {key!r} must be a string or a list of messages with a 'role'")
+    for i, message in enumerate(messages):
+        if message.get("content") is None and not message.get("tool_calls"):
+            raise ValueError(f"{where}: {key}.{i} needs a 'content' that is not null; it has {', '.join(message)}")
     try:
         messages = [plain_message(message, f"{key}.{i}") for i, message in enumerate(messages)]
         return str(tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **options))

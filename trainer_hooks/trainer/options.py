@@ -88,13 +88,22 @@ def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Model, data and reward")
     add("--hf-checkpoint", directory, "Hugging Face checkpoint that the policy begins as (default: a tiny one is made)")
     add("--model-family", tuple(KINDS), "what kind of model the tiny one is", "qwen3")
-    add("--prompt-data", str, "JSON Lines file of prompts; FILE@[0:100] takes a part (default: the built-in task's)")
-    add("--eval-prompt-data", str, "JSON Lines file of held-out prompts, answered greedily before and after the run")
+    add(
+        "--prompt-data",
+        str,
+        "JSONL, JSON or Parquet file of prompts; FILE@[0:100] takes a part (default: the built-in task's)",
+    )
+    add(
+        "--eval-prompt-data",
+        str,
+        "JSONL, JSON or Parquet file of held-out prompts, answered greedily before and after the run",
+    )
     add("--input-key", str, "key of the prompt in a line", "input", needs="--prompt-data")
     add("--label-key", str, "key of what the reward compares with", needs="--prompt-data")
     add(
         "--metadata-key", str, "key of an object with whatever else the reward needs", "metadata", needs="--prompt-data"
     )
+    add("--tool-key", str, "Key of the tool schemas for the chat template.", "tools", needs="--prompt-data")
     add("--apply-chat-template", None, "make prompts of conversations, or of what a user says")
     switches = "JSON object for the chat template, say '{\"enable_thinking\": false}'"
     add("--apply-chat-template-kwargs", json_object, switches, {}, needs="--apply-chat-template")
@@ -136,7 +145,12 @@ def _add_training(parser: argparse.ArgumentParser) -> None:
     add("--use-kl-loss", None, "measure the KL to the initial policy also where --kl-loss-coef is 0")
     add("--kl-loss-coef", amount, "weight of the KL to the initial policy in the loss", 0.0)
     add("--warmup-steps", natural, "supervised steps before the first rollout", 0, needs="--warmup-data")
-    add("--warmup-data", str, "JSON Lines file of prompts with answers (--label-key) for them", needs="--warmup-steps")
+    add(
+        "--warmup-data",
+        str,
+        "JSONL, JSON or Parquet file of prompts with answers (--label-key) for them",
+        needs="--warmup-steps",
+    )
     add = option_group(parser, "Advanced: optimizer")
     add("--lr-decay-style", ("constant", "linear", "cosine"), "how the learning rate falls to --min-lr", "constant")
     add("--min-lr", amount, "learning rate at the end of the decay", 0.0)

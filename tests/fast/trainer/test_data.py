@@ -8,6 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+import pyarrow.parquet
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -97,10 +98,50 @@ def test_files_that_cannot_be_read_are_named(tmp_path: Path, write: Any) -> None
         PromptData(write(b"", b"  "), input_key="input")
 
 
-@pytest.mark.parametrize(("begins", "kind"), [(b"PAR1\x15\x04", "Parquet"), (b'[{"input": "x"}]', "a JSON array")])
-def test_other_formats_are_named(write: Any, begins: bytes, kind: str) -> None:
-    with pytest.raises(ValueError, match=f"^--prompt-data .* is {kind}: JSON Lines are needed, one object a line"):
-        PromptData(write(begins), input_key="input")
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [(b"PAR1\x15\x04", "not a readable Parquet file"), (b'[{"input":\n', "not valid JSON.* line 3")],
+)
+def test_damaged_files_are_named(write: Any, content: bytes, problem: str) -> None:
+    with pytest.raises(ValueError, match=f"^--prompt-data .*: {problem}"):
+        PromptData(write(content), input_key="input")
+
+
+def write_as(unit, records, path):
+    """Write the file format whose records are called `unit`."""
+    if unit == "row":
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(records), path)
+    else:
+        path.write_text(json.dumps(records, indent=1) if unit == "item" else "\n".join(map(json.dumps, records)))
+    return path
+
+
+@pytest.mark.parametrize("unit", ["line", "item", "row"])
+@pytest.mark.parametrize("column", [json.dumps, lambda value: value], ids=["string", "nested"])
+def test_all_formats_give_the_same_prompts_tools_and_metadata(tmp_path, unit, column):
+    tools = [{"type": "function", "function": {"name": "add"}}]
+    messages = [{"role": "user", "content": "hi"}]
+    records = [{"input": messages, "tools": column(tools), "metadata": column({"level": 2})}, {"input": messages}]
+    template = tokenizer("{% for t in tools or [] %}{{ t.function.name }}:{% endfor %}{{ messages[0].content }}")
+    data = PromptData(write_as(unit, records, tmp_path / "data"), input_key="input", tokenizer=template)
+    assert [(p.prompt, p.metadata) for p in data.prompts] == [("add:hi", {"level": 2, "tools": tools}), ("hi", {})]
+
+
+def test_parquet_dates_become_strings(tmp_path):
+    path = write_as("row", [{"input": "x", "metadata": {"at": datetime(2024, 1, 2)}}], tmp_path / "data")
+    assert PromptData(path, input_key="input").prompts[0].metadata == {"at": "2024-01-02 00:00:00"}
+
+
+@pytest.mark.parametrize("unit", ["line", "item", "row"])
+@pytest.mark.parametrize(
+    ("prompt", "problem"),
+    [(None, "must be a string"), ([{"role": "user", "text": "1+1?"}], "needs a 'content'")],
+    ids=["D1-null-prompt", "D2-no-content"],
+)
+def test_a_record_without_text_is_an_error_with_its_number(tmp_path, unit, prompt, problem):
+    records = [{"prompt": [{"role": "user", "content": "fine"}]}, {"prompt": prompt}]
+    with pytest.raises(ValueError, match=f"{unit} 2: .*{problem}"):
+        PromptData(write_as(unit, records, tmp_path / "data"), input_key="prompt", tokenizer=Templated())
 
 
 def test_slices(write: Any) -> None:
@@ -176,10 +217,9 @@ def test_a_templates_own_switches(write: Any) -> None:
     assert silent.prompts[0].prompt == "hi"
 
 
-def test_tools_are_refused_by_name(write: Any) -> None:
-    path = write({"input": "hi", "tools": [{"type": "function"}]})
-    with pytest.raises(ValueError, match="^--prompt-data .*, line 1: 'tools' for the chat template are not supported"):
-        PromptData(path, input_key="input", tokenizer=Templated())
+def test_invalid_tools_are_rejected_by_name(write: Any) -> None:
+    with pytest.raises(ValueError, match="^--prompt-data .*, line 1: 'tools' .* must be a list of objects"):
+        PromptData(write({"input": "hi", "tools": "add"}), input_key="input", tokenizer=Templated())
 
 
 def test_no_chat_template(write: Any) -> None:
