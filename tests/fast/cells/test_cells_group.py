@@ -179,14 +179,12 @@ def test_a_member_that_never_comes_ends_the_forming(members: Members) -> None:
 def test_an_abort_that_comes_before_its_quorum_is_formed_holds(members: Members) -> None:
     member = members.live[0]
     member.abort("cell 1 died", through=members.quorum_id + 1)
-    time.sleep(0.3)
     member.start("configure", address=members.store.address, number=members.quorum_id + 1, rank=0, world=4)
     (error,) = failures([member])
     assert error.kind == "GroupError" and "aborted before" in error.message
     members.quorum_id += 1
     members.configure()
     member.abort("old news", through=members.quorum_id - 1)
-    time.sleep(0.3)
     assert each(members.live, "reduce", elements=10) == [10.0] * 4, "an abort of an older quorum touches nothing"
 
 

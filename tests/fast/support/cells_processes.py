@@ -63,6 +63,8 @@ class Member:
 
     def abort(self, reason: str, through: int | None = None) -> None:
         self._side.send((reason, through))
+        assert self._side.poll(60), "the member did not acknowledge the abort"
+        self._side.recv()
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
@@ -140,6 +142,7 @@ def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, An
             except EOFError:
                 return
             cell.group.abort(reason, through=through)
+            side.send(None)
 
     threading.Thread(target=listen, daemon=True).start()
     while True:
