@@ -60,6 +60,7 @@ class ControlServer:
         if args.enable_fault_injection:
             served.append(Route("/faults", self._fault, methods=["POST"]))
         app = Starlette(routes=served, exception_handlers={HTTPException: _problem})
+        app.state.tokens = (self.token,)
         self._handle = serve(app, bind_socket(args.control_host, args.control_port))
         self.url = self._handle.url
         self._file = run / "control.json"

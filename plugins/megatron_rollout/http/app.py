@@ -25,6 +25,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
+from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
 from megatron_rollout.http import control, openai, sglang
 from megatron_rollout.http.calls import Frontend, LeaderClient
@@ -64,7 +65,9 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
         for methods, paths, handler in (*ROUTES, ("GET", "/metrics", metrics.scrape))
         for path in paths.split()
     ]
-    return Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
+    app = Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
+    app.state.tokens = (frontend.settings.token, frontend.settings.admin_token)
+    return app
 
 
 def _endpoint(
@@ -216,12 +219,13 @@ class _Protocol(HttpToolsProtocol):
         super().on_headers_complete()
 
 
-def _guarded(app: ASGIApp, *, loopback: bool) -> ASGIApp:
-    """`app` behind `check_sender`."""
+def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:
+    """Apply `check_sender` to every request that has none of `app.state.tokens`."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         try:
-            check_sender(Headers(scope=scope), loopback=loopback)
+            if not admit_token_holder(scope, getattr(app.state, "tokens", ())):
+                check_sender(Headers(scope=scope), loopback=loopback)
         except RequestError as error:
             await _refusal(error)(scope, receive, send)
         else:

@@ -149,3 +149,10 @@ def test_what_people_and_prometheus_see(bench: Bench) -> None:
 
 def test_loopback_unless_told_otherwise(bench: Bench) -> None:
     assert bench.server.url.startswith("http://127.0.0.1:")
+
+
+def test_curls_default_content_type_is_accepted_only_with_the_token(bench):
+    for token, status in (("wrong", 415), (bench.server.token, 200)):
+        headers = {"authorization": f"Bearer {token}", "content-type": "application/x-www-form-urlencoded"}
+        answer = bench.client.patch("/cells/trainer/1", headers=headers, content=b'{"action": "suspend"}')
+        assert answer.status_code == status
