@@ -109,6 +109,14 @@ KINDS: dict[str, Kind] = {
     "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),
     "cell_suspended": Kind("An operator suspended the cell.", _CELL, _ROLE),
     "cell_resumed": Kind("An operator resumed the cell.", _CELL, _ROLE),
+    "straggler": Kind(
+        "A trainer cell is persistently slow. speed: its throughput as a fraction of the median.",
+        {**_CELL, "gpus": str, "speed": float},
+        _ROLE,
+    ),
+    "gpus_excluded": Kind(
+        "The run no longer uses these GPUs.", {**_CELL, "gpus": str, "cause": str}, _ROLE, durable=True
+    ),
     "heal": Kind(
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
         "quorum. start_seconds: startup time of its processes; seconds, bytes: of the transfer.",

@@ -1,6 +1,50 @@
-"""Megatron as the rollout engine of an RL trainer."""
+"""Megatron as the rollout engine of an RL trainer.
+
+The public API is `__all__`. Each name is imported on first use, so importing the package does not load torch or Ray.
+"""
+
+from typing import TYPE_CHECKING
 
 from megatron_rollout.compat import aliases as _aliases
 from megatron_rollout.compat import moved as _moved
+from megatron_rollout.lazy_exports import lazy_exports
+
+if TYPE_CHECKING:
+    from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, Timeouts
+    from megatron_rollout.generation import Generation, GenerationFailed, IllegalState
+    from megatron_rollout.nemo_rl import MegatronGeneration
+    from megatron_rollout.placement import Cluster
+    from megatron_rollout.sharding import split_train_data_by_dp
+    from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
+
+__version__ = "0.2.0"
+__all__ = [
+    "Cluster",
+    "ConfigError",
+    "EngineConfig",
+    "Generation",
+    "GenerationFailed",
+    "GenerationOutput",
+    "GenerationRequest",
+    "IllegalState",
+    "LayoutConfig",
+    "MegatronGeneration",
+    "RolloutConfig",
+    "SamplingParams",
+    "Timeouts",
+    "split_train_data_by_dp",
+    "__version__",
+]
+__getattr__ = lazy_exports(
+    __name__,
+    {
+        "megatron_rollout.config": ["ConfigError", "EngineConfig", "LayoutConfig", "RolloutConfig", "Timeouts"],
+        "megatron_rollout.generation": ["Generation", "GenerationFailed", "IllegalState"],
+        "megatron_rollout.nemo_rl": ["MegatronGeneration"],
+        "megatron_rollout.placement": ["Cluster"],
+        "megatron_rollout.sharding": ["split_train_data_by_dp"],
+        "megatron_rollout.types": ["GenerationOutput", "GenerationRequest", "SamplingParams"],
+    },
+)
 
 _aliases.install(_moved.MODULES, _moved.NAMES)

@@ -1,8 +1,7 @@
-"""A rollout cell as a server of its own: `megatron-rollout-server --model-path DIR`, or `python -m megatron_rollout.serve`.
+"""Serve a model with Megatron behind the SGLang and OpenAI HTTP APIs.
 
-It takes what `python -m sglang.launch_server` takes, and speaks its wire (and OpenAI's): a trainer that starts SGLang by a
-command line starts this instead. Options of SGLang's that a cell has too are translated; those that only tune SGLang are
-ignored with a warning; every other one is refused by name, all in one message. It prints its URL once it serves.
+This module parses the command line of `sglang.launch_server`. Flags with a counterpart are translated, tuning flags are
+ignored with a warning, and all others are rejected in one error.
 """
 
 from __future__ import annotations
@@ -16,30 +15,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout import __version__
 from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.ignored_flags import HARMLESS
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
-#: Of a weight on a GPU.
+#: Bytes per bfloat16 parameter.
 _BYTES = 2
-#: Options of SGLang's that a cell has no use for: without them it does the same. They say how fast it is done, how attention
-#: and experts are spread over its GPUs, what is logged; drafts change no sample, and adapters are merged into the weights.
-HARMLESS = (
-    "nccl-port", "gpu-id-step", "skip-server-warmup", "enable-draft-weights-cpu-backup",
-    "enable-metrics", "enable-weights-cpu-backup", "engine-info-bootstrap-port", "device", "tokenizer-", "served-model-name",
-    "cuda-graph-", "disable-cuda-graph", "attention-backend", "sampling-backend", "chunked-prefill-size", "grammar-backend",
-    "max-prefill-tokens", "max-total-tokens", "page-size", "disable-radix-cache", "disable-overlap-schedule",
-    "disable-custom-all-reduce", "watchdog-timeout", "decode-log-interval", "log-", "schedule-", "stream-interval",
-    "load-balance-method", "moe-", "disable-piecewise-cuda-graph", "enable-nan-detection",
-    "speculative-", "enable-dp-lm-head", "deepep-mode", "nsa-", "mamba-", "disable-shared-experts-fusion",
-    "fp8-gemm-backend", "model-loader-extra-config", "enable-lora", "max-lora", "lora-backend", "lora-target-modules",
-    "experts-shared-outer-loras", "attn-dp-size", "attn-cp-size", "no-enable-decoder-swa-bounded-replay",
-    "kt-", "lora-use-virtual-experts",  # trainers name these two at their defaults
-)  # fmt: skip
 
 
 class _Parser(argparse.ArgumentParser):
@@ -48,61 +35,89 @@ class _Parser(argparse.ArgumentParser):
 
 
 def parser() -> argparse.ArgumentParser:
-    """Options that a cell has under two names carry SGLang's and the trainers'."""
+    """Build the parser. Many flags have both SGLang's name and the trainer's."""
     made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
     add = made.add_argument
+    add("--version", action="version", version=f"megatron-rollout {__version__}")
     add("--model-path", "--model", "--hf-checkpoint", required=True, help="Hugging Face checkpoint directory")
-    add("--host", default="127.0.0.1", help=f"who may call is up to --api-key or ${TOKEN_VARIABLE}")
-    add("--port", type=int, default=0, help="default: any free one")
+    add("--host", default="127.0.0.1", help=f"address to listen on; protect it with --api-key or ${TOKEN_VARIABLE}")
+    add("--port", type=int, default=0, help="port to listen on (default: any free port)")
     add("--api-key", default=os.environ.get(TOKEN_VARIABLE), help="bearer token that callers must send")
-    add("--admin-api-key", help="bearer token that changes of the cell need, instead of the other one")
-    add("--tp-size", "--tp", "--tensor-parallel-size", "--tensor-model-parallel-size", type=int, default=1)
-    add("--pp-size", "--pp", "--pipeline-parallel-size", "--pipeline-model-parallel-size", type=int, default=1)
-    add("--context-length", "--max-context-length", type=int, help="default: the model's")
-    add("--max-running-requests", "--rollout-max-requests", type=int, help="samples that are decoded at once")
+    add("--admin-api-key", help="separate bearer token for control routes and weight updates")
+    add(
+        "--tp-size",
+        "--tp",
+        "--tensor-parallel-size",
+        "--tensor-model-parallel-size",
+        type=int,
+        default=1,
+        help="tensor-parallel size",
+    )
+    add(
+        "--pp-size",
+        "--pp",
+        "--pipeline-parallel-size",
+        "--pipeline-model-parallel-size",
+        type=int,
+        default=1,
+        help="pipeline-parallel size",
+    )
+    add("--context-length", "--max-context-length", type=int, help="maximum sequence length (default: the model's)")
+    add("--max-running-requests", "--rollout-max-requests", type=int, help="maximum decode batch size")
     add("--mem-fraction-static", type=float, help="share of a GPU's memory for weights and KV cache")
-    add("--rollout-kv-cache-gb", type=float, help="KV cache of one rank, in GB; instead of --mem-fraction-static")
-    add("--rollout-kv-mode", choices=KV_MODES, default="persist", help="what becomes of the KV cache during a pause")
+    add("--rollout-kv-cache-gb", type=float, help="KV cache per rank in GB; overrides --mem-fraction-static")
+    add("--rollout-kv-mode", choices=KV_MODES, default="persist", help="what happens to the KV cache during a pause")
     add("--rollout-prefix-cache", action="store_true", help="share KV blocks of equal prompts")
-    add("--rollout-attention-backend", default="auto", help="auto, flash, triton or torch")
-    add("--deterministic", "--enable-deterministic-inference", action="store_true", help="exact repetition")
-    add("--trust-remote-code", action="store_true", help="run a tokenizer that comes as code with the model")
-    add("--enable-memory-saver", action="store_true", help="the memory of the weights can be released and taken back")
-    add("--load-format", choices=("auto", "safetensors", "dummy"), default="auto", help="dummy: wait for an update")
+    add("--rollout-attention-backend", default="auto", help="attention kernels: auto, flash, triton or torch")
+    add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
+    add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
+    add("--enable-memory-saver", action="store_true", help="allow releasing and restoring the weights' memory")
+    add(
+        "--load-format",
+        choices=("auto", "safetensors", "dummy"),
+        default="auto",
+        help="with dummy, load no weights and wait for an update",
+    )
     add(
         "--enable-return-routed-experts",
         "--use-rollout-routing-replay",
         action="store_true",
-        help="answers may say which experts each token went through",
+        help="return each token's MoE experts, for routing replay",
     )
     add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
-    add("--tool-call-parser", choices=("auto", *TOOL_CALL_PARSERS), help="no need: a response tells its own format")
-    add("--reasoning-parser", choices=REASONING_PARSERS, help="chats have thoughts in `reasoning_content`")
-    add("--random-seed", "--seed", type=int, default=1, help="not of samples: to repeat, a request brings its seed")
+    add("--tool-call-parser", choices=("auto", *TOOL_CALL_PARSERS), help="optional; the format is detected")
+    add("--reasoning-parser", choices=REASONING_PARSERS, help="return reasoning separately, in `reasoning_content`")
+    add(
+        "--random-seed",
+        "--seed",
+        type=int,
+        default=1,
+        help="process RNG seed; for reproducible sampling, set a seed per request",
+    )
     add("--base-gpu-id", type=int, default=0, help="the first GPU of this node's ranks, among the visible ones")
-    add("--nnodes", type=int, default=1, help="machines that the cell is spread over")
-    add("--node-rank", type=int, default=0, help="which of them this is")
-    add("--dist-init-addr", help="HOST:PORT at which they meet")
-    add("--gated-launch-port", type=int, help="take no GPU memory before POST /gate/activate comes to this port")
-    add("--end-with-parent", action="store_true", help="end when the process that started it does")
+    add("--nnodes", type=int, default=1, help="number of nodes that the server spans")
+    add("--node-rank", type=int, default=0, help="rank of this node")
+    add("--dist-init-addr", help="HOST:PORT for the rendezvous of the nodes")
+    add("--gated-launch-port", type=int, help="use no GPU memory until this port receives POST /gate/activate")
+    add("--end-with-parent", action="store_true", help="exit when the parent process exits")
     add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
-    add("--dtype", choices=("auto", "bfloat16"), help="no other, but float32 without GPUs")
-    add("--kv-cache-dtype", choices=("auto", "bfloat16", "bf16"), help="no other")
-    add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="1: start more servers instead")
-    add("--enable-dp-attention", action="store_true", help="--dp-size has no effect: it says how attention is spread")
+    add("--dtype", choices=("auto", "bfloat16"), help="weight dtype: bfloat16 on GPUs, float32 on the CPU")
+    add("--kv-cache-dtype", choices=("auto", "bfloat16", "bf16"), help="KV cache dtype; only bfloat16 on GPUs")
+    add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="must be 1; start more servers instead")
+    add("--enable-dp-attention", action="store_true", help="accept and ignore --dp-size")
     add(
         "--ep-size",
         "--ep",
         "--expert-parallel-size",
         type=int,
         default=1,
-        help="no need: experts are spread over all ranks",
+        help="ignored; MoE experts are sharded across the TP ranks",
     )
     return made
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Raises ConfigError with everything that a cell cannot do, an unsupported model among it."""
+    """Parse the command line. Raise ConfigError listing all unsupported flags and model features."""
     args, rest = parser().parse_known_args(argv)
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
     problems = [f"--{line}" for line in option_problems(dict.fromkeys(names) | {"chat-template": args.chat_template})]
@@ -123,11 +138,14 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def option_problems(options: Mapping[str, Any]) -> list[str]:
-    """What a cell neither has nor can ignore of SGLang's options, a line each. options: {name without dashes: its value, or
-    None if that does not matter}."""
+    """Return one message per unsupported SGLang flag.
+
+    Args:
+        options: Maps flag names without leading dashes to their values, or to None to check only the name.
+    """
     known, found = parser()._option_string_actions, []
     for name, value in options.items():
-        if name.startswith(HARMLESS):
+        if name.startswith(HARMLESS) and f"--{name}" not in known:
             logger.warning("%s has no effect on Megatron rollout cells", name)
         elif (ours := known.get(f"--{name}")) is None:
             found.append(f"{name}: a rollout cell has no such setting; leave it out")
@@ -139,9 +157,10 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
 
 
 def layout(architecture: Architecture, tp: int, pp: int) -> tuple[int, int]:
-    """TP and PP of a cell of tp x pp ranks: these, or more PP where TP does not divide the model.
+    """Return (TP, PP) for `tp * pp` ranks, trading TP for PP if `tp` does not divide the model.
 
-    Raises ValueError if nothing fits, with the next smaller number of ranks that does.
+    Raises:
+        ValueError: No layout fits. The message names the next smaller rank count that does.
     """
     for ranks in range(tp * pp, 0, -1):
         for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
@@ -164,7 +183,7 @@ def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
 
 
 def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None) -> list[str]:
-    """Why a cell of TP x PP ranks cannot generate with this model, a line each. Reads its config.json."""
+    """Return the reasons why this layout cannot serve the model, judged from its config.json."""
     try:
         architecture = read_architecture(checkpoint)
         layout(architecture, tp, pp)
@@ -175,8 +194,8 @@ def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None
 
 
 def make_spec(args: argparse.Namespace) -> RolloutSpec:
-    """Raises ConfigError for sizes that do not fit together."""
-    from megatron_rollout import device  # loads torch, which a mistake in the options need not wait for
+    """Build the configuration of the ranks. Raise ConfigError for inconsistent sizes."""
+    from megatron_rollout import device  # Imported late, so that option errors do not wait for torch.
 
     architecture = read_architecture(args.model_path)
     kv_cache_gb = args.rollout_kv_cache_gb
@@ -205,7 +224,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
 
 
 def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:
-    """So few that the states of gated delta layers leave half of the cache, and a multiple of TP for megatron-core."""
+    """Limit the batch size so that Gated DeltaNet states use at most half the cache, and round it to a multiple of TP."""
     requests = engine.max_requests
     if (delta := architecture.delta) is not None:
         each = max(delta.state_gb(stage, tp) for stage in architecture.stages(pp))
@@ -218,8 +237,7 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
 
 
 def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: int) -> float:
-    """What --mem-fraction-static leaves for the KV cache of one rank on a GPU of `total` bytes, in megatron-core's GB
-    of 2^30 bytes."""
+    """Return the GiB that --mem-fraction-static leaves for one rank's KV cache on a GPU with `total` bytes."""
     from megatron_rollout.model.weights import hf_shapes
 
     share = max(map(len, architecture.stages(args.pp_size))) / architecture.num_layers / args.tp_size

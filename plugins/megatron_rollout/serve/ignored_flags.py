@@ -1,0 +1,47 @@
+"""Flags of SGLang, up to release 1.0.1, that the server ignores with a warning because they cannot change a sample."""
+
+#: Prefixes of flag names, without the leading dashes. A flag that the server's parser defines takes precedence.
+HARMLESS = (
+    # Startup and process management
+    "device", "dist-timeout", "download-dir", "enable-draft-weights-cpu-backup", "enable-p2p-check",
+    "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "gpu-id-step", "model-loader-extra-config",
+    "nccl-port", "numa-node", "served-model-name", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
+    "warmups", "watchdog-timeout", "weight-loader-",
+    # CUDA graphs and compilation
+    "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-decode-cuda-graph",
+    "disable-piecewise-cuda-graph", "disable-prefill-cuda-graph", "enable-cudagraph-gc", "enable-profile-cuda-graph",
+    "enable-torch-compile", "torch-compile-",
+    # Kernel selection
+    "attention-backend", "bf16-gemm-", "decode-attention-backend", "disable-flashinfer-", "dsa-", "dsv4-", "enable-fused-",
+    "enable-lean-attention", "flashinfer-", "fp4-gemm-", "fp8-gemm-", "grammar-backend", "kt-", "linear-attn-", "mamba-",
+    "mm-attention-backend", "no-enable-decoder-swa-bounded-replay", "nsa-", "prefill-attention-backend",
+    "sampling-backend", "triton-attention-",
+    # Scheduling and speculative decoding
+    "chunked-prefill-size", "disable-overlap-schedule", "enable-dynamic-chunking", "enable-mixed-chunk",
+    "enable-multi-layer-eagle", "enable-prefill-delayer", "enable-single-batch-overlap", "enable-two-batch-overlap",
+    "load-balance-method", "max-prefill-tokens", "max-running-requests-cap", "min-free-slots-delay",
+    "num-continuous-decode-steps", "pp-async-batch-depth", "pp-max-micro-batch-size", "prefill-decode-interval",
+    "prefill-delayer-", "prefill-max-requests", "retraction-policy", "schedule-", "scheduler-", "speculative-",
+    "stream-interval", "tbo-",
+    # KV cache and prefix cache
+    "disable-chunked-prefix-cache", "disable-hybrid-swa-memory", "disable-radix-cache", "enable-hicache",
+    "enable-hierarchical-cache", "enable-page-major-kv-layout", "hicache-", "max-mamba-cache-size", "max-total-tokens",
+    "page-size", "radix-", "swa-",
+    # Communication, and the sharding of attention and MoE experts
+    "attention-context-parallel-size", "attention-data-parallel-size", "attn-cp-size", "attn-dp-size", "dcp-",
+    "decode-context-parallel-size", "deepep-", "disable-aiter-", "disable-custom-all-reduce",
+    "disable-shared-experts-fusion", "enable-aiter-", "enable-attn-tp-input-scattered",
+    "enable-dp-attention-local-control-broadcast", "enable-dp-lm-head", "enable-eplb", "enable-layernorm-sp",
+    "enable-mscclpp", "enable-nccl-nvls", "enable-prefill-cp", "enable-symm-mem", "enable-torch-symm-mem",
+    "enforce-disable-flashinfer-", "enforce-shared-experts-fusion", "ep-dispatch-algorithm", "ep-num-redundant-experts",
+    "eplb-", "moe-", "pre-warm-nccl",
+    # Tokenizer workers
+    "detokenizer-worker-num", "disable-tokenizer-batch-decode", "dynamic-batch-tokenizer-",
+    "enable-dynamic-batch-tokenizer", "enable-tokenizer-batch-encode", "tokenizer-",
+    # LoRA serving: the server merges the adapter into its weights instead
+    "enable-lora", "experts-shared-outer-loras", "lora-backend", "lora-target-modules", "lora-use-virtual-experts",
+    "max-device-loras", "max-host-loras", "max-lora",
+    # Logs and metrics
+    "bucket-", "crash-dump-folder", "decode-log-interval", "enable-metrics", "enable-mfu-metrics", "enable-nan-detection",
+    "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
+)  # fmt: skip
