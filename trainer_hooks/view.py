@@ -1,16 +1,6 @@
-"""The page of a run, from the files in its output directory: `python -m trainer_hooks.view RUN_DIR`.
+"""Serve the dashboard of a finished or live run from the files in its output directory.
 
-    GET   /                     page for people (`page.html`), with the files that it reads
-
-The server of a live run (`ControlServer`) also steers it. It is on the loopback address unless told otherwise, and every
-change needs the token:
-
-    GET   /status               as JSON                  GET  /metrics   for Prometheus
-    GET   /cells                all cells
-    PATCH /cells/{side}/{cell}  {"action": "suspend" | "resume"}
-    POST  /faults               {"side", "cell", "how", "moment"}; only with fault injection enabled
-
-Who is taken out while it works is missed as if it had died there.
+The dashboard is the single file `page.html`. `control.ControlServer` serves it too, together with the control API.
 """
 
 from __future__ import annotations
@@ -32,15 +22,20 @@ from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
 
 _PAGE = Path(__file__).with_name("page.html")
-#: What a run writes, a JSON object a line.
+#: The JSON Lines files that the dashboard reads.
 _LOGS = ("events.jsonl", "metrics.jsonl")
-#: Nothing from other hosts, nobody's frame.
+#: Content security policy: no external resources, and no embedding in frames.
 _POLICY = "default-src 'self' 'unsafe-inline' data:; frame-ancestors 'none'"
 
 
 def routes(run: Path, token: str | None = None) -> list[Route]:
-    """The page and the files that it reads. run: the output directory. token: what prompts and answers ask for, if anything;
-    the page takes it from the end of its address, `/#TOKEN`."""
+    """Return the routes of the dashboard and its data files.
+
+    Args:
+        run: The run's output directory.
+        token: If set, prompts and responses require this bearer token. The dashboard reads it from the URL, as
+            `/#TOKEN`.
+    """
 
     def page(request: Request) -> Response:
         return FileResponse(_PAGE, headers={"Content-Security-Policy": _POLICY})
@@ -49,7 +44,7 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
         return _file(run / request.url.path.removeprefix("/"))
 
     def rollouts(request: Request) -> Response:
-        """Those whose samples are kept, the newest first."""
+        """List the rollouts that have stored samples, newest first."""
         require_token(request, token, "samples need this run's token")
         return JSONResponse(sorted((int(file.stem) for file in (run / "samples").glob("*.jsonl")), reverse=True))
 
@@ -65,10 +60,11 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
     ]
 
 
-def require_token(request: Request, token: str | None, refusal: str) -> None:
+def require_token(request: Request, token: str | None, message: str) -> None:
+    """Respond with 401 and `message` if `token` is set and the request does not carry it."""
     scheme, _, given = request.headers.get("authorization", "").partition(" ")
     if token and not (scheme.lower() == "bearer" and secrets.compare_digest(given.encode(), token.encode())):
-        raise HTTPException(401, refusal)
+        raise HTTPException(401, message)
 
 
 def _file(path: Path) -> Response:
@@ -77,17 +73,15 @@ def _file(path: Path) -> Response:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.view", description=__doc__.splitlines()[0])
-    parser.add_argument("run", type=Path, metavar="RUN_DIR", help="the run's --output-dir")
-    parser.add_argument(
-        "--port", type=int, default=0, help="of the page, on the loopback address (default: a free one)"
-    )
+    parser.add_argument("run", type=Path, metavar="RUN_DIR", help="The run's --output-dir.")
+    parser.add_argument("--port", type=int, default=0, help="Port on the loopback address (default: a free port).")
     options = parser.parse_args(argv)
     if not any((options.run / name).exists() for name in _LOGS):
         print(f"error: {options.run} holds no run: neither {' nor '.join(_LOGS)}", file=sys.stderr)
         return 2
     app = Starlette(routes=routes(options.run))
     server = serve(app, bind_socket("127.0.0.1", options.port))
-    print(f"{server.url}  (Ctrl-C ends it)", flush=True)
+    print(f"{server.url}  (press Ctrl-C to stop)", flush=True)
     with suppress(KeyboardInterrupt):
         server.join()
     server.stop()

@@ -1,8 +1,6 @@
-"""The one place that knows whether this process computes on a GPU or on the CPU.
+"""Device helpers that let the same code run on a GPU and on the CPU.
 
-Everything else asks here (or is inside `engine/`), so that one code path serves both. megatron-core does not: it asks
-`torch.cuda` for the current device, streams, events and random states, and passes "cuda" as a literal device. In a process
-without CUDA `setup_process` gives each of these its CPU meaning, so that megatron-core runs there unchanged.
+megatron-core assumes CUDA. In a process without it, `setup_process` installs `patches.cpu_runtime`.
 """
 
 from __future__ import annotations
@@ -21,33 +19,32 @@ def on_gpu() -> bool:
 
 
 def gpu_count() -> int:
-    """GPUs that this process sees."""
+    """Return the number of GPUs visible to this process."""
     return torch.cuda.device_count() if on_gpu() else 0
 
 
 def runs_triton() -> bool:
-    """Whether Triton's kernels run here: on a GPU, or in its interpreter on the CPU (tests)."""
+    """Return whether Triton kernels can run, either on a GPU or in Triton's CPU interpreter."""
     return on_gpu() or os.environ.get("TRITON_INTERPRET") == "1"
 
 
 def device() -> torch.device:
-    """The device this process computes on: its current CUDA device, else the CPU."""
+    """Return the current CUDA device, or the CPU if there is no GPU."""
     if on_gpu():
         return torch.device("cuda", torch.cuda.current_device())
     return torch.device("cpu")
 
 
 def synchronize() -> None:
-    """Wait for everything that this process has asked of its GPU."""
+    """Wait for all queued GPU work of this process."""
     if on_gpu():
         torch.cuda.synchronize()
 
 
 def enter_thread(of: torch.device) -> None:
-    """Make `of` the device of the calling thread. CUDA's current device and stream belong to a thread.
+    """Make `of` the current device of the calling thread, and give the thread its own CUDA stream.
 
-    The thread gets a stream of its own: megatron-core captures CUDA graphs on whatever stream is current, which must
-    not be the default one.
+    megatron-core captures CUDA graphs on the current stream, which must not be the default stream.
     """
     if of.type == "cuda":
         torch.cuda.set_device(of)
@@ -55,32 +52,34 @@ def enter_thread(of: torch.device) -> None:
 
 
 def collective_backend() -> str:
-    """Backend of a cell's own world. CUDA tensors go over NCCL, control messages over gloo."""
+    """Return the `torch.distributed` backend of a cell: NCCL for CUDA tensors and gloo for control messages."""
     return "cpu:gloo,cuda:nccl" if on_gpu() else "gloo"
 
 
 def total_memory() -> int:
-    """Bytes of this process' first GPU."""
+    """Return the memory of the first visible GPU in bytes."""
     return int(torch.cuda.get_device_properties(0).total_memory)
 
 
 def nccl_version() -> int | None:
-    """Of the library that torch has loaded, which need not be the one that it was built with: 22809 is 2.28.9."""
+    """Return the version of the loaded NCCL library (22809 is 2.28.9), which may differ from torch's build version."""
     version = ctypes.c_int()
-    with contextlib.suppress(OSError):  # a torch without it
+    with contextlib.suppress(OSError):  # This torch build has no NCCL.
         ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD).ncclGetVersion(ctypes.byref(version))
     return version.value or None
 
 
 def release_cached_memory() -> None:
-    torch.cuda.empty_cache()  # nothing without a GPU
+    torch.cuda.empty_cache()  # A no-op without a GPU.
 
 
 def setup_process(*, threads: int = 1, local_rank: int = 0, deterministic: bool = False) -> None:
-    """Prepare a process that will run a Megatron model. Call before megatron-core builds anything.
+    """Prepare this process to run a Megatron model. Call it before megatron-core builds anything.
 
-    threads: torch threads on the CPU. deterministic: only repeatable kernels; on CUDA also the workspace setting
-    that cuBLAS needs for it.
+    Args:
+        threads: Number of torch CPU threads.
+        local_rank: Index of the GPU to use.
+        deterministic: Allow only deterministic kernels, and configure cuBLAS accordingly.
     """
     torch.set_num_threads(threads)
     if deterministic:

@@ -6,9 +6,9 @@ import os
 import signal
 import time
 
-#: How a process can be broken.
+#: The kinds of failure that can be injected.
 HOWS = ("SIGKILL", "SIGSTOP", "exception")
-#: What `arm_fault` takes besides, for measurements: a pause of a second, which breaks nothing.
+#: A harmless one-second delay, used in benchmarks.
 DELAY = "delay"
 
 _armed: dict[str, str] = {}
@@ -19,8 +19,11 @@ class InjectedFault(RuntimeError):
 
 
 def arm_fault(point: str, how: str) -> None:
-    """The next time this process comes to `point` it breaks, once ("now": at once). Raises ValueError for another
-    `how`."""
+    """Make this process fail once, the next time it reaches `point`. The point "now" fails immediately.
+
+    Raises:
+        ValueError: `how` is not a known kind of fault.
+    """
     if how not in (*HOWS, DELAY):
         raise ValueError(f"a fault is one of {', '.join((*HOWS, DELAY))}, got {how!r}")
     _armed[point] = how
@@ -29,8 +32,8 @@ def arm_fault(point: str, how: str) -> None:
 
 
 def fault_point(point: str) -> None:
-    """Break here if armed for it. Raises InjectedFault."""
-    how = _armed.pop(point, None)  # atomic: one thread gets it
+    """Trigger the fault that is armed for `point`, if there is one."""
+    how = _armed.pop(point, None)  # `pop` is atomic, so only one thread triggers the fault.
     if how == DELAY:
         time.sleep(1.0)
     elif how == "exception":

@@ -1,7 +1,7 @@
-"""The driver's handle on all rollout cells: `Generation`.
+"""`Generation`, the driver's handle to all rollout cells.
 
-What an engine is in its ranks know, and they do nothing twice (`rollout_rank`), so every call may be repeated. The
-driver keeps only what no rank can know: what was asked of all cells, and which of them hold the run's weights.
+Each rank tracks the state of its own engine and ignores a command that is already in effect, so lifecycle calls are
+idempotent. The driver tracks only the requested state and which cells hold the current weights.
 """
 
 from __future__ import annotations
@@ -20,27 +20,38 @@ from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, check_version
 
-#: What can be brought back by name, as in SGLang's memory tags. ["weights"] alone never wakes an engine.
+#: Memory tags, as in SGLang. Resuming only "weights" does not wake an engine.
 TAGS = ("weights", "kv_cache", "cuda_graph")
 #: Seconds between two calls of `while_waiting`.
-_TURN_S = 0.5
+_POLL_S = 0.5
 
 
 class State(Enum):
-    """What a rollout cell is in, and what would help who wants it to generate."""
+    """The lifecycle state of a rollout cell."""
 
-    AWAKE = "nothing is wrong"
-    CREATED = "a refit has to bring its weights first"
-    PAUSED = "call continue_generation first"
-    SUSPENDED = "call resume_after_refit first"
-    ASLEEP = "call prepare_for_generation first"
-    STALE = "a refit has to succeed first"
-    DEAD = "it has to be replaced first"
-    SHUT_DOWN = "make another Generation"
+    AWAKE = "awake"
+    CREATED = "created"
+    PAUSED = "paused"
+    SUSPENDED = "suspended"
+    ASLEEP = "asleep"
+    STALE = "stale"
+    DEAD = "dead"
+    SHUT_DOWN = "shut down"
+
+
+_REMEDIES = {
+    State.AWAKE: "retry the call",
+    State.CREATED: "a refit has to load its weights first",
+    State.PAUSED: "call continue_generation first",
+    State.SUSPENDED: "call resume_after_refit first",
+    State.ASLEEP: "call prepare_for_generation first",
+    State.STALE: "a refit has to succeed first",
+    State.SHUT_DOWN: "create a new Generation",
+}
 
 
 class CellState(NamedTuple):
-    """version: of the weights that the cell holds; None if it lacks the run's, for `reason`."""
+    """The state of one cell. `version` is its weight version, or None if it lacks the current weights for `reason`."""
 
     state: State
     version: int | None = None
@@ -51,23 +62,28 @@ class CellState(NamedTuple):
 
 
 class IllegalState(RuntimeError):
-    """The call makes no sense now. The message names a cell, what it is in, and what would help."""
+    """The call is not allowed in the current state. The message names a cell, its state and the remedy."""
 
 
 class GenerationFailed(RuntimeError):
-    """More samples failed than `max_failed_fraction` allows; the message names the first: its index, cell and cause."""
+    """More samples failed than `max_failed_fraction` allows. The message describes the first failure."""
 
 
 class Generation:
-    """Generation on rollout cells, each one TP·PP replica with one megatron-core engine and one leader.
+    """Generate on rollout cells. Each cell is one replica of TP x PP ranks with one engine and one leader rank.
 
-    make_actors(cell): its actors, one a rank, rank 0 the leader. They are `RolloutWorker`s (or of a class that also trains)
-    which are started here; with `config.colocate` those of the trainer cell, which generate already.
-    seed: of the run. ports: {cell: what was reserved for its leader}. keep_partial: see `Dispatcher`.
+    Every wait is bounded by `config.timeouts`. A cell that fails during a call is marked dead, and the call continues
+    with the other cells. The call raises only if no cell is left and none can be replaced. If a cell fails to start,
+    the constructor shuts all cells down and raises that cell's error.
 
-    No call waits longer than `config.timeouts` say. A cell that fails in one is dead, and the call goes on with the
-    others; it raises the first failure if no cell is left and none is replaced. The constructor raises what the first
-    cell raised that did not start.
+    Args:
+        config: The number of cells, their parallel layout and the engine settings.
+        make_actors: Returns the `RolloutWorker` actors for a cell index, one per rank, with the leader first. With
+            `config.colocate` these are the trainer cell's actors, which are already running.
+        hf_checkpoint: Directory of a Hugging Face checkpoint.
+        seed: The seed of the run.
+        ports: Reserved HTTP ports by cell index.
+        keep_partial: Resume the samples of a failed cell from their last received token instead of their prompt.
     """
 
     def __init__(
@@ -82,11 +98,11 @@ class Generation:
     ) -> None:
         self.config, self.spec = config, rollout_spec(config, hf_checkpoint)
         self.seed = seed
-        self.newest_version = 0  # of the run's weights, whoever brings them; it only grows
-        #: called about twice a second by the thread that waits in `run`: what replaces dead cells hooks in here
+        self.newest_version = 0  # The latest weight version of the run. It never decreases.
+        #: Called about twice per second while `run` waits. The rollout fleet uses it to replace dead cells.
         self.while_waiting: Callable[[], None] = lambda: None
         self._ports = dict(ports or {})
-        self._asked = State.CREATED  # of all cells
+        self._requested = State.CREATED  # The state requested for all cells.
         self._paused = False
         self.cells = {index: RolloutCell(index, make_actors(index)) for index in range(config.num_cells)}
         try:
@@ -104,7 +120,7 @@ class Generation:
             raise
 
     def _start_cells(self) -> None:
-        """Side by side. Raises the first failure after every start has ended."""
+        """Start all cells in parallel, wait for all of them, and raise the first failure."""
         limit = self.config.timeouts.start_s
         with Threads(len(self.cells)) as pool:
             list(pool.map(lambda cell: cell.start(self.spec, timeout_s=limit, seed=self.seed), self.cells.values()))
@@ -115,18 +131,20 @@ class Generation:
             return StaticRouter(self.cells)
         return Router(
             self.cells,
-            # a quarter more than an engine runs at once, so that none waits for the driver between two steps
+            # Send 25% more than an engine runs at once, so that it never waits for the driver between steps.
             max_in_flight=max(1, engine.max_requests * 5 // 4),
-            # without a prefix cache nothing is gained where a prompt has been before
+            # Prompt affinity only pays off with a prefix cache.
             max_imbalance_tokens=8192 if engine.enable_prefix_caching else 0,
         )
 
     # -- samples --------------------------------------------------------------------------------------------------
 
     def run(self, requests: Sequence[GenerationRequest]) -> list[GenerationOutput]:
-        """Outputs of `requests`, in their order. Failed ones are among them (finish_reason "error").
+        """Generate and return one output per request, in order. A failed sample has the finish reason "error".
 
-        Raises TimeoutError after `config.timeouts.generate_s`; the samples that are left are aborted.
+        Raises:
+            IllegalState: No cell is serving.
+            TimeoutError: `config.timeouts.generate_s` has passed. The unfinished samples are aborted.
         """
         if not requests:
             return []
@@ -135,7 +153,7 @@ class Generation:
         limit = self.config.timeouts.generate_s
         end = time.monotonic() + limit
         try:
-            while left := wait(outputs, max(0.0, min(_TURN_S, end - time.monotonic()))).not_done:
+            while left := wait(outputs, max(0.0, min(_POLL_S, end - time.monotonic()))).not_done:
                 if time.monotonic() >= end:
                     raise TimeoutError(f"{len(left)} of {len(requests)} samples not done in {limit:g} s")
                 self.while_waiting()
@@ -155,64 +173,78 @@ class Generation:
             )
 
     def check_generate(self) -> None:
-        """Raises IllegalState if no cell would answer a request and none is being replaced."""
+        """Raise IllegalState if no cell is serving and none is being replaced."""
         serves = any(state.state is State.AWAKE for state in self.states.values())
         if not serves and not self.dispatcher.may_recover():
-            self._refuse("generate")
+            self._raise_illegal_state("generate")
 
-    # -- life cycle -----------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def prepare_for_generation(self, tags: Sequence[str] | None = None) -> bool:
-        """Start or wake the engines. tags ["weights"] only brings the weights' memory back, for a refit to fill."""
+        """Start or wake the engines, and return True.
+
+        Args:
+            tags: A subset of `TAGS`. `["weights"]` only reallocates the weight memory, so that a refit can fill it.
+
+        Raises:
+            ValueError: A tag is unknown.
+            IllegalState: No cell has received weights yet.
+        """
         if unknown := set(tags or ()) - set(TAGS):
             raise ValueError(f"unknown tags {sorted(unknown)}; choose among {list(TAGS)}")
         if tags and set(tags) == {"weights"}:
-            if self._asked is State.ASLEEP:
+            if self._requested is State.ASLEEP:
                 self._everywhere("resume_memory", tags=("weights",))
             return True
-        if self._asked is State.CREATED and all(cell.version is None for cell in self._living.values()):
-            self._refuse("prepare_for_generation")
+        if self._requested is State.CREATED and all(cell.version is None for cell in self._living.values()):
+            self._raise_illegal_state("prepare_for_generation")
         self._serve()
         if self._paused:
             self.continue_generation()
         return True
 
     def finish_generation(self, release_gpu: bool = True) -> bool:
-        """Colocated: sleep, so that training has the memory (or go on serving without `release_gpu`). Otherwise only
-        caches that no request uses are dropped."""
+        """End a generation phase, and return True.
+
+        Colocated cells release their GPU memory for training, unless `release_gpu` is False. Dedicated cells only drop
+        their prefix cache.
+        """
         if not self.config.colocate:
             self._everywhere("drop_prefix_cache")
         elif release_gpu:
-            self._asked = State.ASLEEP
+            self._requested = State.ASLEEP
             self._everywhere("release_memory")
         return True
 
     def pause_generation(self) -> None:
-        """Take no engine step until `continue_generation`; requests wait."""
+        """Pause the engines until `continue_generation`. Requests stay queued."""
         self._paused = True
         self._everywhere("pause")
 
     def continue_generation(self) -> None:
+        """Resume the engines after `pause_generation`."""
         self._everywhere("resume")
         self._paused = False
 
     def suspend_for_refit(self) -> None:
-        """Stop the engines between two steps; requests in flight wait, their KV cache as its mode says."""
-        if self._asked is State.AWAKE:
-            self._asked = State.SUSPENDED
+        """Stop the engines between steps. Running requests wait, and `kv_cache_management_mode` applies to their KV
+        cache.
+        """
+        if self._requested is State.AWAKE:
+            self._requested = State.SUSPENDED
             self._everywhere("suspend")
 
     def resume_after_refit(self) -> None:
-        """Serve again; requests in flight go on. Cells that got their first weights start their engines now."""
-        if self._asked is not State.ASLEEP:
+        """Resume serving, including suspended requests. Cells that just got their first weights start their engines."""
+        if self._requested is not State.ASLEEP:
             self._serve()
 
     def shutdown(self) -> bool:
-        """End all cells, and return when their processes are gone (those of a trainer are left alone). Idempotent."""
+        """Kill all cells and wait for their processes to exit. Colocated trainer processes keep running."""
         if (dispatcher := getattr(self, "dispatcher", None)) is not None:
             dispatcher.close()
             dispatcher.fail_all("the generation was shut down")
-            self._asked = State.SHUT_DOWN
+            self._requested = State.SHUT_DOWN
         cells, self.cells = self.cells, {}
         if not self.config.colocate:
             for cell in cells.values():
@@ -220,15 +252,18 @@ class Generation:
         return True
 
     def __del__(self) -> None:
-        """What was forgotten is ended with the object."""
+        """Shut down if the caller did not."""
         if getattr(self, "cells", None):
             self.shutdown()
 
     # -- weights --------------------------------------------------------------------------------------------------
 
     def next_version(self, version: int | None = None) -> int:
-        """The version of weights that are about to come: `version`, by default the next one. Raises ValueError if it is
-        below the newest."""
+        """Reserve and return the version of the next weights: `version`, or by default the latest plus one.
+
+        Raises:
+            ValueError: `version` is older than the latest version.
+        """
         if version is None:
             version = self.newest_version + 1
         check_version(version, self.newest_version)
@@ -236,21 +271,21 @@ class Generation:
         return version
 
     def refitted(self, cell: RolloutCell, version: int) -> None:
-        """The ranks of `cell` hold `version`. It serves from now on, or as soon as all cells are to serve.
+        """Record that `cell` holds weight `version`, and route requests to it once generation is active.
 
-        `cell` is the one that was refitted: its replacement has other processes, and this says nothing of them.
+        The call has no effect if `cell` has died or has been replaced since the refit began.
         """
         if not self._lives(cell):
             return
         self.newest_version = max(self.newest_version, version)
         cell.version, cell.reason = version, ""
-        if self._asked is State.CREATED:
-            self._asked = State.AWAKE
-        if self._asked is State.AWAKE:
+        if self._requested is State.CREATED:
+            self._requested = State.AWAKE
+        if self._requested is State.AWAKE:
             self._each(self._take_requests, [cell])
 
     def refit_failed(self, cell: RolloutCell, cause: str, *, version: int) -> None:
-        """`cell` lacks the run's weights, `version`: it gets no request until a later refit. Does not wait for the cell."""
+        """Record that `cell` missed weight `version`, without blocking. It gets no requests until a refit succeeds."""
         if not self._lives(cell):
             return
         cell.version, cell.reason = None, cause
@@ -262,44 +297,54 @@ class Generation:
 
     @property
     def live_cells(self) -> list[int]:
-        """Those that get requests."""
+        """The indices of the cells that currently receive requests."""
         return sorted(self.dispatcher.router.up)
 
     @property
     def states(self) -> dict[int, CellState]:
-        """What each cell is in."""
+        """The state of each cell, by index."""
         return {cell.index: self._state(cell) for cell in list(self.cells.values())}
 
     def _state(self, cell: RolloutCell) -> CellState:
         if not self._lives(cell):
             return CellState(State.DEAD)
-        state = State.PAUSED if self._paused and self._asked is State.AWAKE else self._asked
+        state = State.PAUSED if self._paused and self._requested is State.AWAKE else self._requested
         if cell.version is None and state not in (State.CREATED, State.ASLEEP):
             state = State.STALE
         return CellState(state, cell.version, cell.reason)
 
     @property
     def dp_openai_server_base_urls(self) -> list[str]:
-        """`http://host:port/v1` of every cell's server, in the order of the cells; empty before there are any."""
+        """The `http://host:port/v1` URLs of the running HTTP servers, in cell order."""
         return [cell.url for _, cell in sorted(self._living.items()) if cell.url]
 
     def call_all(
         self, command: str, /, *, cells: Sequence[int] | None = None, deadline_s: float | None = None, **kw: Any
     ) -> dict[int, Any]:
-        """Execute a command on several cells at once: {cell: result or the exception it raised}."""
+        """Run a `RolloutRank` command on several cells in parallel.
+
+        Args:
+            command: The command's name.
+            cells: Cell indices. The default is `live_cells`.
+            deadline_s: Timeout in seconds. The default is `config.timeouts.lifecycle_s`.
+            **kw: The command's arguments.
+
+        Returns:
+            The result, or the exception that was raised, for each cell index.
+        """
         chosen = self.live_cells if cells is None else list(cells)
         limit = deadline_s or self.config.timeouts.lifecycle_s
-        return _side_by_side(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
+        return _in_parallel(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
 
     def replace(self, index: int, actors: Sequence[Any], *, pids: Sequence[int] = ()) -> RolloutCell:
-        """Take in started processes as cell `index`. It gets requests once a refit has brought it the weights."""
+        """Register running `actors` as cell `index` and return its handle. It gets requests after its first refit."""
         self.cells[index] = cell = RolloutCell(index, actors)
         cell.pids = list(pids)
         self.dispatcher.attach(cell)
         return cell
 
     def remove(self, index: int) -> None:
-        """Forget a dead cell, whose processes somebody else ends."""
+        """Unregister a dead cell. The caller is responsible for killing its processes."""
         self.cells.pop(index, None)
 
     def _lives(self, cell: RolloutCell) -> bool:
@@ -309,29 +354,31 @@ class Generation:
     def _living(self) -> dict[int, RolloutCell]:
         return {cell.index: cell for cell in list(self.cells.values()) if self._lives(cell)}
 
-    def _refuse(self, operation: str) -> None:
-        """Raises IllegalState, unless all cells are dead: what that means is the dispatcher's to say."""
-        if self._asked is State.SHUT_DOWN:
-            raise IllegalState(f"the rollout cells are SHUT_DOWN: {operation} is refused")
+    def _raise_illegal_state(self, operation: str) -> None:
+        """Raise IllegalState, unless all cells are dead, which the dispatcher reports instead."""
+        if self._requested is State.SHUT_DOWN:
+            raise IllegalState(f"the rollout cells are SHUT_DOWN: {operation} is not allowed")
         for index, state in self.states.items():
             if state.state is not State.DEAD:
-                raise IllegalState(f"rollout cell {index} is {state}: {operation} is refused; {state.state.value}")
+                raise IllegalState(
+                    f"rollout cell {index} is {state}: {operation} is not allowed; {_REMEDIES[state.state]}"
+                )
 
     def _serve(self) -> None:
-        """Every engine runs, and cells that hold the run's weights take requests."""
-        self._everywhere("resume_memory", deadline_s=self.config.timeouts.start_s)  # it may capture CUDA graphs
+        """Wake every engine, and route requests to the cells that hold the current weights."""
+        self._everywhere("resume_memory", deadline_s=self.config.timeouts.start_s)  # May capture CUDA graphs.
         self._each(self._take_requests, [cell for cell in self._living.values() if cell.version is not None])
-        self._asked = State.AWAKE
+        self._requested = State.AWAKE
 
     def _everywhere(self, command: str, *, deadline_s: float | None = None, **arguments: Any) -> None:
         limit = deadline_s or self.config.timeouts.lifecycle_s
         self._each(lambda cell: cell.call(command, deadline_s=limit, **arguments), list(self._living.values()))
 
     def _each(self, action: Callable[[RolloutCell], Any], cells: Sequence[RolloutCell]) -> None:
-        """`action` on `cells`, side by side. One that fails is dead: whatever it was, its ranks may disagree now."""
-        if self._asked is State.SHUT_DOWN:
-            self._refuse("the call")
-        outcomes = _side_by_side(action, cells)
+        """Run `action` on `cells` in parallel. A cell that raises is marked dead, because its ranks may have diverged."""
+        if self._requested is State.SHUT_DOWN:
+            self._raise_illegal_state("the call")
+        outcomes = _in_parallel(action, cells)
         failures = [(cell, outcome) for cell, outcome in outcomes.items() if isinstance(outcome, Exception)]
         for cell, error in failures:
             self.dispatcher.cell_died(cell, f"{type(error).__name__}: {error}")
@@ -340,7 +387,7 @@ class Generation:
 
     def _take_requests(self, cell: RolloutCell) -> None:
         if self.config.expose_http and not cell.url:
-            # on the port that was reserved for the cell, its replacement too
+            # A replacement reuses the port that was reserved for its cell index.
             settings = FrontendSettings(host=self.config.host, token=self.config.token)
             call = cell.leader.serve_http.remote(settings, port=self._ports.get(cell.index, 0))
             cell.url = f"{get([call], self.config.timeouts.lifecycle_s)[0]}/v1"
@@ -348,12 +395,13 @@ class Generation:
 
 
 def describe_failure(index: int, output: GenerationOutput) -> str:
+    """Format the error of sample `index` for a message."""
     where = f" on cell {output.cell}" if output.cell is not None else ""
     return f"sample {index} ({output.request_id}){where}: {output.error}"
 
 
-def _side_by_side[T](action: Callable[[T], Any], items: Sequence[T]) -> dict[T, Any]:
-    """What `action` returned for each of `items`, or the exception that it raised."""
+def _in_parallel[T](action: Callable[[T], Any], items: Sequence[T]) -> dict[T, Any]:
+    """Run `action` on all items in parallel, and return the result or exception for each item."""
     with Threads(max(1, len(items))) as pool:
         futures = {item: pool.submit(action, item) for item in items}
         return {item: future.exception() or future.result() for item, future in futures.items()}

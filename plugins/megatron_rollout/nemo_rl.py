@@ -1,11 +1,11 @@
-"""`MegatronGeneration`: the rollout cells behind the interface of NeMo RL's class of that name, for trainers written for it.
+"""`MegatronGeneration`: rollout cells behind the interface of NeMo RL's class of the same name.
 
-A *shard* is a rollout cell. Such a trainer drives both sides of a refit itself:
+NeMo RL calls a rollout cell a *shard*. Its trainer drives both sides of a refit:
 
     init_collective → [prepare_refit_info] → suspend_for_refit → update_weights_from_collective → resume_after_refit
 
-What it has to join meanwhile comes back at once, as Ray references, one for each cell that takes part. Trainer ranks come
-first in every group. A refit has a version: where the caller does not say one it is the next; the trainer sends the same.
+Calls that the trainer has to join return immediately, with one Ray reference per participating cell. Trainer ranks come
+first in every process group. Both sides must use the same weight version, which by default is the next one.
 """
 
 from __future__ import annotations
@@ -30,40 +30,55 @@ from megatron_rollout.types import GenerationOutput, GenerationRequest, Sampling
 
 logger = logging.getLogger(__name__)
 
-#: How long a cell may take to answer after its transfer's deadline.
+#: Seconds that a cell may take to respond after the deadline of its transfer.
 _GRACE_S = 3.0
 
 
 def refit_group(ip: str, port: int, *, world_size: int, train_world_size: int, **options: Any) -> dict[str, Any]:
-    """Arguments of a refit group for both sides (`refit.reshard`): a trainer rank adds its `rank`.
+    """Return the `ReshardTransfer` arguments that both sides of a refit share. A trainer rank adds its `rank`.
 
-    ip, port: of a store that the trainer serves, another one for each group, which has its name from it. options: more of
-    `ReshardTransfer`'s arguments, as `backend` where `--refit-backend` chooses one.
+    Args:
+        ip: Address of a store that the trainer serves.
+        port: Port of that store. Each group needs its own, because the group's name is derived from it.
+        world_size: Number of trainer and rollout ranks together.
+        train_world_size: Number of trainer ranks.
+        **options: Further `ReshardTransfer` arguments, such as `backend`.
     """
     place: dict[str, Any] = dict(host=ip, port=port, name=f"refit-{ip}-{port}")
     return place | dict(world_size=world_size, source_ranks=train_world_size) | options
 
 
 class WorkerGroup(NamedTuple):
-    """All rollout processes, cell by cell. dp_size: number of cells."""
+    """The actors of all rollout cells in cell order, and the number of cells (`dp_size`)."""
 
     workers: list[Any]
     dp_size: int
 
 
 class MegatronGeneration(Generation):
-    """config: a policy configuration in NeMo RL's form (see `nemo_rl_setup`), or a `RolloutConfig`. Exactly one of
-    cluster: where the cells are to run (or what makes the actors of a cell), and policy: the actors of each trainer cell,
-    which generate already. tokenizer: only its pad_token_id is read; the leaders load the checkpoint's. skip_weight_load:
-    engines and HTTP servers start with the first refit. reserved_http_server_ports: from `reserve_http_server_addresses`.
-    sampling: defaults of every request. options: more arguments of `Generation`.
+    """Generate padded batches on rollout cells. Pass exactly one of `cluster` and `policy`.
 
-    Raises ConfigError with everything that is wrong, and what the first cell that did not start raised.
+    Args:
+        config: A `RolloutConfig`, or a NeMo RL policy configuration (see `driver.nemo_rl_setup`).
+        tokenizer: Supplies `pad_token_id` only. The cells load the checkpoint's tokenizer themselves.
+        cluster: Where to place dedicated cells, or a function that creates the actors for a cell index.
+        policy: For colocated generation, a function that returns the running actors of a trainer cell.
+        name_prefix: Prefix of the Ray actor names.
+        processor: Must be None, because VLM inputs are unsupported.
+        skip_weight_load: Start the engines and HTTP servers at the first refit instead of loading the checkpoint.
+        reserved_http_server_ports: The ports returned by `reserve_http_server_addresses`.
+        hf_checkpoint: A checkpoint directory or Hugging Face Hub name. The default is the configuration's `model_name`.
+        sampling: Default sampling parameters.
+        pad_token_id: Overrides the tokenizer's padding token.
+        **options: Further arguments of `Generation`.
+
+    Raises:
+        ConfigError: The arguments are invalid. The message lists every problem.
     """
 
     _membership: Any = None
-    _refits: Sequence[tuple[RolloutCell, Any, int]] = ()  # (cell, reference of its part, version)
-    _refit_backend: str | None = None  # as the trainer said
+    _refits: Sequence[tuple[RolloutCell, Any, int]] = ()  # (cell, Ray reference, version) of pending refits
+    _refit_backend: str | None = None  # The backend that the trainer passed to `init_collective`.
     _captures_tokens = False
     _failed_wakes = 0
 
@@ -122,7 +137,7 @@ class MegatronGeneration(Generation):
             **options,
         )
 
-    # -- before there are cells -----------------------------------------------------------------------------------
+    # -- setup before any cell starts ----------------------------------------------------------------------------------
 
     effective_megatron_cfg = staticmethod(setup.effective_megatron_cfg)
     nvlink_domain_span = staticmethod(setup.nvlink_domain_span)
@@ -135,10 +150,19 @@ class MegatronGeneration(Generation):
     # -- batches --------------------------------------------------------------------------------------------------
 
     def generate(self, data: Mapping[str, Any], greedy: bool = False) -> dict[str, Any]:
-        """One response for each row of `data` (columns: see `batches`), in input order.
+        """Generate one response per row.
 
-        Raises ValueError for a malformed batch, IllegalState while no cell serves, GenerationFailed if more than
-        `max_failed_fraction` of it failed.
+        Args:
+            data: Right-padded `input_ids` [B, S], `input_lengths` [B] and the optional columns in `driver.batches`.
+            greedy: Use temperature 0 as the default.
+
+        Returns:
+            `output_ids` and `logprobs` [B, S_out] and the other output columns, in input order.
+
+        Raises:
+            ValueError: The batch is malformed.
+            IllegalState: No cell is serving.
+            GenerationFailed: More than `max_failed_fraction` of the samples failed.
         """
         requests = self._requests(data, greedy)
         outputs = self.run(requests)
@@ -148,7 +172,7 @@ class MegatronGeneration(Generation):
     async def generate_async(
         self, data: Mapping[str, Any], greedy: bool = False
     ) -> AsyncIterator[tuple[int, dict[str, Any]]]:
-        """(row, one-row batch) as the rows complete. Closing the iterator aborts what is left in the engines."""
+        """Like `generate`, but yield (row index, one-row batch) as rows finish. Closing the iterator aborts the rest."""
         requests = self._requests(data, greedy)
         rows = {r.request_id: i for i, r in enumerate(requests)}
         if not requests:
@@ -169,8 +193,10 @@ class MegatronGeneration(Generation):
             self.dispatcher.abort(rows)
 
     def abort_generation(self) -> None:
-        """End every sample that is queued or in flight: whoever waits gets it as it is, finish_reason "abort".
-        `batches.aborted_rows` makes of it the batch that goes on from there."""
+        """Abort all queued and running samples. Callers receive the partial outputs with the finish reason "abort".
+
+        `driver.batches.aborted_rows` builds a batch that resumes them.
+        """
         self.dispatcher.abort_all()
 
     def _requests(self, data: Mapping[str, Any], greedy: bool) -> list[GenerationRequest]:
@@ -180,19 +206,18 @@ class MegatronGeneration(Generation):
         defaults = replace(self.sampling, temperature=0.0) if greedy else self.sampling
         return requests_of(data, defaults, prefix=f"{self._run}-{call}", pad_token_id=self.pad_token_id, seeds=seeds)
 
-    # -- life cycle -----------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def blocks_training(self) -> bool:
-        """Whether training has to wait until `finish_generation`: the processes are shared."""
+        """Return whether training must wait for `finish_generation`, which is the case when colocated."""
         return self.config.colocate
 
     def wake_carries_weight_updates(self) -> bool:
-        """Whether `prepare_for_generation` alone serves what was trained meanwhile, without a refit: not where generation
-        has a model of its own."""
+        """Return whether waking serves the latest weights without a refit, which needs tensors shared with training."""
         return not self.config.dedicated_model
 
     def invalidate_kv_cache(self) -> bool:
-        """Drop cached prefixes. Returns whether requests in flight are recomputed with new weights as well."""
+        """Drop the prefix cache, and return whether a refit also recomputes the KV cache of running requests."""
         self._everywhere("drop_prefix_cache")
         return self.config.engine.kv_cache_management_mode == "recompute"
 
@@ -201,7 +226,7 @@ class MegatronGeneration(Generation):
         return WorkerGroup([actor for _, cell in sorted(self.cells.items()) for actor in cell.actors], len(self.cells))
 
     def shard_liveness_ref(self, shard_idx: int) -> Any:
-        """Ray reference that resolves while the leader of the cell lives. Raises IndexError out of range."""
+        """Return a Ray reference that resolves to True if the cell's leader is alive. A bad index raises IndexError."""
         if not 0 <= shard_idx < self.config.num_cells:
             raise IndexError(f"shard {shard_idx} is outside 0..{self.config.num_cells - 1}")
         if shard_idx not in self.cells:
@@ -211,11 +236,12 @@ class MegatronGeneration(Generation):
         return self.cells[shard_idx].leader.is_alive.remote()
 
     def start_gpu_profiling(self) -> None:
-        """Begin the CUDA profiler's range in every rollout process; colocated, the trainer profiles them."""
+        """Start the CUDA profiler in every rollout process. When colocated, the trainer does this instead."""
         if not self.config.colocate:
             self.call_all("start_profile")
 
     def stop_gpu_profiling(self) -> None:
+        """Stop the profiler that `start_gpu_profiling` started."""
         if not self.config.colocate:
             self.call_all("stop_profile")
 
@@ -224,8 +250,13 @@ class MegatronGeneration(Generation):
     def setup_token_capture(
         self, dp_cfg: Any = None, staging_partition: str | None = None, *, capture_media: bool = False
     ) -> None:
-        """Record from now on what agents sample over HTTP: `captured_tokens` fetches it. dp_cfg, staging_partition: of NeMo
-        RL's data plane, which gets nothing from here. Raises ValueError if HTTP is not exposed, or for media."""
+        """Start recording the samples that are served over HTTP. Fetch them with `captured_tokens`.
+
+        `dp_cfg` and `staging_partition` configure NeMo RL's data plane and are ignored.
+
+        Raises:
+            ValueError: HTTP is not exposed, or `capture_media` is set.
+        """
         if capture_media:
             raise ValueError("capture_media: the rollout models take text only")
         if not self.config.expose_http:
@@ -236,14 +267,16 @@ class MegatronGeneration(Generation):
         self.captured_tokens()
 
     def captured_tokens(self) -> list[GenerationOutput]:
-        """Prompts, tokens, logprobs and versions of everything served over HTTP since the last call."""
+        """Return the outputs that were served over HTTP since the last call."""
         cells = [cell for _, cell in sorted(self._living.items()) if cell.url]
         return [replace(o, cell=c.index) for c in cells for o in c.captured(self.config.timeouts.lifecycle_s)]
 
     def set_rollout_weight_version(self, version: int) -> None:
-        """Stamp `version` on every token sampled from now on, also of requests in flight. Refits go on from there.
+        """Label all tokens sampled from now on with weight `version`. Later refits count up from it.
 
-        Raises RuntimeError before `setup_token_capture`, ValueError for what is no version or an older one.
+        Raises:
+            RuntimeError: `setup_token_capture` has not been called.
+            ValueError: `version` is invalid or older than the current one.
         """
         if not self._captures_tokens:
             raise RuntimeError("set_rollout_weight_version before setup_token_capture")
@@ -255,7 +288,7 @@ class MegatronGeneration(Generation):
         for cell in cells.values():
             cell.version = version
 
-    # -- refits: who takes part, and its groups -------------------------------------------------------------------
+    # -- refit membership and process groups ---------------------------------------------------------------------------
 
     @property
     def uses_native_refit(self) -> bool:
@@ -263,11 +296,11 @@ class MegatronGeneration(Generation):
         return self.config.refit_transport != "nccl_reshard"
 
     def set_refit_membership(self, membership: Any) -> None:
-        """The shards of the refits to come, as NeMo RL's `RefitMembership`; None: all that live."""
+        """Select the shards of future refits with a NeMo RL `RefitMembership`. None selects all live cells."""
         self._membership = membership
 
     def _shards(self) -> dict[int, int]:
-        """{cell: number of its first rank among the rollout ranks}, of the next refit."""
+        """Map each cell of the next refit to the offset of its first rank among the rollout ranks."""
         if self._membership is not None:
             return dict(self._membership.shard_prefixes)
         return {cell: place * self.config.ranks_per_cell for place, cell in enumerate(sorted(self._living))}
@@ -275,9 +308,17 @@ class MegatronGeneration(Generation):
     def init_collective(
         self, ip: str, port: int, world_size: int, *, train_world_size: int, refit_backend: str | None = None
     ) -> list[Any]:
-        """Join every cell to one group with the trainer. refit_backend: "nccl" or "gloo", by default as configured.
+        """Join all cells to one process group with the trainer, and return one Ray reference per cell.
 
-        Raises ValueError if another one is configured, or `world_size` is not that of trainer and cells together.
+        Args:
+            ip: Address of the trainer's rendezvous store.
+            port: Port of that store.
+            world_size: Number of trainer and rollout ranks together.
+            train_world_size: Number of trainer ranks.
+            refit_backend: "nccl" or "gloo". The default is the configured backend.
+
+        Raises:
+            ValueError: The backend differs from the configured one, or the sizes do not add up.
         """
         configured = self.config.refit_backend
         if configured is not None and refit_backend not in (None, configured):
@@ -293,11 +334,11 @@ class MegatronGeneration(Generation):
         return self._join(shards, ip, port, train_world_size)
 
     def rebuild_collective(self, membership: Any, ip: str, port: int) -> list[Any]:
-        """As `init_collective`, with the shards of `membership` only."""
+        """Like `init_collective`, but join only the shards in `membership`."""
         return self._join(membership.shard_prefixes, ip, port, membership.train_world_size)
 
     def init_nccl_reshard_comm_group(self, **stages: Any) -> list[Any]:
-        """As `init_collective`, for a trainer that counts its ranks by pipeline stage; see the next."""
+        """Call `rebuild_nccl_reshard_comm_group` with the current membership."""
         return self.rebuild_nccl_reshard_comm_group(self._membership, **stages)
 
     def rebuild_nccl_reshard_comm_group(
@@ -310,9 +351,12 @@ class MegatronGeneration(Generation):
         train_ranks_per_stage: int,
         sub_world_size: int,
     ) -> list[Any]:
-        """One group for all stages, which meet at the first one's address: each rank sends what it has.
+        """Like `rebuild_collective`, for a trainer that counts its ranks per pipeline stage.
 
-        Raises ValueError if `sub_world_size` is not that of one stage and all rollout ranks.
+        All stages share one process group, whose rendezvous is at the first stage's address.
+
+        Raises:
+            ValueError: `sub_world_size` is not the size of one stage plus all rollout ranks.
         """
         shards = self._shards() if membership is None else membership.shard_prefixes
         ranks = len(shards) * self.config.ranks_per_cell
@@ -324,7 +368,7 @@ class MegatronGeneration(Generation):
         return self._join(shards, pp_ips[0], pp_ports[0], pp_size * train_ranks_per_stage)
 
     def _join(self, shards: Mapping[int, int], ip: str, port: int, train_world_size: int) -> list[Any]:
-        """shards: as `_shards`."""
+        """Join the cells in `shards` (see `_shards`) to the refit group."""
         limit, backend = self.config.timeouts.refit_s, self._refit_backend or self.config.refit_backend
         world_size = train_world_size + len(shards) * self.config.ranks_per_cell
         sizes = dict(world_size=world_size, train_world_size=train_world_size)
@@ -339,18 +383,22 @@ class MegatronGeneration(Generation):
     # -- weights --------------------------------------------------------------------------------------------------
 
     def prepare_refit_info(self, state_dict_info: Mapping[str, Any] | None) -> None:
-        """Nothing: the two sides tell each other what they have when they plan the transfer."""
+        """Do nothing. Both sides exchange their tensor metadata when they plan the transfer."""
 
     def prepare_nccl_reshard_refit_info(self, refit_info: Mapping[str, Any]) -> None:
-        """Likewise."""
+        """Do nothing, like `prepare_refit_info`."""
 
     def update_weights_from_collective(
         self, refit_timeout_s: float | None = None, *, version: int | None = None
     ) -> list[Any]:
-        """Receive the trainer's weights over the groups joined last, within `refit_timeout_s` (default: as configured).
+        """Start receiving weights over the most recent process group, and return one Ray reference per cell.
 
-        `resume_after_refit` then puts those cells in service that got them all. A living cell that does not take part
-        gets no request until a later refit.
+        `resume_after_refit` returns the cells that succeeded to service. A live cell that does not take part gets no
+        requests until a later refit.
+
+        Args:
+            refit_timeout_s: Timeout in seconds. The default is `config.timeouts.refit_s`.
+            version: The version of the new weights. The default is the next one.
         """
         limit = self.config.timeouts.refit_s if refit_timeout_s is None else refit_timeout_s
         version = self.next_version(version)
@@ -364,11 +412,11 @@ class MegatronGeneration(Generation):
         return [reference for _, reference, _ in self._refits]
 
     def nccl_reshard_refit(self, refit_timeout_s: float | None = None, *, version: int | None = None) -> list[Any]:
-        """The same over the groups of `init_nccl_reshard_comm_group`."""
+        """Like `update_weights_from_collective`, over the group of `init_nccl_reshard_comm_group`."""
         return self.update_weights_from_collective(refit_timeout_s, version=version)
 
     def prepare_for_generation(self, tags: Sequence[str] | None = None) -> bool:
-        """As `Generation`. tags ["colocated_refit"]: take over the trainer's weights first, in its processes."""
+        """Start or wake the engines. The tag "colocated_refit" first copies the weights of the colocated trainer."""
         self._settle_refits()
         if tags is not None and "colocated_refit" in tags:
             tags = None
@@ -389,7 +437,7 @@ class MegatronGeneration(Generation):
                 self.refitted(cells[index], version)
 
     def resume_after_refit(self) -> None:
-        """Serve again; a cell whose refit failed is stale until a later one."""
+        """Resume serving. A cell whose refit failed stays stale until a later refit succeeds."""
         self._settle_refits()
         super().resume_after_refit()
 
@@ -398,12 +446,12 @@ class MegatronGeneration(Generation):
         for cell, reference, version in refits:
             try:
                 get([reference], self.config.timeouts.refit_s + _GRACE_S)
-            except Exception as error:  # whatever it was, this cell lacks the weights and the others go on
+            except Exception as error:  # Any failure leaves this cell stale, and the others continue.
                 self.refit_failed(cell, f"{type(error).__name__}: {error}", version=version)
             else:
                 self.refitted(cell, version)
 
     def preinit_nvshmem_collective(self) -> list[Any]:
-        """Nothing: megatron-core marks its nvshmem copy service as broken, so no refit uses it."""
+        """Do nothing. megatron-core marks its NVSHMEM copy service as broken, so refits do not use it."""
         logger.info("preinit_nvshmem_collective: nothing to do, megatron-core's nvshmem copy service is broken")
         return []

@@ -1,10 +1,10 @@
-"""Micro-batches: which sequences share one, how they are padded, who holds which part under context parallelism.
+"""Sequence packing: assign sequences to micro-batches, pad them, and split them for context parallelism (CP).
 
-Pure: lengths and tensors, no process group. A *pack* is one micro-batch of shape [1, T], its sequences one after the other,
-each padded to a multiple of `sequence_length_factor`. L is the length of one sequence, R that of the response that ends it.
+A *pack* is a micro-batch of shape [1, T] that concatenates sequences, each padded to a multiple of
+`sequence_length_factor`. L is the length of a sequence, and R is the length of the response at its end.
 
-What belongs to the response's token t is laid out at its *predictor position* t-1: the output that the model had before it
-saw the token. Losses are computed there, so nothing moves across a context-parallel border.
+Data for response token t is stored at its *predictor position* t-1, whose logits predict it. Losses are computed at
+those positions, so no data has to be shifted between CP ranks. Nothing in this module needs a process group.
 """
 
 from __future__ import annotations
@@ -24,22 +24,26 @@ logger = logging.getLogger(__name__)
 
 
 def sequence_length_factor(tp: int, cp: int, sequence_parallel: bool) -> int:
-    """What each padded sequence length must be a multiple of: (2·CP if CP > 1) · (TP if sequence parallel).
+    """Return the number that must divide each padded length: (2 * CP if CP > 1) * (TP if sequence parallel).
 
-    2·CP because the zigzag cuts a sequence into 2·CP equal chunks; TP because sequence parallelism scatters the T/CP
-    tokens of a context-parallel rank over the tensor-parallel ranks.
+    Zigzag CP splits a sequence into 2 * CP equal chunks, and sequence parallelism scatters the tokens of a CP rank
+    across the TP ranks.
     """
     return (2 * cp if cp > 1 else 1) * (tp if sequence_parallel else 1)
 
 
 def pad_length(length: int, multiple_of: int) -> int:
-    """`length` rounded up to a multiple."""
+    """Round `length` up to a multiple of `multiple_of`."""
     return -(-length // multiple_of) * multiple_of
 
 
 def packing_problems(args: Any, prefix: str = "") -> list[str]:
-    """Everything that the layout of a trainer cell and its micro-batches disagree on, one line each. prefix: of the layout's
-    options."""
+    """Return one message per conflict between a trainer cell's parallel layout and its micro-batch options.
+
+    Args:
+        args: The trainer's options.
+        prefix: Prefix of the layout options, such as "critic_".
+    """
     layout = (
         "tensor_model_parallel_size",
         "pipeline_model_parallel_size",
@@ -49,7 +53,7 @@ def packing_problems(args: Any, prefix: str = "") -> list[str]:
     tp, pp, cp, sequence_parallel = (getattr(args, prefix + name) for name in layout)
     world_size, cap, packing = args.trainer_cell_size, args.max_tokens_per_gpu, args.qkv_format == "thd"
     if min(world_size, tp, pp, cp) < 1:
-        return []  # the options' own ranges say so
+        return []  # The range checks of the options report this.
     factor = sequence_length_factor(tp, cp, sequence_parallel)
     multiple_of = args.make_sequence_length_divisible_by or factor
     problems = []
@@ -73,15 +77,21 @@ def packing_problems(args: Any, prefix: str = "") -> list[str]:
     return problems
 
 
-# -- who is with whom ---------------------------------------------------------------------------------------------------
+# -- assigning sequences to micro-batches ------------------------------------------------------------------------------
 
 
 def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]:
-    """Bins of at most `budget` tokens (with context parallelism, those of all CP ranks): longest sequence first, each into
-    the first bin with room. One that is longer than the budget is alone, and that is logged.
+    """Pack sequences into bins by deterministic first-fit decreasing.
 
-    Returns bins of indices into `lengths`, each sorted; every process gets the same ones. Raises ValueError on an empty
-    sequence or a budget below 1.
+    Args:
+        lengths: The length of each sequence.
+        budget: Maximum tokens per bin, across all CP ranks. A longer sequence gets its own bin and a warning.
+
+    Returns:
+        The bins, each a sorted list of indices into `lengths`.
+
+    Raises:
+        ValueError: A sequence is empty, or `budget` is below 1.
     """
     problems = [f"token budget must be >= 1, got {budget}"] if budget < 1 else []
     problems += [f"sequence {i} has no token" for i, length in enumerate(lengths) if length < 1]
@@ -92,7 +102,7 @@ def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]
     if oversize:
         told = ", ".join(f"sample {i} with {lengths[i]}" for (i,) in oversize[:8])
         logger.warning("above the cap of %d tokens, each alone in a micro-batch: %s", budget, told)
-    bins: list[list[int]] = [[] for _ in lengths]  # more than enough, empty at first
+    bins: list[list[int]] = [[] for _ in lengths]  # At most one bin per sequence is needed.
     room = np.full(len(lengths), budget)
     for i in order[len(oversize) :]:
         first = int(np.argmax(room >= lengths[i]))
@@ -102,10 +112,10 @@ def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]
 
 
 def length_sorted_bins(lengths: Sequence[int], budget: int) -> list[list[int]]:
-    """Bins for micro-batches without packing, [B, S] each with every sequence padded to the bin's longest.
+    """Group sequences of similar length into padded [B, S] micro-batches with B * S <= `budget`.
 
-    Longest first, as many into a bin as B * S tokens stay within the budget; a sequence above it is alone. Returns bins of
-    indices into `lengths`, each sorted.
+    Returns:
+        The bins, each a sorted list of indices into `lengths`. A sequence over the budget gets its own bin.
     """
     bins: list[list[int]] = []
     room = 0
@@ -121,13 +131,20 @@ def length_sorted_bins(lengths: Sequence[int], budget: int) -> list[list[int]]:
 def schedule_micro_batches(
     packed: Sequence[list[int]], costs: Sequence[float], *, ranks: int = 1, multiple_of: int = 1
 ) -> list[list[list[int]]]:
-    """Micro-batches of one cell over its data-parallel ranks: [ranks][count][samples].
+    """Distribute a cell's micro-batches across its data-parallel ranks.
 
-    packed: the samples of each micro-batch. costs: of each sample. multiple_of: of the count (Megatron's
-    `--microbatch-group-size-per-vp-stage` with virtual pipelining).
+    The ranks share collectives, so each must run the same number of micro-batches, and at least one. The largest
+    micro-batches are halved to reach that number. If that is not enough, empty ones are appended, which run as padding
+    with zero loss weight.
 
-    Ranks meet in collectives, so all run the same number, at least one. The largest micro-batches are halved until that
-    works out; where single samples are left, empty ones come last: whoever runs them feeds padding of weight zero.
+    Args:
+        packed: The sample indices of each micro-batch.
+        costs: The cost of each sample.
+        ranks: Number of data-parallel ranks.
+        multiple_of: Must divide the number of micro-batches per rank, as virtual pipelining requires.
+
+    Returns:
+        Sample indices, nested as [rank][micro-batch][sample].
     """
 
     def cost(rows: list[int]) -> float:
@@ -147,10 +164,13 @@ def schedule_micro_batches(
 
 
 def zigzag_indices(padded_lengths: Sequence[int], cp_size: int, cp_rank: int) -> Tensor:
-    """Positions of the full pack that CP rank `cp_rank` holds, in the order in which it holds them: int64 [T / CP].
+    """Return the positions in the full pack that `cp_rank` holds, as int64 [T / CP].
 
-    Each sequence is cut into 2·CP equal chunks; rank r holds chunks r and 2·CP-1-r (so that under a causal mask all
-    ranks do the same work). Raises ValueError where a padded length is no multiple of 2·CP.
+    Each sequence is split into 2 * CP equal chunks. Rank r holds chunks r and 2 * CP - 1 - r, which balances the work
+    of causal attention.
+
+    Raises:
+        ValueError: A padded length is not a multiple of 2 * CP.
     """
     pieces, start = [], 0
     for i, length in enumerate(padded_lengths):
@@ -169,11 +189,14 @@ def zigzag_indices(padded_lengths: Sequence[int], cp_size: int, cp_rank: int) ->
 
 @dataclass(frozen=True)
 class PackedBatch:
-    """One micro-batch of packed sequences, whole (not yet cut for context parallelism).
+    """One micro-batch of packed sequences, before it is split for context parallelism.
 
-    input_ids: int64 [1, T]. position_ids: int64 [1, T], counted inside each sequence. Both are 0 where padded.
-    rows: for each sequence, its row in the lists that the pack was made from. lengths, padded_lengths: of each sequence;
-    a pack without one is a segment of padding, of length 0.
+    Attributes:
+        input_ids: int64 [1, T], with 0 as padding.
+        position_ids: int64 [1, T], restarting at each sequence, with 0 as padding.
+        rows: The row of each sequence in the source batch.
+        lengths: The length of each sequence. An empty pack has one sequence of length 0.
+        padded_lengths: The length of each sequence with padding.
     """
 
     input_ids: Tensor
@@ -184,11 +207,11 @@ class PackedBatch:
 
     @property
     def total_length(self) -> int:
-        """T, padding included."""
+        """The number of tokens T, including padding."""
         return sum(self.padded_lengths)
 
     def attention_kwargs(self, device: torch.device | str = "cpu") -> dict[str, object]:
-        """Keyword arguments of megatron-core's `PackedSeqParams`. Who walks through the pack reads the padded ends."""
+        """Return the keyword arguments for megatron-core's `PackedSeqParams`."""
         real, padded = (
             torch.tensor([0, *lengths]).cumsum(0).to(device, torch.int32)
             for lengths in (self.lengths, self.padded_lengths)
@@ -198,26 +221,31 @@ class PackedBatch:
         return {"qkv_format": "thd", **sides, "cu_seqlens_q_padded": padded, "cu_seqlens_kv_padded": padded}
 
     def as_rows(self, packed: Tensor) -> Tensor:
-        """[1, T, ...] as [B, S, ...], for packs whose sequences were padded alike. Raises ValueError for others."""
+        """Reshape [1, T, ...] to [B, S, ...]. Raise ValueError if the padded lengths differ."""
         if len(set(self.padded_lengths)) > 1:
             raise ValueError(f"a pack with segments of {sorted(set(self.padded_lengths))} tokens has no rows")
         return packed.reshape(len(self.padded_lengths), self.padded_lengths[0], *packed.shape[2:])
 
     def local(self, packed: Tensor, cp_size: int, cp_rank: int) -> Tensor:
-        """The part [1, T / CP, ...] of `packed` [1, T, ...] that a context-parallel rank holds."""
+        """Return the slice [1, T / CP, ...] of `packed` [1, T, ...] that belongs to `cp_rank`."""
         if cp_size == 1:
             return packed
         return packed.index_select(1, zigzag_indices(self.padded_lengths, cp_size, cp_rank).to(packed.device))
 
     def spans(self) -> list[tuple[int, int, int]]:
-        """(row, first position, L) of each sequence."""
+        """Return (row, start position, length) for each sequence."""
         starts = np.cumsum([0, *self.padded_lengths]).tolist()
         return list(zip(self.rows, starts, self.lengths, strict=False))
 
     def pack_response(self, columns: Sequence[Tensor], fill: float = 0) -> Tensor:
-        """Lay columns [R, ...], one per row of the whole list, into the pack where they are predicted: [1, T, ...].
+        """Place per-token response data at its predictor positions, and return [1, T, ...].
 
-        Raises ValueError where a response is as long as its sequence: nothing predicts its first token.
+        Args:
+            columns: One tensor [R, ...] per row of the source batch.
+            fill: The value at all other positions.
+
+        Raises:
+            ValueError: A sequence has no prompt token to predict its first response token.
         """
         like = columns[0] if len(columns) else torch.zeros(0)
         out = torch.full((1, self.total_length, *like.shape[1:]), fill, dtype=like.dtype, device=like.device)
@@ -226,14 +254,16 @@ class PackedBatch:
         return out
 
     def unpack_response(self, packed: Tensor, response_lengths: Sequence[int]) -> list[Tensor]:
-        """Of each sequence the part [R, ...] of `packed` [1, T, ...] that predicts its response (views).
+        """Invert `pack_response`: return one view [R, ...] per sequence of this pack.
 
-        response_lengths: one per row of the whole list.
+        Args:
+            packed: A tensor [1, T, ...].
+            response_lengths: One length per row of the source batch.
         """
         return [packed[0, start : start + n] for _, start, n in self._predictors(response_lengths)]
 
     def _predictors(self, response_lengths: Sequence[int]) -> list[tuple[int, int, int]]:
-        """(row, first predictor position, R) of each sequence."""
+        """Return (row, first predictor position, response length) for each sequence."""
         out = []
         for row, start, length in self.spans():
             n = int(response_lengths[row])
@@ -253,11 +283,17 @@ def pack_sequences(
     multiple_of: int = 1,
     pad_sequences_alike: bool = False,
 ) -> list[PackedBatch]:
-    """One `PackedBatch` per bin of rows of `tokens`.
+    """Build one `PackedBatch` per bin.
 
-    An empty bin gives a pack of the minimum length, all padding: a rank without samples still runs forward and backward,
-    with zero weight. pad_sequences_alike: all sequences of a pack get the longest one's length (`PackedBatch.as_rows`).
-    Raises ValueError on a sequence without tokens.
+    Args:
+        tokens: The token ids of each sequence.
+        bins: Lists of indices into `tokens`. An empty bin yields a minimal pack of padding, so that a rank without
+            samples can still run forward and backward.
+        multiple_of: Pad each sequence to a multiple of this length.
+        pad_sequences_alike: Pad all sequences in a pack to the same length, as `PackedBatch.as_rows` requires.
+
+    Raises:
+        ValueError: A sequence is empty.
     """
     packs = []
     for rows in bins:

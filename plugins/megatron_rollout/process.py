@@ -1,5 +1,4 @@
-"""What every process of a cell has, whatever it computes: an end with its node, fault points at which tests break it, and a
-timeline of what it did."""
+"""The base class of all cell processes: process lifetime, fault injection and tracing."""
 
 from __future__ import annotations
 
@@ -17,30 +16,30 @@ _PR_SET_PDEATHSIG = 1
 
 
 def end_with_parent(how: int = signal.SIGKILL) -> None:
-    """The kernel sends this process `how` when the one that started it is gone."""
+    """Ask the kernel to send the signal `how` to this process when its parent exits."""
     _libc.prctl(_PR_SET_PDEATHSIG, how)
 
 
 class CellProcess:
-    """Base of the actors that are ranks of cells."""
+    """Base class of the Ray actors that run the ranks of a cell."""
 
     def begin_process(self) -> None:
-        """First of all: what this process starts can be ended with it, and it does not outlive its node."""
-        with contextlib.suppress(OSError):  # it leads a group already
+        """Start an OS process group, so that children can be killed with this process, and exit with the raylet."""
+        with contextlib.suppress(OSError):  # The process is already a group leader.
             os.setpgid(0, 0)
-        # Ray's own look-out for a dead node takes up to a minute, for which an orphan would keep its memory.
+        # Ray takes up to a minute to notice a dead node, and an orphan would hold its GPU memory until then.
         with open(f"/proc/{os.getppid()}/comm") as parent:
             if parent.read().strip() == "raylet":
                 end_with_parent()
 
     def identity(self) -> tuple[str, int]:
-        """(host name, process id): who shares the host can watch the process itself."""
+        """Return (hostname, pid), so that a driver on the same machine can watch the process directly."""
         return socket.gethostname(), os.getpid()
 
     def arm_fault(self, point: str, how: str) -> None:
-        """See `arm_fault` below; tests only."""
+        """Arm a fault in this process. See `fault_injection.arm_fault`."""
         arm_fault(point, how)
 
     def take_timeline(self) -> list[Span]:
-        """What this process did since the last call."""
+        """Return the spans that this process recorded since the last call."""
         return take_spans()

@@ -12,7 +12,7 @@ from typing import Any
 
 
 def get(references: list[Any], timeout_s: float) -> list[Any]:
-    """`ray.get` with a deadline and the remote error itself, not Ray's wrapping of it."""
+    """Call `ray.get`, raising the remote exception's own type, or TimeoutError after `timeout_s` seconds."""
     import ray
 
     try:
@@ -24,10 +24,15 @@ def get(references: list[Any], timeout_s: float) -> list[Any]:
 
 
 def start_actors(actors: Sequence[Any], *starts: Callable[[Any], Any], timeout_s: float) -> list[int]:
-    """Let the actors of one cell meet in a world of their own, whose store rank 0 serves, and make each of the calls
-    `starts` on all of them. Returns the process ids of those on this host.
+    """Create the `torch.distributed` world of one cell and initialize its actors. On any error, kill them.
 
-    Raises TimeoutError where one step takes longer than `timeout_s`, else what a rank raised. The processes are gone then.
+    Args:
+        actors: One actor per rank. Rank 0 serves the rendezvous store.
+        *starts: Functions that make a remote call on an actor. Each one runs on all actors before the next.
+        timeout_s: Timeout of each stage in seconds.
+
+    Returns:
+        The pids of the actors on this machine.
     """
     pids: list[int] = []
     try:
@@ -43,18 +48,21 @@ def start_actors(actors: Sequence[Any], *starts: Callable[[Any], Any], timeout_s
 
 
 def local_pids(identities: Sequence[tuple[str, int]]) -> list[int]:
-    """The process ids among (host name, process id) that are of this host."""
+    """Return the pids of the (hostname, pid) pairs that are on this machine."""
     here = socket.gethostname()
     return [pid for host, pid in identities if host == here]
 
 
-#: Seconds in which Ray may end a worker itself; one that goes without it is reported as an unexpected death.
-_RAYS_TURN_S = 1.0
+#: Seconds to let Ray stop a worker before sending SIGKILL, which Ray would log as an unexpected death.
+_RAY_KILL_GRACE_S = 1.0
 
 
 def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 10.0) -> None:
-    """End actors for good, with the processes that they started. pids: of those on this host; they are gone before this
-    returns. Elsewhere Ray kills them. Raises TimeoutError with what is left after `timeout_s`."""
+    """Kill actors and their child processes, and wait until the local ones (`pids`) have exited.
+
+    Raises:
+        TimeoutError: Some processes still exist after `timeout_s` seconds.
+    """
     import ray
 
     for actor in actors:
@@ -63,7 +71,7 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
     while left := [one for pid in pids for one in _family(pid)]:
         waited = time.monotonic() - began
         for one in left:
-            if waited < _RAYS_TURN_S and one in pids and not _is_stopped(one):
+            if waited < _RAY_KILL_GRACE_S and one in pids and not _is_stopped(one):
                 continue
             with contextlib.suppress(ProcessLookupError):
                 os.kill(one, signal.SIGKILL)
@@ -73,21 +81,21 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
 
 
 def _family(worker: int) -> list[int]:
-    """Live processes of the group that a worker leads (see `RolloutWorker`), whether or not it lives itself."""
+    """Return the live members of a worker's OS process group, even if the worker itself has exited."""
     leader = process_stat(worker)
     if leader is not None and not _is_worker(worker):
-        return []  # the number was given to somebody else since
+        return []  # The pid has been reused by another process.
     members = [int(name) for name in os.listdir("/proc") if name.isdigit()]
     return [pid for pid in members if (stat := process_stat(pid)) is not None and (pid == worker or stat[1] == worker)]
 
 
 def _is_stopped(pid: int) -> bool:
-    """Whether it was stopped by a signal: such a process hears nobody."""
+    """Return whether a signal has stopped the process, in which case it cannot respond to Ray."""
     return (process_stat(pid) or ("",))[0] in ("T", "t")
 
 
 def _is_worker(pid: int) -> bool:
-    """Whether the process is a Ray worker. One that is ending has no command line any more."""
+    """Return whether the process is a Ray worker. An exiting process has an empty command line."""
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             command = file.read()
@@ -97,8 +105,10 @@ def _is_worker(pid: int) -> bool:
 
 
 def process_stat(pid: int) -> tuple[str, int, int] | None:
-    """(state, process group, session) of a process, None if it is gone or a zombie. One whose first thread has ended reads
-    like a zombie, but its other threads still hold memory and ports."""
+    """Return (state, process group, session), or None if the process has exited.
+
+    A zombie with remaining threads counts as alive, because those threads still hold memory and ports.
+    """
     try:
         with open(f"/proc/{pid}/stat") as file:
             fields = file.read().rsplit(")", 1)[1].split()

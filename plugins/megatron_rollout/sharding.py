@@ -1,8 +1,11 @@
-"""One training batch over the live cells: its optimizer steps, the cells' shards, and what losses are divided by.
+"""Split a training batch into optimizer steps and per-cell shards, and compute global loss normalization.
 
-A batch is {column: value}. A column has one row a sample (a list, tuple, array or tensor), or belongs to the batch as a
-whole and is the same object in every shard. A sample is one segment of a rollout; without `rollout_ids` each is its own.
-Everything here is pure, and no count has to divide another. It also runs inside slime and Miles: nothing but NumPy.
+A batch is a dict of columns. A column either has one row per sample (a list, tuple, array or tensor), or describes the
+whole batch and is shared by all shards. Samples with the same `rollout_ids` entry are segments of one rollout. Without
+that column, each sample is its own rollout.
+
+The sample count need not be divisible by the cell count. This module also runs inside slime and Miles, so it depends
+only on NumPy.
 """
 
 from __future__ import annotations
@@ -19,13 +22,13 @@ import numpy as np
 
 logger = logging.getLogger(__name__)
 
-#: Column of a shard: the position in the batch of each of its rows.
+#: Shard column that holds the batch index of each row.
 PARTITION = "partition"
-#: Column of a shard: its rows in each optimizer step, [steps][rows].
+#: Shard column that holds the shard's rows in each optimizer step, as [step][row].
 STEP_ROWS = "step_rows"
 
 # fmt: off
-#: Columns of slime and Miles with one row a sample.
+#: The per-sample columns of slime and Miles.
 PER_SAMPLE = frozenset({
     "tokens", "response_lengths", "loss_masks", "rewards", "truncated", "sample_indices", "rollout_ids",
     "rollout_mask_sums", "rollout_log_probs", "rollout_top_p_token_ids", "rollout_top_p_token_offsets",
@@ -33,34 +36,41 @@ PER_SAMPLE = frozenset({
     "seq_witness_ids", "weight_versions", "adapter_slots", "source_names", "round_number", "prompt",
     "log_probs", "ref_log_probs", "values", "advantages", "returns",
 })
-#: Their columns that belong to the batch as a whole, though some have as many entries as there are samples.
+#: Columns that are never split, even if they have one entry per sample.
 BATCH_WIDE = frozenset({
     "raw_reward", "total_lengths", "prompt_group_sizes", "global_batch_sizes", "dynamic_global_batch_size",
     "step_slots", "step_adapter_names", "step_adapter_batch_sizes",
 })
 # fmt: on
 
-#: Up to this many samples differencing is tried beside longest-first, which is at its weakest where parts hold few.
+#: Up to this many samples, Karmarkar-Karp is tried too, because longest-first balances small partitions poorly.
 _DIFFERENCING_MAX = 128
-#: How many problems an error spells out.
+#: Maximum number of problems listed in one error.
 _SHOWN = 8
 
 
 def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) -> list[dict[str, Any]]:
-    """Split a batch into `dp_size` shards, one a cell.
+    """Split a batch into `dp_size` shards, one per cell.
 
-    args: the host's options, for `plan_steps` and the balance: `--balance-data` evens out the cells' tokens (with
-    `--balance-by flops` or `--balance-by-flops` their FLOPs) in each step, with `--balance-sizes equal` their numbers of
-    samples too; otherwise samples are dealt out in turn, sample i to shard i mod `dp_size`. data: never changed.
+    If a step has at least `dp_size` samples, every shard gets some. Samples that `plan_steps` drops are in no shard.
 
-    Each shard has every column, also without rows, and in addition
-    - `partition`: the position in the batch of each of its rows;
-    - `step_rows`: [steps][rows], its rows in each optimizer step; the steps are the same ones in all shards;
-    - `global_batch_sizes`: [steps], rollouts in each step over all shards;
-    - `total_lengths`: tokens of every sample of the batch; `dynamic_global_batch_size`, if the options ask for it.
+    Args:
+        args: The RL framework's options. Samples are assigned round-robin by default. `--balance-data` balances tokens
+            within each step, or FLOPs with `--balance-by flops` or `--balance-by-flops`. `--balance-sizes equal` also
+            balances the sample counts. See `plan_steps` for the step options.
+        data: The batch. It is not modified.
+        dp_size: Number of shards.
 
-    A step with at least `dp_size` samples has some in every shard. Samples that `plan_steps` leaves out are in none.
-    Raises ValueError: what `check_batch` and `plan_steps` find; bad options; a batch that is a shard already.
+    Returns:
+        The shards. Each has every input column, even if it has no rows, and also:
+        - `partition`: the batch index of each row.
+        - `step_rows`: the shard's rows in each optimizer step. All shards have the same steps.
+        - `global_batch_sizes`: the number of rollouts in each step, across all shards.
+        - `total_lengths`: the token count of every sample in the batch.
+        - `dynamic_global_batch_size`, with `--use-dynamic-global-batch-size`.
+
+    Raises:
+        ValueError: The options or the batch are invalid, or the batch is already a shard.
     """
     num_shards = _at_least_one(dp_size, "dp_size")
     for name in (PARTITION, STEP_ROWS, "global_batch_sizes"):
@@ -84,7 +94,7 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
     dealt = 0
     for step in steps:
         for number, samples in enumerate(_split_step(args, step, lengths, num_shards)):
-            shard = (dealt + number) % num_shards  # goes on where the step before ended
+            shard = (dealt + number) % num_shards  # Continue the round-robin from the previous step.
             start = len(partitions[shard])
             step_rows[shard].append(list(range(start, start + len(samples))))
             partitions[shard] += samples
@@ -96,7 +106,7 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
 
 
 def _split_step(args: Any, step: Sequence[int], lengths: Sequence[int], num_shards: int) -> list[list[int]]:
-    """The samples of one step that each shard gets. lengths: of all samples; empty for a batch without tokens."""
+    """Assign one step's samples to shards. `lengths` covers the whole batch, and is empty if it has no tokens."""
     if not getattr(args, "balance_data", False):
         return [list(step[number::num_shards]) for number in range(num_shards)]
     by = getattr(args, "balance_by", None) or ("flops" if getattr(args, "balance_by_flops", False) else "tokens")
@@ -113,7 +123,7 @@ def _split_step(args: Any, step: Sequence[int], lengths: Sequence[int], num_shar
 
 
 def check_batch(data: Mapping[str, Any]) -> int:
-    """The number of samples. Raises one ValueError with all that disagrees: columns, samples (by position), numbers."""
+    """Validate a batch and return its number of samples. Raise one ValueError that lists the inconsistencies."""
     num_samples = _count_samples(data)
     problems = [*_length_problems(data, num_samples), *_index_problems(data, num_samples)]
     if problems:
@@ -123,12 +133,12 @@ def check_batch(data: Mapping[str, Any]) -> int:
 
 
 def _count_samples(data: Mapping[str, Any]) -> int:
-    """Rows of the columns that are known to have one a sample; without such, of all that have rows."""
+    """Count the rows of the known per-sample columns or, if there are none, of all columns that have rows."""
     rows = {name: _row_count(value) for name, value in data.items() if name not in BATCH_WIDE and value is not None}
     known = {name: count for name, count in rows.items() if name in PER_SAMPLE}
     for name, count in known.items():
         if count is None:
-            raise ValueError(f"column '{name}' is a {type(data[name]).__name__}: it needs one row a sample")
+            raise ValueError(f"column '{name}' is a {type(data[name]).__name__}: it needs one row per sample")
     counted = known or {name: count for name, count in rows.items() if count is not None}
     if not counted:
         raise ValueError(f"no per-sample column in the batch; its columns are: {', '.join(data) or 'none'}")
@@ -140,7 +150,7 @@ def _count_samples(data: Mapping[str, Any]) -> int:
 
 
 def _length_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]:
-    """Tokens, their totals, responses and masks that contradict each other."""
+    """Yield inconsistencies between tokens, total lengths, response lengths and loss masks."""
     tokens, masks = _row_lengths(data.get("tokens")), _row_lengths(data.get("loss_masks"))
     totals, responses = _as_list(data.get("total_lengths")), _as_list(data.get("response_lengths"))
     for name, lengths in (("tokens", tokens), ("loss_masks", masks)):
@@ -164,12 +174,12 @@ def _length_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]
 
 
 def _fits(length: int, row: int, column: Any) -> bool:
-    """Whether a row of `row` entries holds `length`: exactly, but rows of one array are padded to the longest."""
+    """Return whether a row with `row` entries matches `length`. Rows of a 2-D array may be padded."""
     return length == row or (0 <= length < row and getattr(column, "ndim", 1) > 1)
 
 
 def _index_problems(data: Mapping[str, Any], num_samples: int) -> Iterator[str]:
-    """A sample index that two rollouts share: the sample would be trained twice. Segments of one rollout may share it."""
+    """Yield sample indices that occur in two rollouts and would be trained twice. Segments may share an index."""
     if data.get("sample_indices") is None:
         return
     rollouts = _rollout_ids(data, num_samples)
@@ -189,13 +199,22 @@ def _at_least_one(value: Any, name: str) -> int:
 
 
 def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: str = "free") -> list[list[int]]:
-    """Split n samples into k parts whose largest sum of costs is small; returns the positions of each part, ascending.
+    """Partition samples deterministically so that the largest total cost is small.
 
-    costs: [n], finite and >= 0. sizes: "free", or "equal": they differ by one at most. Parts come by falling size, then
-    by first sample; one is empty only where samples do not suffice. Every process gets the same parts.
+    The heuristic is longest-first (Graham 1969). For few samples or equal sizes, the differencing method (Karmarkar and
+    Karp 1982) is also tried, and the better result is used.
 
-    Longest first onto the lightest part (Graham 1969), and where that may be far off, or sizes are equal, the better of
-    it and differencing (Karmarkar & Karp 1982). Raises ValueError: bad costs, `k` or `sizes`.
+    Args:
+        costs: One finite, non-negative cost per sample.
+        k: Number of partitions.
+        sizes: "free", or "equal" to make the sample counts differ by at most one.
+
+    Returns:
+        `k` sorted lists of sample indices, ordered by decreasing size and then by first index. A list is empty only if
+            there are fewer than `k` samples.
+
+    Raises:
+        ValueError: An argument is invalid.
     """
     k = _at_least_one(k, "number of parts")
     if sizes not in ("free", "equal"):
@@ -212,7 +231,7 @@ def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: s
     order = np.argsort(-np.asarray(values), kind="stable").tolist()
     if sizes == "equal":
         room = [n // k + (part < n % k) for part in range(k)]
-        blocks = [order[at : at + k] for at in range(0, n, k)]  # a part gets one sample of each
+        blocks = [order[at : at + k] for at in range(0, n, k)]  # Each partition gets one sample per block.
         found = [_longest_first(values, order, room), _differencing(values, blocks, k)]
     else:
         found = [_longest_first(values, order, [n] * k)]
@@ -223,7 +242,7 @@ def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: s
 
 
 def _longest_first(costs: Sequence[float], order: Sequence[int], room: Sequence[int]) -> list[list[int]]:
-    """Each sample onto the lightest part that has room for one more; of equal ones the smallest, then the first."""
+    """Add each sample to the lightest partition that has room. Ties go to the smallest, then to the first."""
     parts: list[list[int]] = [[] for _ in room]
     lightest: list[tuple[float, int, int]] = [(0, 0, number) for number in range(len(room))]
     for i in order:
@@ -237,8 +256,10 @@ def _longest_first(costs: Sequence[float], order: Sequence[int], room: Sequence[
 
 
 def _differencing(costs: Sequence[float], blocks: Sequence[Sequence[int]], k: int) -> list[list[int]]:
-    """Each block, over k parts, is a partial solution, heaviest part first. The two with the largest spread become one,
-    the heaviest part of either joined to the lightest of the other, until one is left."""
+    """Run Karmarkar-Karp, starting with one partial solution per block.
+
+    Each round merges the two solutions with the largest spread, pairing heavy partitions with light ones.
+    """
     solutions = []
     for number, block in enumerate(blocks):
         parts = [(costs[i], [i]) for i in block] + [(0, [])] * (k - len(block))
@@ -253,10 +274,13 @@ def _differencing(costs: Sequence[float], blocks: Sequence[Sequence[int]], k: in
 
 
 def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
-    """Forward FLOPs of causal sequences of these lengths, from Megatron's own options; a step costs three times as much.
+    """Estimate the forward FLOPs for each sequence length from Megatron's options. Training costs three times as much.
 
-    Narayanan et al. 2021 (arXiv:2104.04473, appendix), per layer and token, with grouped queries and gated MLPs and with
-    attention halved because it is causal. Raises ValueError naming the options that are missing.
+    The formula follows the appendix of Narayanan et al. 2021 (arXiv:2104.04473), adjusted for grouped-query attention,
+    gated MLPs and the causal mask.
+
+    Raises:
+        ValueError: `args` lacks the model's dimensions.
     """
     needed = ("hidden_size", "num_layers", "num_attention_heads")
     missing = [f"--{name.replace('_', '-')}" for name in needed if not getattr(args, name, None)]
@@ -280,12 +304,17 @@ def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
 
 
 def plan_steps(args: Any, data: Mapping[str, Any]) -> list[list[int]]:
-    """The samples of each optimizer step, ascending: `--global-batch-size` rollouts a step, in order of appearance.
+    """Return the sorted sample indices of each optimizer step, with `--global-batch-size` rollouts per step.
 
-    All segments of a rollout are in one step. The batch's own `dynamic_global_batch_size` comes before the option; with
-    `--use-dynamic-global-batch-size`, or without either, see the function of that name. Rollouts at the end that fill no
-    step are left out as in the hosts, and that is logged; they make a smaller step with `--disable-rollout-trim-samples`
-    or where the batch decides. Raises ValueError if there is no step, naming the rollouts there are and those needed.
+    Rollouts are taken in order, and all segments of a rollout stay in one step. The batch's `dynamic_global_batch_size`
+    column overrides the option. With `--use-dynamic-global-batch-size`, or if no size is set, the function
+    `dynamic_global_batch_size` chooses it.
+
+    As in slime and Miles, trailing rollouts that do not fill a step are dropped with a warning. With a dynamic size or
+    `--disable-rollout-trim-samples`, they form a smaller step instead.
+
+    Raises:
+        ValueError: The batch has too few rollouts for one step.
     """
     num_samples = _count_samples(data)
     members: dict[Hashable, list[int]] = {}
@@ -313,20 +342,22 @@ def plan_steps(args: Any, data: Mapping[str, Any]) -> list[list[int]]:
 
 
 def dynamic_global_batch_size(args: Any, rollout_ids: Sequence[Hashable]) -> int:
-    """Rollouts a step where the batch decides: all there are over `--num-steps-per-rollout` (1) steps, rounded up, so that
-    there are never more steps. A property of the batch, not of the cells; 0 for an empty one."""
+    """Return the number of rollouts divided by `--num-steps-per-rollout` (default 1), rounded up."""
     steps = getattr(args, "num_steps_per_rollout", None)
     return -(-len(set(rollout_ids)) // _at_least_one(1 if steps is None else steps, "num_steps_per_rollout"))
 
 
 @dataclass(frozen=True)
 class Normalisation:
-    """What the losses of a step are divided by, whatever its cells and micro-batches; the cells' losses are summed.
+    """The global loss denominators of one step, which do not depend on its split into cells and micro-batches.
 
-    A token mean is the sum of mask · loss over `num_tokens`. A rollout mean is the sum over samples of (sum of
-    mask · loss) over their `rollout_mask_sums`, over `num_rollouts`: the mean of every rollout's own token mean.
+    The per-token mean is sum(mask * loss) / num_tokens. The per-rollout mean divides each sample's sum(mask * loss) by
+    its entry in `rollout_mask_sums`, and the total by `num_rollouts`. The losses of the cells are then summed.
 
-    rollout_mask_sums: per sample, the loss-mask total of its whole rollout. num_rollouts: also those without a token.
+    Attributes:
+        rollout_mask_sums: For each sample, the sum of the loss masks of its whole rollout.
+        num_tokens: The sum of all loss masks in the step.
+        num_rollouts: Number of rollouts, including fully masked ones.
     """
 
     rollout_mask_sums: list[float]
@@ -335,9 +366,14 @@ class Normalisation:
 
 
 def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None) -> Normalisation:
-    """Counts over the samples of one step (default: the whole batch); without `loss_masks` every response token counts.
+    """Compute the loss denominators for one step.
 
-    Raises ValueError: neither `loss_masks` nor `response_lengths`; a rollout that is only partly in the step.
+    Args:
+        data: The batch. Without `loss_masks`, every response token counts.
+        samples: The step's sample indices. The default is the whole batch.
+
+    Raises:
+        ValueError: The batch has neither `loss_masks` nor `response_lengths`, or a rollout is only partly in the step.
     """
     num_samples = _count_samples(data)
     if data.get("loss_masks") is not None:
@@ -345,7 +381,7 @@ def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None)
     elif data.get("response_lengths") is not None:
         sums = [float(length) for length in _as_list(data["response_lengths"])]
     else:
-        raise ValueError("the batch has neither column 'loss_masks' nor 'response_lengths': nothing to normalise by")
+        raise ValueError("the batch has neither column 'loss_masks' nor 'response_lengths': nothing to normalize by")
     chosen = range(num_samples) if samples is None else samples
     rollouts = _rollout_ids(data, num_samples)
     totals = dict.fromkeys((rollouts[i] for i in chosen), 0.0)
@@ -363,7 +399,7 @@ def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None)
 
 
 def _row_count(value: Any) -> int | None:
-    """Rows of a list, tuple, array or tensor; None for anything else."""
+    """Return the number of rows of a list, tuple, array or tensor, and None for other values."""
     if isinstance(value, list | tuple):
         return len(value)
     shape = getattr(value, "shape", ())
@@ -371,7 +407,7 @@ def _row_count(value: Any) -> int | None:
 
 
 def _as_list(column: Any) -> list[Any]:
-    """A column of scalars as Python numbers, whatever holds them; [] for none."""
+    """Convert a column of scalars to a list of Python numbers. None becomes an empty list."""
     if column is None:
         return []
     if hasattr(column, "tolist"):
@@ -380,7 +416,7 @@ def _as_list(column: Any) -> list[Any]:
 
 
 def _row_lengths(column: Any) -> list[int]:
-    """Entries of each row, -1 for a row that is no sequence; [] for no column."""
+    """Return the length of each row, or -1 for a row that is not a sequence. None becomes an empty list."""
     if column is None:
         return []
     return [len(row) if hasattr(row, "__len__") and getattr(row, "ndim", 1) != 0 else -1 for row in column]
@@ -391,7 +427,7 @@ def _rollout_ids(data: Mapping[str, Any], num_samples: int) -> Sequence[Hashable
 
 
 def take_rows(data: Mapping[str, Any], rows: list[int], *, of: int) -> dict[str, Any]:
-    """These rows of a batch of `of`, each column in its kind of container. One with another number of rows stays whole."""
+    """Select `rows` from every column that has `of` rows, keeping its container type. Other columns are unchanged."""
     taken = dict(data)
     for name, value in data.items():
         if _row_count(value) == of:

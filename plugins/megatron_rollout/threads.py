@@ -9,7 +9,7 @@ from types import TracebackType
 
 
 def take_all[T](queue: SimpleQueue[T], max_wait_s: float) -> list[T]:
-    """Everything that is in a queue, in order; waits up to `max_wait_s` for the first."""
+    """Drain a queue, waiting up to `max_wait_s` seconds for the first item."""
     items: list[T] = []
     with contextlib.suppress(Empty):
         items.append(queue.get(timeout=max_wait_s))
@@ -19,8 +19,7 @@ def take_all[T](queue: SimpleQueue[T], max_wait_s: float) -> list[T]:
 
 
 class Threads(ThreadPoolExecutor):
-    """A `ThreadPoolExecutor` whose `with` waits for its threads unless the caller is interrupted: what they wait for is
-    about to be ended, and may take half an hour otherwise."""
+    """A `ThreadPoolExecutor` that does not wait for its threads when the caller is interrupted, so Ctrl-C is prompt."""
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

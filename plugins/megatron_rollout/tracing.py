@@ -12,7 +12,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class Span:
-    """track: what goes on side by side in one process. begin, end: seconds since the epoch, as all processes have it."""
+    """A named interval in Unix time. Concurrent activities of one process use different tracks."""
 
     track: str
     name: str
@@ -21,18 +21,18 @@ class Span:
     details: dict[str, Any]
 
 
-#: Older ones are forgotten.
+#: A ring buffer of the most recent spans.
 _spans: deque[Span] = deque(maxlen=4096)
 
 
 def add_span(track: str, name: str, begin: float, end: float, **details: Any) -> None:
-    """Keep a span that is over; times by `time.time()`."""
+    """Record a finished span. `begin` and `end` come from `time.time()`."""
     _spans.append(Span(track, name, begin, end, details))
 
 
 @contextlib.contextmanager
 def span(track: str, name: str, **details: Any) -> Iterator[None]:
-    """What happens inside is one span."""
+    """Record the `with` block as a span."""
     begin = time.time()
     try:
         yield
@@ -41,7 +41,7 @@ def span(track: str, name: str, **details: Any) -> Iterator[None]:
 
 
 def take_spans() -> list[Span]:
-    """The spans since the last call, in the order in which they ended."""
+    """Return and clear the recorded spans, ordered by their end."""
     taken = []
     while _spans:
         taken.append(_spans.popleft())

@@ -110,7 +110,7 @@ def test_a_logprob_has_the_same_bits_whatever_is_beside_it_and_whatever_type_the
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_logprobs_entropy_and_gradient_of_training_are_those_of_the_cpu(dtype: torch.dtype) -> None:
-    from trainer_hooks.training.losses import token_logprobs_and_entropy
+    from trainer_hooks.training.logprobs import token_logprobs_and_entropy
 
     torch.manual_seed(5)
     logits, targets = torch.randn(40, 151_936).mul_(3).to(dtype), torch.randint(0, 151_936, (40,))

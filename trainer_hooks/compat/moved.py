@@ -55,6 +55,7 @@ NAMES = {
         "supervised_objective": "trainer_hooks.training.objectives",
         "value_objective": "trainer_hooks.training.objectives",
     },
+    "trainer_hooks.training.losses": {"token_logprobs_and_entropy": "trainer_hooks.training.logprobs"},
     "trainer_hooks.view": {
         "ControlServer": "trainer_hooks.control",
         "prometheus": "trainer_hooks.control",

@@ -1,6 +1,6 @@
-"""Options of the built-in trainer: slime's, Miles' and Megatron's names, and what goes together.
+"""Command-line options of the built-in trainer, and their validation. Names follow slime, Miles and Megatron.
 
-Each is one line of a table: its kind (with the range), what it does, its default, what it needs to have an effect.
+Each option declares its type and range, its help, its default, and the option that it `needs` to have an effect.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ top_k = Number(int, "-1 (off), 0 (off) or positive", lambda n: n >= -1)
 
 
 def directory(text: str) -> str:
-    """Absolute: the cells' processes have working directories of their own."""
+    """Make a path absolute, because the cells' processes have different working directories."""
     return os.path.abspath(text) if text else ""
 
 
@@ -60,7 +60,7 @@ def json_object(text: str) -> dict[str, Any]:
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        """One line, not the page of usage that argparse prints; `--help` is there for that."""
+        """Print the error in one line, without argparse's usage text."""
         self.exit(2, f"error: {message}\n")
 
 
@@ -69,7 +69,7 @@ def build_parser() -> argparse.ArgumentParser:
         prog="python -m trainer_hooks.trainer",
         usage="%(prog)s --rollout-backend megatron [OPTION ...]",
         description="RL post-training with Megatron rollouts on independent DP cells. Without data and checkpoint it "
-        "makes a tiny model and a small task of its own and learns it on the CPU.",
+        "trains a tiny model on a built-in task, which also works on the CPU.",
         formatter_class=partial(argparse.HelpFormatter, max_help_position=44),
     )
     _add_model_and_data(parser)
@@ -86,185 +86,170 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Model, data and reward")
-    add("--hf-checkpoint", directory, "Hugging Face checkpoint that the policy begins as (default: a tiny one is made)")
-    add("--model-family", tuple(KINDS), "what kind of model the tiny one is", "qwen3")
-    add(
-        "--prompt-data",
-        str,
-        "JSONL, JSON or Parquet file of prompts; FILE@[0:100] takes a part (default: the built-in task's)",
-    )
-    add(
-        "--eval-prompt-data",
-        str,
-        "JSONL, JSON or Parquet file of held-out prompts, answered greedily before and after the run",
-    )
-    add("--input-key", str, "key of the prompt in a line", "input", needs="--prompt-data")
-    add("--label-key", str, "key of what the reward compares with", needs="--prompt-data")
-    add(
-        "--metadata-key", str, "key of an object with whatever else the reward needs", "metadata", needs="--prompt-data"
-    )
+    add("--hf-checkpoint", directory, "Hugging Face checkpoint of the initial policy (default: a tiny model).")
+    add("--model-family", tuple(KINDS), "Architecture of the built-in tiny model.", "qwen3")
+    add("--prompt-data", str, "JSONL, JSON or Parquet prompts. FILE@[0:100] selects a slice (default: built-in).")
+    add("--eval-prompt-data", str, "Held-out prompt file, decoded greedily before and after training.")
+    add("--input-key", str, "Field that holds the prompt.", "input", needs="--prompt-data")
+    add("--label-key", str, "Field that holds the label for the reward.", needs="--prompt-data")
+    add("--metadata-key", str, "Field that holds extra data for the reward.", "metadata", needs="--prompt-data")
     add("--tool-key", str, "Key of the tool schemas for the chat template.", "tools", needs="--prompt-data")
-    add("--apply-chat-template", None, "make prompts of conversations, or of what a user says")
-    switches = "JSON object for the chat template, say '{\"enable_thinking\": false}'"
+    add("--apply-chat-template", None, "Format prompts with the tokenizer's chat template.")
+    switches = "Chat template arguments as JSON, such as '{\"enable_thinking\": false}'."
     add("--apply-chat-template-kwargs", json_object, switches, {}, needs="--apply-chat-template")
-    add("--rm-type", str, f"built-in reward: {' or '.join(REWARDS)}")
-    add("--custom-rm-path", str, "module.function(args, sample) that returns the reward, plain or async")
-    add("--reward-key", str, "which value counts where a reward is a mapping", needs="--custom-rm-path")
-    add("--rm-timeout", positive, "seconds without a new reward that end the run", 600.0, needs="--custom-rm-path")
+    add("--rm-type", str, f"Built-in reward: {' or '.join(REWARDS)}.")
+    add("--custom-rm-path", str, "Custom reward as module.function(args, sample), sync or async.")
+    add("--reward-key", str, "Key to use if the reward function returns a mapping.", needs="--custom-rm-path")
+    add("--rm-timeout", positive, "Fail after this many seconds without a reward.", 600.0, needs="--custom-rm-path")
 
 
 def _add_rollout(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Rollout")
-    add("--num-rollout", natural, "rollouts of the run; 0 only evaluates", 100)
-    add("--rollout-batch-size", count, "prompts of a rollout", 32)
-    add("--n-samples-per-prompt", count, "responses to each prompt", 8)
-    add("--rollout-max-response-len", count, "most tokens of a response", 1024)
-    add("--rollout-max-context-len", count, "most tokens of prompt and response (default: the model's)")
-    add("--rollout-temperature", amount, "temperature of sampling; 0 is greedy", 1.0)
-    add("--rollout-shuffle", None, "each epoch in an order of its own")
-    add("--eval-interval", count, "rollouts between evaluations (default: first and last)", needs="--eval-prompt-data")
-    servers = "HOST:PORT of running SGLang servers that generate"
+    add("--num-rollout", natural, "Number of rollouts. 0 only evaluates.", 100)
+    add("--rollout-batch-size", count, "Prompts per rollout.", 32)
+    add("--n-samples-per-prompt", count, "Responses per prompt.", 8)
+    add("--rollout-max-response-len", count, "Maximum tokens per response.", 1024)
+    add("--rollout-max-context-len", count, "Maximum prompt plus response tokens (default: the model's limit).")
+    add("--rollout-temperature", amount, "Sampling temperature. 0 is greedy.", 1.0)
+    add("--rollout-shuffle", None, "Shuffle the prompts in each epoch.")
+    add("--eval-interval", count, "Also evaluate every this many rollouts.", needs="--eval-prompt-data")
+    servers = "HOST:PORT of each running SGLang server to generate on."
     add("--rollout-external-engine-addrs", str, servers, nargs="+", needs="--rollout-backend sglang")
     add = option_group(parser, "Advanced: sampling")
-    add("--rollout-top-p", share, "sample from the likeliest tokens that make up this probability", 1.0)
-    add("--rollout-top-k", top_k, "sample from so many tokens at most; -1 is off", -1)
-    add("--rollout-stop", str, "texts that end a response", [], nargs="+")
-    add("--rollout-stop-token-ids", int, "tokens that end a response", [], nargs="+")
-    add("--rollout-seed", seed, "seed of sampling and of the order of prompts", 42)
-    add("--partial-rollout", None, "what a rollout cell dies of goes on elsewhere from its last token, not the prompt")
+    add("--rollout-top-p", share, "Top-p (nucleus) sampling threshold.", 1.0)
+    add("--rollout-top-k", top_k, "Top-k sampling limit. -1 disables it.", -1)
+    add("--rollout-stop", str, "Stop strings.", [], nargs="+")
+    add("--rollout-stop-token-ids", int, "Stop token ids.", [], nargs="+")
+    add("--rollout-seed", seed, "Seed for sampling and prompt order.", 42)
+    add("--partial-rollout", None, "Resume a failed rollout cell's samples from their last token.")
 
 
 def _add_training(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Training")
-    add("--advantage-estimator", ADVANTAGE_ESTIMATORS, "how rewards become advantages", "grpo")
-    add("--lr", amount, "learning rate", 1e-6)
-    add("--global-batch-size", count, "responses of an optimizer step (default: all of a rollout)")
-    add("--micro-batch-size", count, "responses that a rank computes at once", 4)
-    add("--use-dynamic-batch-size", None, "fill micro-batches by tokens instead, up to --max-tokens-per-gpu")
-    add("--max-tokens-per-gpu", count, "most tokens of a micro-batch on a GPU", needs="--use-dynamic-batch-size")
-    add("--use-kl-loss", None, "measure the KL to the initial policy also where --kl-loss-coef is 0")
-    add("--kl-loss-coef", amount, "weight of the KL to the initial policy in the loss", 0.0)
-    add("--warmup-steps", natural, "supervised steps before the first rollout", 0, needs="--warmup-data")
-    add(
-        "--warmup-data",
-        str,
-        "JSONL, JSON or Parquet file of prompts with answers (--label-key) for them",
-        needs="--warmup-steps",
-    )
+    add("--advantage-estimator", ADVANTAGE_ESTIMATORS, "Advantage estimator.", "grpo")
+    add("--lr", amount, "Learning rate.", 1e-6)
+    add("--global-batch-size", count, "Responses per optimizer step (default: the whole rollout).")
+    add("--micro-batch-size", count, "Responses per micro-batch.", 4)
+    add("--use-dynamic-batch-size", None, "Fill micro-batches by token count, up to --max-tokens-per-gpu.")
+    add("--max-tokens-per-gpu", count, "Maximum tokens per micro-batch and GPU.", needs="--use-dynamic-batch-size")
+    add("--use-kl-loss", None, "Compute the KL to the initial policy even if --kl-loss-coef is 0.")
+    add("--kl-loss-coef", amount, "Loss weight of the KL to the initial policy.", 0.0)
+    add("--warmup-steps", natural, "Supervised steps before the first rollout.", 0, needs="--warmup-data")
+    add("--warmup-data", str, "Prompts with answers (--label-key) for the supervised steps.", needs="--warmup-steps")
     add = option_group(parser, "Advanced: optimizer")
-    add("--lr-decay-style", ("constant", "linear", "cosine"), "how the learning rate falls to --min-lr", "constant")
-    add("--min-lr", amount, "learning rate at the end of the decay", 0.0)
-    add("--lr-warmup-iters", natural, "optimizer steps in which the learning rate rises from 0", 0)
-    add("--lr-decay-iters", count, "optimizer steps of the decay (default: all of the run)")
-    add("--weight-decay", amount, "weight decay of Adam", 0.0)
-    add("--adam-beta1", decay, "first beta of Adam", 0.9)
-    add("--adam-beta2", decay, "second beta of Adam", 0.95)
-    add("--adam-eps", positive, "epsilon of Adam", 1e-8)
-    add("--clip-grad", amount, "norm to which gradients are clipped; 0 is off", 1.0)
-    add("--use-distributed-optimizer", None, "share out the optimizer's state over a cell's data-parallel ranks")
-    add("--warmup-batch-size", count, "examples of a warm-up step (default: all)", needs="--warmup-steps")
-    add("--warmup-lr", amount, "learning rate of the warm-up (default: --lr)", needs="--warmup-steps")
+    add("--lr-decay-style", ("constant", "linear", "cosine"), "Learning rate schedule.", "constant")
+    add("--min-lr", amount, "Learning rate at the end of the decay.", 0.0)
+    add("--lr-warmup-iters", natural, "Optimizer steps of learning rate warm-up.", 0)
+    add("--lr-decay-iters", count, "Optimizer steps of learning rate decay (default: the whole run).")
+    add("--weight-decay", amount, "Adam weight decay.", 0.0)
+    add("--adam-beta1", decay, "Adam beta1.", 0.9)
+    add("--adam-beta2", decay, "Adam beta2.", 0.95)
+    add("--adam-eps", positive, "Adam epsilon.", 1e-8)
+    add("--clip-grad", amount, "Maximum gradient norm. 0 disables clipping.", 1.0)
+    add("--use-distributed-optimizer", None, "Shard the optimizer state across a cell's data-parallel ranks.")
+    add("--warmup-batch-size", count, "Examples per supervised step (default: all).", needs="--warmup-steps")
+    add("--warmup-lr", amount, "Learning rate of the supervised steps (default: --lr).", needs="--warmup-steps")
     add = option_group(parser, "Advanced: loss and batches")
-    add("--num-steps-per-rollout", count, "optimizer steps of a rollout (default: as --global-batch-size makes, or 1)")
-    add("--use-dynamic-global-batch-size", None, "let --num-steps-per-rollout alone say how large a step is")
-    add("--balance-data", None, "even out the work of the cells")
-    add("--disable-grpo-std-normalization", None, "leave rewards undivided by their group's deviation")
-    add("--calculate-per-token-loss", None, "mean over the tokens of a step instead of over its responses")
-    add("--eps-clip", amount, "how far the ratio to the old policy may fall before it is clipped", 0.2)
-    add("--eps-clip-high", amount, "how far it may rise (default: --eps-clip)")
-    add("--eps-clip-c", dual_clip, "bound on the loss of bad tokens (dual clip; default: none)")
-    add("--kl-loss-type", KL_LOSS_TYPES, "estimator of the KL", "k1")
-    add("--entropy-coef", amount, "weight of the entropy bonus", 0.0)
-    add("--use-rollout-routing-replay", None, "train a mixture's tokens in the experts that they were generated with")
-    add("--use-tis", None, "weight tokens by how much training and rollout disagree about them")
-    add("--tis-clip", amount, "most that a token may weigh then", 2.0, needs="--use-tis")
-    add("--tis-clip-low", amount, "least that it may weigh", 0.0, needs="--use-tis")
+    add("--num-steps-per-rollout", count, "Optimizer steps per rollout (default: from --global-batch-size, or 1).")
+    add("--use-dynamic-global-batch-size", None, "Derive the batch size from --num-steps-per-rollout.")
+    add("--balance-data", None, "Balance sequence lengths across cells.")
+    add("--disable-grpo-std-normalization", None, "Do not divide rewards by their group's standard deviation.")
+    add("--calculate-per-token-loss", None, "Average the loss over tokens instead of responses.")
+    add("--eps-clip", amount, "Lower PPO clip range.", 0.2)
+    add("--eps-clip-high", amount, "Upper PPO clip range (default: --eps-clip).")
+    add("--eps-clip-c", dual_clip, "Dual-clip bound on the ratio for negative advantages (default: none).")
+    add("--kl-loss-type", KL_LOSS_TYPES, "KL estimator.", "k1")
+    add("--entropy-coef", amount, "Weight of the entropy bonus.", 0.0)
+    add("--use-rollout-routing-replay", None, "Train an MoE model with the expert routing of the rollout.")
+    add("--use-tis", None, "Correct the train-rollout mismatch with truncated importance sampling (TIS).")
+    add("--tis-clip", amount, "Maximum TIS weight.", 2.0, needs="--use-tis")
+    add("--tis-clip-low", amount, "Minimum TIS weight.", 0.0, needs="--use-tis")
 
 
 def _add_critic(parser: argparse.ArgumentParser) -> None:
     ppo = "--advantage-estimator ppo"
     add = option_group(parser, "PPO and its critic")
-    add("--use-critic", None, "critic cells (ppo has them without saying so)")
-    add("--gamma", fraction, "discount per token", 1.0)
-    add("--lambd", fraction, "lambda of generalised advantage estimation", 1.0, needs=ppo)
-    add("--kl-coef", amount, "KL to the initial policy that is taken off the rewards", 0.0)
-    add("--normalize-advantages", None, "whiten advantages over the whole rollout")
-    add("--value-clip", amount, "most that a value may move in one rollout", 0.2, needs=ppo)
-    add("--num-critic-only-steps", natural, "first rollouts that train only the critic", 0, needs=ppo)
-    add("--critic-load", directory, "Hugging Face checkpoint that it begins as (default: the policy's)", needs=ppo)
-    add("--critic-lr", amount, "learning rate of the critic (default: --lr)", needs=ppo)
-    add("--critic-lr-warmup-iters", natural, "optimizer steps in which it rises from 0", 0, needs=ppo)
-    add("--critic-num-gpus", count, "GPUs of all critic cells (default: as the trainer cells)", needs=ppo)
+    add("--use-critic", None, "Start critic cells. Implied by --advantage-estimator ppo.")
+    add("--gamma", fraction, "Discount factor per token.", 1.0)
+    add("--lambd", fraction, "GAE lambda.", 1.0, needs=ppo)
+    add("--kl-coef", amount, "Weight of the KL penalty that is subtracted from the rewards.", 0.0)
+    add("--normalize-advantages", None, "Whiten advantages over the whole rollout.")
+    add("--value-clip", amount, "Clip range of the value loss.", 0.2, needs=ppo)
+    add("--num-critic-only-steps", natural, "Number of initial rollouts that train only the critic.", 0, needs=ppo)
+    add("--critic-load", directory, "Hugging Face checkpoint of the initial critic (default: the policy).", needs=ppo)
+    add("--critic-lr", amount, "Learning rate of the critic (default: --lr).", needs=ppo)
+    add("--critic-lr-warmup-iters", natural, "Optimizer steps of learning rate warm-up for the critic.", 0, needs=ppo)
+    add("--critic-num-gpus", count, "Total GPUs of the critic cells (default: the actor's).", needs=ppo)
     for option in ("tensor-model", "pipeline-model", "context"):
-        add(f"--critic-{option}-parallel-size", count, "of a critic cell (default: the trainer's)", needs=ppo)
-    add("--critic-sequence-parallel", None, "of a critic cell (default: the trainer's)", needs=ppo)
+        add(f"--critic-{option}-parallel-size", count, "Size in a critic cell (default: the actor's).", needs=ppo)
+    add("--critic-sequence-parallel", None, "Sequence parallelism for the critic (default: the actor's).", needs=ppo)
 
 
 def _add_run(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Cells and layout")
-    add("--colocate", None, "the trainer's processes also generate", needs="--rollout-backend megatron")
-    add("--use-fault-tolerance", None, "replace cells that die")
-    add("--actor-num-gpus", count, "GPUs of all trainer cells")
-    add("--rollout-num-gpus", count, "GPUs of all rollout cells")
-    add("--tensor-model-parallel-size", count, "TP of a trainer cell", 1)
-    add("--pipeline-model-parallel-size", count, "PP of a trainer cell", 1)
-    add("--context-parallel-size", count, "CP of a trainer cell", 1)
-    add("--sequence-parallel", None, "split activations over the TP ranks, too")
+    add("--colocate", None, "Generate in the trainer's processes.", needs="--rollout-backend megatron")
+    add("--use-fault-tolerance", None, "Replace cells that fail.")
+    add("--actor-num-gpus", count, "Total GPUs of the trainer cells.")
+    add("--rollout-num-gpus", count, "Total GPUs of the rollout cells.")
+    add("--tensor-model-parallel-size", count, "Tensor-parallel (TP) size of a trainer cell.", 1)
+    add("--pipeline-model-parallel-size", count, "Pipeline-parallel (PP) size of a trainer cell.", 1)
+    add("--context-parallel-size", count, "Context-parallel (CP) size of a trainer cell.", 1)
+    add("--sequence-parallel", None, "Also shard activations across the TP ranks.")
     add = option_group(parser, "Output and checkpoints")
-    add("--output-dir", directory, "metrics, plot, event log, checkpoints (default: runs/default)", "runs/default")
-    add("--save", directory, "directory for checkpoints (default: OUTPUT_DIR/checkpoints with --save-interval)")
-    add("--save-interval", count, "rollouts between checkpoints")
-    add("--load", directory, "go on from the newest complete checkpoint in this directory")
-    add("--save-hf", directory, "write the final policy as a Hugging Face checkpoint into this empty directory")
+    add("--output-dir", directory, "Directory for metrics and logs (default: runs/default).", "runs/default")
+    add("--save", directory, "Checkpoint directory (default: OUTPUT_DIR/checkpoints with --save-interval).")
+    add("--save-interval", count, "Rollouts between checkpoints.")
+    add("--load", directory, "Resume from the newest complete checkpoint in this directory.")
+    add("--save-hf", directory, "Export the final policy in Hugging Face format to this empty directory.")
     add = option_group(parser, "Advanced: layout and run")
-    add("--trainer-cell-size", count, "ranks of a trainer cell (default: TP·PP·CP)")
-    fewer = "GPU of each process; below 1 cells of one rank share a GPU, to try a run on fewer than it needs"
+    add("--trainer-cell-size", count, "Ranks per trainer cell (default: TP x PP x CP).")
+    fewer = "GPU fraction per process. Below 1, single-rank cells share a GPU, which is useful for testing."
     add("--num-gpus-per-actor", share, fewer, 1.0)
-    add("--expert-model-parallel-size", int, f"refused unless 1: {EXPERTS_OVER_TP}", 1)
-    for name in _BESIDE_THE_LOSS:
-        add(name, float, "refused unless 0: a router learns from the policy's loss alone", 0.0)
-    add("--qkv-format", ("thd", "bshd"), "thd packs a micro-batch's sequences, bshd pads them", "thd")
-    add("--make-sequence-length-divisible-by", count, "pad sequences to it (default: the least that works)")
-    add("--bf16", None, "bfloat16 (default on GPUs)")
-    add("--fp32", None, "float32 (default on the CPU)")
-    add("--seed", seed, "seed of everything but sampling", 1234)
-    add("--save-retain", count, "complete checkpoints kept", 2, needs="--save-interval")
-    weights = "for --refit-transport disk, seen by all cells (default: OUTPUT_DIR/weights)"
+    add("--expert-model-parallel-size", int, f"Must be 1: {EXPERTS_OVER_TP}.", 1)
+    for name in _MOE_BALANCING:
+        add(name, float, "Must be 0. MoE routers are trained by the policy loss only.", 0.0)
+    add("--qkv-format", ("thd", "bshd"), "Micro-batch layout: thd packs sequences, and bshd pads them.", "thd")
+    add("--make-sequence-length-divisible-by", count, "Pad sequences to this multiple (default: the layout's minimum).")
+    add("--bf16", None, "Use bfloat16 (the default on GPUs).")
+    add("--fp32", None, "Use float32 (the default on the CPU).")
+    add("--seed", seed, "Seed for everything except sampling.", 1234)
+    add("--save-retain", count, "Number of checkpoints to keep.", 2, needs="--save-interval")
+    weights = "Shared directory for --refit-transport disk (default: OUTPUT_DIR/weights)."
     add("--update-weight-disk-dir", directory, weights)
-    add("--trust-remote-code", None, "run a tokenizer that comes as code with the checkpoint")
-    add("--ray-address", str, "existing Ray cluster (default: one is started on this machine)")
-    add("--profile", None, "write what every cell does when to OUTPUT_DIR/timeline.json (Chrome trace)")
-    add("--profile-step-start", int, "first rollout of the timeline", 2, needs="--profile")
-    add("--profile-step-end", int, "rollout before which it ends", 3, needs="--profile")
+    add("--trust-remote-code", None, "Allow custom tokenizer code from the checkpoint.")
+    add("--ray-address", str, "Address of an existing Ray cluster (default: start a local one).")
+    add("--profile", None, "Write a Chrome trace of all cells to OUTPUT_DIR/timeline.json.")
+    add("--profile-step-start", int, "First rollout in the trace.", 2, needs="--profile")
+    add("--profile-step-end", int, "Rollout before which the trace ends.", 3, needs="--profile")
 
 
 def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     ours = "--rollout-backend megatron"
     add = option_group(parser, "Rollout cells")
-    add("--num-rollout-cells", count, "rollout cells (default: from the rollout GPUs, or as many as trainer cells)")
+    add("--num-rollout-cells", count, "Number of rollout cells (default: from the GPUs, or one per trainer cell).")
     transports = ("reshard", "broadcast", "disk")
-    add("--refit-transport", transports, "how weights get into rollout cells of their own processes", "reshard")
-    add("--true-on-policy", None, "rollout and training logprobs bitwise equal (GPUs, TP 1)", needs=ours)
+    add("--refit-transport", transports, "Weight transport to rollout cells that are not colocated.", "reshard")
+    add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs, TP 1).", needs=ours)
     add = option_group(parser, "Advanced: rollout cells")
-    add("--refit-timeout", positive, "seconds that one refit may take", 120.0)
-    add("--max-failed-fraction", fraction, "share of a batch that may fail before the run ends", 0.0)
+    add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)
+    add("--max-failed-fraction", fraction, "Fraction of a rollout's samples that may fail before the run stops.", 0.0)
     even = "--balance-data"
-    add("--balance-by", ("tokens", "flops"), "what --balance-data evens out over cells", "tokens", needs=even)
-    add("--balance-sizes", ("free", "equal"), "whether shards may differ in sample count", "free", needs=even)
-    add("--rollout-context-parallel-size", int, "refused unless 1: generation has none", 1)
-    add("--rollout-data-parallel-size", int, "refused unless 1: use more rollout cells", 1)
+    add("--balance-by", ("tokens", "flops"), "The cost that --balance-data balances.", "tokens", needs=even)
+    add("--balance-sizes", ("free", "equal"), "Whether shards may differ in sample count.", "free", needs=even)
+    add("--rollout-context-parallel-size", int, "Must be 1. Generation does not support context parallelism.", 1)
+    add("--rollout-data-parallel-size", int, "Must be 1. Use more rollout cells instead.", 1)
 
 
-#: What Megatron's routers may follow beside the policy's loss.
-_BESIDE_THE_LOSS = (
+#: Megatron's MoE load-balancing options, which are unsupported.
+_MOE_BALANCING = (
     "--moe-aux-loss-coeff", "--moe-z-loss-coeff", "--moe-router-bias-update-rate", "--moe-expert-capacity-factor",
 )  # fmt: skip
-#: What lays out a cell; a critic or rollout cell has the trainer's where it is not given.
+#: The parallel layout of a cell. Critic and rollout cells default to the trainer's layout.
 _LAYOUT = ("tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size", "sequence_parallel")
 
 
 def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    """Parsed options, unchecked, with the layout of every cell. `given` names those that the command line has."""
+    """Parse the options and fill in the layouts, without validating. `args.given` names the explicit options."""
     parser = build_parser()
     defaults = {action.dest: action.default for action in parser._actions if action.default != argparse.SUPPRESS}
     args = parser.parse_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
@@ -284,25 +269,25 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
 
 
 def rollout_ranks(args: argparse.Namespace) -> int:
-    """Processes of ours for one rollout cell; an external server takes one that speaks to it."""
+    """Return the number of our processes per rollout cell. An external server needs one proxy process."""
     ranks = args.rollout_tensor_model_parallel_size * args.rollout_pipeline_model_parallel_size
     return 1 if args.rollout_backend == "sglang" else int(ranks)
 
 
 def processes(args: argparse.Namespace) -> int:
-    """Of all cells, when their number is settled."""
+    """Return the number of processes in all cells. The cell counts must already be resolved."""
     count = args.trainer_cell_size * args.num_trainer_cells * (2 if args.use_critic else 1)
     return int(count if args.colocate else count + rollout_ranks(args) * args.num_rollout_cells)
 
 
-# -- what goes together ---------------------------------------------------------------------------------------------
+# -- validation --------------------------------------------------------------------------------------------------------
 
 
 def validate(args: argparse.Namespace) -> None:
-    """Raises ValueError with everything that is wrong with the options, a line each. Starts nothing."""
+    """Raise a ValueError that lists every problem with the options, one per line."""
     parser = build_parser()
     problems = [*out_of_range(parser, args), *_without_effect(parser, args)]
-    problems += [*_files(parser, args), *_together(args), *_backend(args), *_layout(args)]
+    problems += [*_files(parser, args), *_conflicts(args), *_backend(args), *_layout(args)]
     for text in args.inject_fault:
         try:
             parse_fault(text)
@@ -313,7 +298,7 @@ def validate(args: argparse.Namespace) -> None:
 
 
 def _without_effect(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterator[str]:
-    """Options that would change nothing beside the others."""
+    """Yield an error for each option that has no effect without another one."""
     for action in parser._actions:
         needs = getattr(action, "needs", "")
         if not needs or action.dest not in args.given or getattr(args, action.dest) == action.default:
@@ -344,7 +329,7 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
 
 
 def model_problems(args: argparse.Namespace) -> Iterator[str]:
-    """What is wrong with the files of the run's models, and with the layouts and the context for them."""
+    """Yield the problems with the model files, and with the layouts and context length for those models."""
     layouts = {"--": _sizes(args, "")}
     if args.rollout_backend == "megatron":
         layouts["--rollout-"] = _sizes(args, "rollout_")
@@ -361,9 +346,9 @@ def model_problems(args: argparse.Namespace) -> Iterator[str]:
                 if args.use_rollout_routing_replay and architecture.experts is None:
                     yield f"--use-rollout-routing-replay: the model of {path} has no experts"
                 if args.true_on_policy and architecture.experts is not None:
-                    yield "--true-on-policy: sums over a token's experts have an order of their own; leave it out"
+                    yield "--true-on-policy: MoE layers are not batch-invariant; remove the option"
                 if args.true_on_policy and architecture.delta is not None:
-                    yield "--true-on-policy: gated delta layers compute a token in two ways; leave it out"
+                    yield "--true-on-policy: Gated DeltaNet layers are not batch-invariant; remove the option"
                 for prefix, sizes in layouts.items():
                     architecture.check_parallel(**sizes, option_prefix=prefix)
         except (OSError, ValueError, KeyError, SafetensorError) as error:
@@ -371,12 +356,12 @@ def model_problems(args: argparse.Namespace) -> Iterator[str]:
 
 
 def _sizes(args: argparse.Namespace, prefix: str) -> dict[str, int]:
-    """How a cell is laid out."""
+    """Return the TP, PP and CP sizes of the options that start with `prefix`."""
     names = zip(("tp", "pp", "cp"), _LAYOUT, strict=False)
     return {short: getattr(args, prefix + name) for short, name in names}
 
 
-def _together(args: argparse.Namespace) -> Iterator[str]:
+def _conflicts(args: argparse.Namespace) -> Iterator[str]:
     estimator = args.advantage_estimator
     if args.use_critic and estimator != "ppo":
         yield f"--use-critic: --advantage-estimator {estimator} has no use for values"
@@ -396,14 +381,14 @@ def _together(args: argparse.Namespace) -> Iterator[str]:
     if args.warmup_data and args.hf_checkpoint and not args.label_key:
         yield "--warmup-data needs --label-key: the answers to learn from"
     if args.partial_rollout and args.deterministic:
-        yield "--partial-rollout: --deterministic generates what a cell dies of from the prompt again"
+        yield "--partial-rollout: --deterministic restarts a failed cell's samples from the prompt; choose one"
     if args.on_cell_failure == "wait" and not args.use_fault_tolerance:
-        yield "--on-cell-failure wait needs --use-fault-tolerance: nothing comes back without it"
+        yield "--on-cell-failure wait needs --use-fault-tolerance: otherwise failed cells are not replaced"
     if args.hf_checkpoint and "model_family" in args.given:
-        yield f"--model-family {args.model_family}: --hf-checkpoint says what the model is"
-    for option in _BESIDE_THE_LOSS:
+        yield f"--model-family {args.model_family}: --hf-checkpoint already determines the model; choose one"
+    for option in _MOE_BALANCING:
         if value := getattr(args, option[2:].replace("-", "_")):
-            yield f"{option} {value:g}: a router learns from the policy's loss alone; set it to 0"
+            yield f"{option} {value:g}: MoE routers are trained by the policy loss only; set it to 0"
     if args.bf16 and args.fp32:
         yield "--bf16 and --fp32 exclude each other"
 
@@ -429,7 +414,7 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
     tp, pp = args.rollout_tensor_model_parallel_size, args.rollout_pipeline_model_parallel_size
     ranks, transport = args.trainer_cell_size, args.refit_transport
     for name, why in (
-        ("rollout_context_parallel_size", "generation has none"),
+        ("rollout_context_parallel_size", "generation does not support context parallelism; set it to 1"),
         ("rollout_data_parallel_size", "a rollout cell is one replica; use more --num-rollout-cells"),
         ("expert_model_parallel_size", EXPERTS_OVER_TP),
     ):
@@ -437,7 +422,7 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
             yield f"--{name.replace('_', '-')} {size}: {why}"
     if args.colocate:
         own = tp, pp, 1
-        if own != tuple(getattr(args, name) for name in _LAYOUT[:3]) and tp * pp != ranks:  # with a model of its own
+        if own != tuple(getattr(args, name) for name in _LAYOUT[:3]) and tp * pp != ranks:  # A separate rollout model.
             yield (
                 f"--colocate: a trainer cell has {ranks} ranks, a rollout cell of TP {tp} x PP {pp} has {tp * pp}; choose "
                 "--rollout-tensor-model-parallel-size and --rollout-pipeline-model-parallel-size so that they agree"
@@ -449,15 +434,15 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
                 f"--colocate: each trainer cell is its own rollout cell, but --num-rollout-cells is "
                 f"{args.num_rollout_cells} and --num-trainer-cells {args.num_trainer_cells}"
             )
-    if args.num_gpus_per_actor < 1:  # NCCL refuses two ranks on one GPU
+    if args.num_gpus_per_actor < 1:  # NCCL rejects two ranks on one GPU.
         sharing = f"--num-gpus-per-actor {args.num_gpus_per_actor:g}"
         if max(ranks, tp * pp) > 1:
             yield f"{sharing}: only cells of one rank can share a GPU, here one has {max(ranks, tp * pp)}"
         elif not args.colocate and transport != "disk":
-            yield f"{sharing} needs --colocate or --refit-transport disk: NCCL links no two processes on one GPU"
+            yield f"{sharing} needs --colocate or --refit-transport disk: NCCL needs one GPU per rank"
     if args.true_on_policy:
         if max(tp, pp, *(getattr(args, name) for name in _LAYOUT[:3])) > 1:
-            yield "--true-on-policy needs TP, PP and CP 1 on both sides: sums over ranks have an order of their own"
+            yield "--true-on-policy needs TP, PP and CP 1 on both sides: all-reduces are not batch-invariant"
         elif args.rollout_attention_backend not in ("auto", "triton"):
             yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
         elif not runs_triton():

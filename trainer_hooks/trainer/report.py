@@ -1,4 +1,4 @@
-"""What a run shows and keeps: progress bar on a terminal, metrics.jsonl, a table and a plot at the end."""
+"""Run reporting: the progress bar, metrics.jsonl, stored samples, and the final table and plot."""
 
 from __future__ import annotations
 
@@ -27,15 +27,21 @@ if TYPE_CHECKING:
     from trainer_hooks.trainer.data import Sample
     from trainer_hooks.training.group import ModelGroup
 
-_OF_A_CRITIC = ("train/critic-value_loss", "rollout/explained_variance")
-#: Rollouts whose samples stay in samples/, and characters of each: with many samples, long texts lose their middle.
+_CRITIC_METRICS = ("train/critic-value_loss", "rollout/explained_variance")
+#: The number of recent rollouts kept in samples/, and the character budget of each. Long texts lose their middle.
 _KEPT, _CHARACTERS = 10, 8_000_000
 _PHASES = ("generate", "convert", "freeze", "train", "refit")
 
 
 class Report:
-    """metrics.jsonl gets one line a rollout (`rollout_id`, metrics, `seconds/<phase>`) and one an evaluation. One that
-    is there is of this run, which goes on (see `setup.prepare`). bar: shown inside its `with`."""
+    """Write one line of metrics.jsonl per rollout and per evaluation. A resumed run appends to the existing file.
+
+    Use the attribute `bar` as a context manager to show progress.
+
+    Args:
+        output_dir: The run's output directory.
+        total: Number of rollouts in the run.
+    """
 
     def __init__(self, output_dir: str, total: int) -> None:
         self.directory = Path(output_dir)
@@ -45,7 +51,7 @@ class Report:
         self.rows: list[dict[str, Any]] = []
         self.evaluations: list[dict[str, Any]] = []
         if self.path.exists():
-            whole, newline, _ = self.path.read_text().rpartition("\n")  # a driver that died may leave half a line
+            whole, newline, _ = self.path.read_text().rpartition("\n")  # A crash may have left a partial line.
             self.path.write_text(whole + newline)
             for row in map(json.loads, whole.splitlines()):
                 self._keep(row)
@@ -64,7 +70,7 @@ class Report:
         self._task = self.bar.add_task("start", total=total, info="")
 
     def begin(self, rollout_id: int, *, live_cells: tuple[int, int]) -> None:
-        """Start a rollout's row. live_cells: (trainer, rollout)."""
+        """Start the metrics row of a rollout. `live_cells` counts the (trainer, rollout) cells."""
         self._row = {"rollout_id": rollout_id, "cells/trainer": live_cells[0], "cells/rollout": live_cells[1]}
         self._started = time.monotonic()
 
@@ -81,12 +87,12 @@ class Report:
         self._row.update(metrics)
 
     def add_steps(self, steps: Sequence[Mapping[str, float]]) -> None:
-        """Metrics of the rollout's optimizer steps, each as its mean over them, under `train/`."""
+        """Add the mean of each metric over the rollout's optimizer steps, under `train/`."""
         for name in steps[0]:
             self._row[f"train/{name}"] = sum(step[name] for step in steps) / len(steps)
 
     def samples(self, rollout_id: int, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
-        """Write samples/ROLLOUT.jsonl, a line a sample, for the run's page. data: the batch with its advantages."""
+        """Write samples/ROLLOUT.jsonl for the dashboard. `data` is the training batch, including advantages."""
         directory = self.directory / "samples"
         directory.mkdir(exist_ok=True)
         rows = {index: row for row, index in enumerate(data["sample_indices"])}
@@ -109,12 +115,12 @@ class Report:
                 }
                 out.write(json.dumps(line, default=str) + "\n")
         file.replace(file.with_suffix(".jsonl"))
-        for other in directory.glob("*.jsonl"):  # what is old, and what a run that went back will generate again
+        for other in directory.glob("*.jsonl"):  # Remove old rollouts, and those discarded by a rollback.
             if not rollout_id - _KEPT < int(other.stem) <= rollout_id:
                 other.unlink()
 
     def end(self, *, tokens: int, version: int) -> float:
-        """Finish the row; returns its tokens a second. tokens: generated in the rollout."""
+        """Write the row, and return the generation throughput in tokens/s, given the `tokens` generated."""
         row = self._row
         seconds = time.monotonic() - self._started
         row |= {"weight_version": version, "seconds/total": seconds}
@@ -134,7 +140,7 @@ class Report:
         self.console.print(text, highlight=False)
 
     def _keep(self, row: dict[str, Any]) -> None:
-        """For the summary, in the place of all from its rollout on: a run may go back."""
+        """Keep a row for the summary, dropping the rows that a rollback has superseded."""
         rows = self.evaluations if "eval/reward" in row else self.rows
         while rows and rows[-1]["rollout_id"] >= row["rollout_id"]:
             rows.pop()
@@ -145,7 +151,7 @@ class Report:
         with open(self.path, "a") as file:
             file.write(json.dumps(row, allow_nan=False, default=float) + "\n")
 
-    # -- the end ------------------------------------------------------------------------------------------------
+    # -- final summary -------------------------------------------------------------------------------------------------
 
     def summary(self) -> None:
         """Print the table and write the plot."""
@@ -155,7 +161,7 @@ class Report:
         for column in ("", "first rollout", "last rollout"):
             table.add_column(column, justify="right" if column else "left")
         shown = ["rollout/reward", "train/loss", "train/train_rollout_logprob_abs_diff", "tokens_per_s"]
-        shown += [name for name in _OF_A_CRITIC if name in self.rows[-1]]
+        shown += [name for name in _CRITIC_METRICS if name in self.rows[-1]]
         for name in shown:
             table.add_row(name, *(f"{self.rows[i].get(name, float('nan')):.4g}" for i in (0, -1)))
         if self.evaluations:
@@ -168,7 +174,7 @@ class Report:
         Console().print(f"metrics: {self.path}\nplot:    {self.plot()}", highlight=False, soft_wrap=True)
 
     def plot(self) -> Path:
-        """Reward, loss, train-vs-rollout logprob difference and phase times over the rollouts, as a PNG."""
+        """Plot reward, loss, logprob mismatch and phase times to a PNG file, and return its path."""
         from matplotlib.figure import Figure
 
         figure = Figure(figsize=(11, 7), layout="constrained")
@@ -201,19 +207,19 @@ def _shortened(text: str, longest: int) -> str:
 
 
 def _mean(values: Sequence[float]) -> float | None:
-    """None if there are none, or one of them is no number."""
+    """Return the mean, or None if `values` is empty or not finite."""
     mean = float(np.mean(values)) if len(values) else math.nan
     return mean if math.isfinite(mean) else None
 
 
 logger = logging.getLogger(__name__)
 
-#: Seconds in which all processes answer what they did.
+#: Seconds to wait for the spans of all processes.
 _ANSWER_S = 30.0
 
 
 class Profile:
-    """Of the rollouts [start, end) of a run; writes timeline.json into its output directory."""
+    """Write timeline.json for the rollouts from `--profile-step-start` up to, but excluding, `--profile-step-end`."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self._start, self._end = args.profile_step_start, args.profile_step_end
@@ -223,7 +229,7 @@ class Profile:
         self.path = Path(args.output_dir) / "timeline.json"
 
     def resumed(self, rollout_id: int) -> None:
-        """The run begins with this rollout, and the timeline no earlier."""
+        """Start the timeline no earlier than `rollout_id`, at which the run resumes."""
         self._start = max(self._start, rollout_id)
         if self._wanted and self._start >= self._end:
             self._wanted = False
@@ -234,16 +240,16 @@ class Profile:
             )
 
     def reached(self, rollout_id: int, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]) -> None:
-        """Rollout `rollout_id` is about to begin, or would be. groups: trainer cells by role."""
+        """Start or finish the timeline at the boundary before `rollout_id`. `groups` holds the trainer cells by role."""
         if self._wanted and rollout_id == self._start:
-            self._collect(groups, rollouts)  # what was before is not asked for
+            self._collect(groups, rollouts)  # Discard the earlier spans.
         elif self._wanted and rollout_id == self._end:
             self.path.write_text(json.dumps(chrome_trace(self._collect(groups, rollouts))))
 
     def _collect(
         self, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]
     ) -> list[tuple[str, list[Span]]]:
-        """(name of the process, its spans) of every process that answers: one may be dead and not yet noticed."""
+        """Return (process name, spans) for each process that responds. A dead one is skipped with a warning."""
         from ray.exceptions import RayError
 
         processes = []
@@ -264,7 +270,7 @@ class Profile:
 
 
 def chrome_trace(processes: Iterable[tuple[str, Sequence[Span]]]) -> dict[str, Any]:
-    """In the Trace Event Format: complete events ("X") in microseconds, a process for each name, a thread for each track."""
+    """Convert spans to the Chrome Trace Event Format, with one thread per track."""
     events: list[dict[str, Any]] = []
     for pid, (name, spans) in enumerate(processes):
         events.append({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}})

@@ -1,8 +1,8 @@
-"""Rewards: the user's own function (`--custom-rm-path module.fn`), or one that needs no model (`--rm-type`).
+"""Reward functions: built-in ones (`--rm-type`) and custom ones (`--custom-rm-path module.fn`).
 
-The function is slime's and Miles': `async def fn(args, sample)`; a plain `def` works too. It returns a number, or a
-mapping of which `--reward-key` names the one that counts. It runs in a process of its own, which can be ended whatever the
-function does: loops, signals and threads of its own, catching everything.
+As in slime and Miles, a custom reward is `async def fn(args, sample)`. A plain `def` works too. It returns a number, or
+a mapping from which `--reward-key` selects the reward. It runs in a separate process, so it may use its own signals and
+threads and can be killed if it hangs.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from trainer_hooks.trainer.data import Prompt, Sample
 #: (args, sample) → reward, or an awaitable of it
 Reward = Callable[[argparse.Namespace, Sample], Any]
 
-#: Seconds in which the function's module is imported: it may load a model of its own.
+#: Timeout in seconds for importing the reward module, which may load a model.
 _IMPORT_S = 1800.0
 
 
 class RewardError(ValueError):
-    """A reward function failed or returned what is no reward; the first line names function and sample."""
+    """A reward function failed or returned an invalid value. The first line names the function and the sample."""
 
 
-# -- the built-in ones ----------------------------------------------------------------------------------------------
+# -- built-in rewards --------------------------------------------------------------------------------------------------
 
 
 def exact_match(args: argparse.Namespace, sample: Sample) -> float:
-    """1 if the response is the label, white space at both ends aside, else 0.
+    """Return 1 if the stripped response equals the label, and 0 otherwise.
 
-    A number is compared as one (42 is 42.0), of a list one is enough, and nothing matches null.
+    Numeric labels are compared by value. A list matches if any item does, and a null label never matches.
     """
     response = sample.response.strip()
 
@@ -60,7 +60,7 @@ def exact_match(args: argparse.Namespace, sample: Sample) -> float:
 
 
 def position_match(args: argparse.Namespace, sample: Sample) -> float:
-    """Share of the places that hold the right character; a response that is too long or short loses for each place."""
+    """Return the fraction of positions with the right character. Missing and extra characters count as wrong."""
     response, label = sample.response.strip(), str(sample.label).strip()
     right = sum(a == b for a, b in zip(response, label, strict=False))
     return right / max(len(response), len(label), 1)
@@ -70,12 +70,12 @@ REWARDS: dict[str, Reward] = {"exact_match": exact_match, "position_match": posi
 
 
 def by_type(args: argparse.Namespace, sample: Sample) -> Any:
-    """The built-in reward named by the sample's metadata or else, as in slime, by `--rm-type`."""
+    """Apply the built-in reward named by `rm_type` in the sample's metadata, or else by `--rm-type`."""
     return REWARDS[sample.metadata.get("rm_type", args.rm_type)](args, sample)
 
 
 def load_reward(args: argparse.Namespace) -> Reward:
-    """The reward that the options name. Raises ValueError, in one line, if there is none that takes (args, sample)."""
+    """Import the configured reward function. Raise ValueError if that fails or it does not take (args, sample)."""
     if args.custom_rm_path is None:
         return by_type
     path = args.custom_rm_path
@@ -96,12 +96,11 @@ def load_reward(args: argparse.Namespace) -> Reward:
 
 
 def check_types(args: argparse.Namespace, prompts: Iterable[Prompt]) -> None:
-    """Raises ValueError: nothing says how to reward, or an unknown built-in reward is named, in the metadata of `prompts`
-    too."""
+    """Raise ValueError if no reward is configured, or if the options or a prompt name an unknown built-in reward."""
     if args.custom_rm_path:
         return
     if args.rm_type is None:
-        raise ValueError("--rm-type or --custom-rm-path is needed: nothing says how to reward a response")
+        raise ValueError("--rm-type or --custom-rm-path is needed to compute rewards")
     known = ", ".join(sorted(REWARDS))
     if args.rm_type not in REWARDS:
         raise ValueError(f"--rm-type {args.rm_type!r} is unknown; known are {known}")
@@ -110,11 +109,11 @@ def check_types(args: argparse.Namespace, prompts: Iterable[Prompt]) -> None:
             raise ValueError(f"--prompt-data, prompt {number}: rm_type {name!r} in its metadata is none of {known}")
 
 
-# -- their process --------------------------------------------------------------------------------------------------
+# -- the reward process ------------------------------------------------------------------------------------------------
 
 
 class RewardProcess:
-    """Lives until `close`. Raises ValueError when made: the function cannot be loaded."""
+    """A subprocess that computes rewards until `close`. The constructor raises ValueError if the function cannot load."""
 
     def __init__(self, args: argparse.Namespace) -> None:
         self.timeout_s = args.rm_timeout
@@ -124,7 +123,7 @@ class RewardProcess:
             [sys.executable, "-c", f"from {__name__} import serve; serve({theirs.fileno()})"],
             pass_fds=[theirs.fileno()],
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-            start_new_session=True,  # what it starts is ended with it, and Ctrl-C is for the run
+            start_new_session=True,  # Lets `close` kill its children too, and keeps Ctrl-C away from it.
         )
         theirs.close()
         self._connection.send(args)
@@ -133,11 +132,13 @@ class RewardProcess:
             raise ValueError(problem)
 
     def reward(self, samples: Sequence[Sample]) -> None:
-        """Set `sample.reward` of all samples, a finite float, and whatever else the function changes in them.
+        """Set `sample.reward` on every sample, along with any other fields that the function modifies.
 
-        Plain functions are called one after the other, outside any event loop; what is awaitable is awaited together.
-        Raises RewardError for the first sample whose reward raised or is no finite number, and when none has arrived for
-        `--rm-timeout` seconds.
+        Synchronous functions run sequentially, outside an event loop. Coroutines run concurrently.
+
+        Raises:
+            RewardError: The function raised or returned a non-finite value, or no reward arrived for `--rm-timeout`
+                seconds.
         """
         missing = dict(enumerate(samples))
         self._connection.send(samples)
@@ -153,7 +154,7 @@ class RewardProcess:
             vars(missing.pop(position)).update(fields)
 
     def _receive(self, seconds: float, late: str) -> Any:
-        """Raises RewardError: nothing came, or the process is gone."""
+        """Return the next message. Raise RewardError if the process has exited, or with the text `late` on a timeout."""
         try:
             if self._connection.poll(seconds):
                 return self._connection.recv()
@@ -163,7 +164,7 @@ class RewardProcess:
         raise RewardError(f"{self.name}: {late}")
 
     def close(self) -> None:
-        """End the process and what it has started. Idempotent."""
+        """Kill the process and its children. The call is idempotent."""
         if self._process.returncode is None:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()
@@ -171,7 +172,7 @@ class RewardProcess:
 
 
 def serve(descriptor: int) -> None:
-    """The process: loads the function, then rewards what comes until nobody is left who asks."""
+    """Run the reward process: load the function, then handle batches until the driver disconnects."""
     end_with_parent()
     connection = Connection(descriptor)
     args = connection.recv()
@@ -181,7 +182,7 @@ def serve(descriptor: int) -> None:
         connection.send(str(error))
         return
     connection.send(None)
-    loop = asyncio.new_event_loop()  # one for all: the clients and semaphores that a function keeps belong to it
+    loop = asyncio.new_event_loop()  # Reused, because the function's clients and semaphores are bound to it.
     while True:
         try:
             samples = connection.recv()
@@ -189,12 +190,12 @@ def serve(descriptor: int) -> None:
             break
         try:
             _reward_all(function, args, samples, loop, connection)
-        except BaseException as error:  # one that exits has failed, too
+        except BaseException as error:  # SystemExit is a failure too.
             text = str(error) if isinstance(error, RewardError) else f": {type(error).__name__}: {error}"
             connection.send("\n".join([text, *traceback.format_exception(error)]))
             break
     sys.stdout.flush()
-    os._exit(0)  # threads of the function's may be stuck
+    os._exit(0)  # Do not wait for threads that the function started.
 
 
 def _reward_all(
@@ -204,7 +205,7 @@ def _reward_all(
     loop: asyncio.AbstractEventLoop,
     connection: Connection,
 ) -> None:
-    """Sends (position, fields) of each sample as its reward arrives. Raises RewardError for the first that fails."""
+    """Send (position, fields) for each sample as its reward arrives. Raise RewardError at the first failure."""
 
     def take(position: int, value: Any) -> None:
         samples[position].reward = _number(value, args, samples[position])
@@ -235,7 +236,7 @@ def _reward_all(
 
 
 def _number(value: Any, args: argparse.Namespace, sample: Sample) -> float:
-    """Of what a function returned; a mapping's other keys go to `sample.metadata["reward"]`. Raises RewardError."""
+    """Extract a finite reward from a return value. A mapping is also stored in `sample.metadata["reward"]`."""
     if isinstance(value, Mapping):
         if args.reward_key not in value:
             keys = ", ".join(map(str, value))

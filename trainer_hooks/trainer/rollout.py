@@ -1,4 +1,4 @@
-"""Prompts to rewarded samples, samples to the batches of the optimizer steps."""
+"""Turn prompts into rewarded samples, and samples into the batches of the optimizer steps."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from trainer_hooks.training.losses import loss_weights
 
 Batch = dict[str, Any]
 
-#: rollout_id under which evaluation draws its (greedy, so unused) noise
+#: The rollout id used for evaluation, which decodes greedily.
 _EVAL = -1
 _STATUS = {
     "stop": Sample.Status.COMPLETED,
@@ -33,15 +33,18 @@ _STATUS = {
     "abort": Sample.Status.ABORTED,
     "error": Sample.Status.FAILED,
 }
-#: What the value loss reads; the rest of a batch stays out of the critic's shards.
-_OF_CRITIC = ("tokens", "response_lengths", "loss_masks", "sample_indices", "values", "returns")
+#: The columns that the value loss needs. Only these are sent to the critic.
+_CRITIC_COLUMNS = ("tokens", "response_lengths", "loss_masks", "sample_indices", "values", "returns")
 
 
 def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequence[Sample]) -> None:
-    """Fill in responses and rewards of `samples`.
+    """Fill in the responses and rewards of `samples`.
 
-    A prompt that is longer than the context is not generated: it becomes an empty, truncated sample of reward 0,
-    which the metrics count. Raises GenerationFailed if too many samples failed; RewardError.
+    A prompt longer than the context becomes an empty, truncated sample with reward 0.
+
+    Raises:
+        GenerationFailed: More than `--max-failed-fraction` of the samples failed.
+        RewardError: The reward function failed.
     """
     args, greedy = job.args, rollout_id == _EVAL
     params = SamplingParams(
@@ -74,7 +77,7 @@ def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequenc
 
 
 def evaluate(job: Job, generation: Generation, samples: Sequence[Sample]) -> dict[str, float]:
-    """Mean greedy reward of held-out prompts."""
+    """Decode held-out prompts greedily, and return the `eval/` metrics."""
     generate(job, generation, _EVAL, samples)
     return {"eval/reward": sum(s.reward for s in samples) / len(samples), "eval/samples": float(len(samples))}
 
@@ -88,7 +91,7 @@ def _fill(sample: Sample, output: GenerationOutput, tokenizer: Any) -> None:
     sample.weight_versions = [list(span) for span in output.weight_versions]
     sample.loss_mask = [1] * len(output.output_ids)
     sample.status = _STATUS[output.finish_reason]
-    if sample.status == Sample.Status.FAILED:  # within --max-failed-fraction: nothing to learn from
+    if sample.status == Sample.Status.FAILED:  # A tolerated failure is masked out of the loss.
         sample.reward, sample.loss_mask = 0.0, [0] * sample.response_length
 
 
@@ -96,10 +99,10 @@ def _fill(sample: Sample, output: GenerationOutput, tokenizer: Any) -> None:
 
 
 def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sample]) -> Batch:
-    """One column a field; samples of one prompt become contiguous. `rewards` are group-relative for GRPO.
+    """Convert samples to a batch of columns, ordered by prompt group. For GRPO, `rewards` are group-relative.
 
-    Samples marked `remove_sample` count in the metrics only: neither in the loss nor in their group's mean. Attributes of a
-    user's own become columns of the same name.
+    Samples with `remove_sample` count in the metrics, but not in the loss or their group's baseline. Custom sample
+    attributes become columns of the same name.
     """
     samples = sorted(samples, key=lambda sample: sample.group_index)
     data: Batch = {
@@ -130,7 +133,7 @@ def _loss_mask(sample: Sample) -> list[int]:
 
 
 def _routed_experts(args: argparse.Namespace, sample: Sample) -> np.ndarray:
-    """int32 [tokens - 1, layers, k], -1 where the rollout said nothing: there the routers choose. Raises ValueError."""
+    """Decode the recorded MoE routing as int32 [tokens - 1, layers, top_k]. Without a recording, all entries are -1."""
     shape = (max(0, len(sample.tokens) - 1), args.num_layers, args.moe_router_topk)
     if sample.rollout_routed_experts is None:
         return np.full(shape, -1, np.int32)
@@ -148,13 +151,13 @@ def _shaped_rewards(args: argparse.Namespace, samples: Sequence[Sample]) -> list
     if args.advantage_estimator not in ("grpo", "reinforce_plus_plus_baseline"):
         return raw
     std = args.advantage_estimator == "grpo" and not args.disable_grpo_std_normalization
-    # a sample that was removed, or that an engine's error ended, says nothing about its prompt: a group of its own
+    # A removed or failed sample gets its own group, so that it does not shift the baseline of its prompt.
     groups = [object() if s.remove_sample or s.status == Sample.Status.FAILED else s.group_index for s in samples]
     return grpo_rewards(raw, [s.index for s in samples], groups, std_normalization=std).tolist()
 
 
 def rollout_metrics(data: Batch) -> dict[str, float]:
-    """Counts of the batch for the log: rewards, groups without signal, truncated and empty responses."""
+    """Return the `rollout/` metrics of a batch."""
     groups: dict[int, list[float]] = {}
     for group, reward in zip(data["group_indices"], data["raw_reward"], strict=True):
         groups.setdefault(group, []).append(reward)
@@ -169,9 +172,15 @@ def rollout_metrics(data: Batch) -> dict[str, float]:
 
 
 def freeze(args: argparse.Namespace, groups: Mapping[str, ModelGroup], data: Batch) -> tuple[Batch, dict[str, float]]:
-    """Old and reference logprobs, values, advantages and returns: once a rollout, so that no later step recomputes them.
+    """Compute the old and reference logprobs, values, advantages and returns, once per rollout.
 
-    groups: the cells by role. Also returns metrics.
+    Args:
+        args: The trainer's options.
+        groups: The trainer cells by role.
+        data: The batch of the whole rollout.
+
+    Returns:
+        The batch with the new columns, and metrics.
     """
     actor, critic = groups["actor"], groups.get("critic")
     with Threads(1) as pool:
@@ -182,11 +191,11 @@ def freeze(args: argparse.Namespace, groups: Mapping[str, ModelGroup], data: Bat
 
 
 def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> Batch:
-    """The policy's, of the samples of all steps but the first, which computes its own; and the reference's."""
+    """Add the old and reference logprobs. Without `--kl-coef`, the first step gets its old ones from its own forward."""
     size = len(data["tokens"])
 
     def logprobs(rows: Sequence[int], *, reference: bool = False) -> list[list[float] | None]:
-        """Of these rows, None for the others."""
+        """Return the logprobs of `rows`, with None for all other rows."""
         names = ["tokens", "response_lengths"]
         if "rollout_routed_experts" in data and not reference:
             names.append("rollout_routed_experts")
@@ -204,7 +213,7 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
 
 
 def optimizer_steps(args: argparse.Namespace, data: Batch) -> Iterator[Batch]:
-    """The batch of each optimizer step of a rollout."""
+    """Yield the batch of each optimizer step of a rollout."""
     for rows in plan_steps(args, data):
         step = {name: [column[row] for row in rows] for name, column in data.items()}
         if None in step.get("log_probs", ()):
@@ -213,12 +222,12 @@ def optimizer_steps(args: argparse.Namespace, data: Batch) -> Iterator[Batch]:
 
 
 def value_batch(data: Batch) -> Batch:
-    """The critic's part of a step. The value loss is the mean over the step's tokens, however the policy's is taken."""
-    return as_step({name: data[name] for name in _OF_CRITIC}, per_token=True)
+    """Return the critic's batch for a step. The value loss is always a per-token mean."""
+    return as_step({name: data[name] for name in _CRITIC_COLUMNS}, per_token=True)
 
 
 def as_step(data: Batch, *, per_token: bool) -> Batch:
-    """All of `data` as one optimizer step, with the per-token weights that normalise its loss globally."""
+    """Mark `data` as one optimizer step, and add the per-token weights that normalize its loss globally."""
     counts = normalisation(data)
     weights = loss_weights(
         data["loss_masks"],

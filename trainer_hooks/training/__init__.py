@@ -1,1 +1,1 @@
-"""Pure tensor functions of a training step (losses, advantages, logprobs) and the step itself."""
+"""The training step of the built-in trainer: micro-batches, logprobs, advantages, losses and the optimizer."""

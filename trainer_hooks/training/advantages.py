@@ -1,9 +1,8 @@
-"""Rewards to advantages and returns: GRPO, REINFORCE++, GAE, and whitening over the whole batch.
+"""Advantage estimators (GRPO, REINFORCE++, GAE) and whitening. They run on the driver's CPU, once per rollout.
 
-Pure, on the driver's CPU, once a rollout. Lists have one entry per sample (row of the batch); per-token entries are
-response columns [R] in token positions. A sample is one segment of a rollout: several samples may share a rollout id, and a
-rollout counts once in its group. Tokens whose loss mask is 0 (tool output) are skipped as if they were not there: credit
-passes over them undiscounted.
+Lists have one entry per sample, and per-token tensors have the response length R. Several samples may be segments of
+one rollout, which counts once in its group. Tokens with loss mask 0, such as tool output, are skipped without
+discounting.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from trainer_hooks.training.losses import approx_kl
 
 ADVANTAGE_ESTIMATORS = ("grpo", "reinforce_plus_plus", "reinforce_plus_plus_baseline", "ppo")
 
-# --- rewards of a group ----------------------------------------------------------------------------------------------
+# -- group-relative rewards --------------------------------------------------------------------------------------------
 
 
 def grpo_rewards(
@@ -33,21 +32,27 @@ def grpo_rewards(
     std_normalization: bool = True,
     eps: float = 1e-6,
 ) -> Tensor:
-    """Group-relative reward of each sample (Shao et al. 2024, DeepSeekMath): float64 [samples].
+    """Compute group-relative rewards, (reward - mean) / (std + eps), as in DeepSeekMath (Shao et al. 2024).
 
-    (reward - mean) / (std + eps), mean and unbiased std over the rollouts of the group; without std_normalization
-    (`--disable-grpo-std-normalization`, Dr. GRPO) the mean is only subtracted. Segments of one rollout may have rewards of
-    their own: each keeps its own, and the rollout counts once, by their mean. A group of one rollout and a group of equal
-    ones give exact zeros.
+    Args:
+        rewards: One reward per sample.
+        rollout_ids: The rollout of each sample. A rollout enters the group statistics once, with the mean of its
+            segments.
+        groups: The prompt group of each sample.
+        std_normalization: Divide by the unbiased standard deviation. False gives Dr. GRPO.
+        eps: Added to the standard deviation.
+
+    Returns:
+        float64 [samples]. A group with one rollout or with equal rewards gets exact zeros.
     """
     segments: dict[Hashable, dict[Hashable, list[float]]] = {}  # group → rollout → rewards
     for reward, rollout, group in zip(rewards, rollout_ids, groups, strict=True):
         segments.setdefault(group, {}).setdefault(rollout, []).append(float(reward))
     means, divisors = {}, {}
     for group, rollouts in segments.items():
-        x = torch.tensor([mean(own) for own in rollouts.values()], dtype=torch.float64)  # exact where they are equal
+        x = torch.tensor([mean(own) for own in rollouts.values()], dtype=torch.float64)  # Exact for equal rewards.
         means[group] = float(x.mean())
-        if bool((x == x[0]).all()):  # also a group of one: no std, and no rounding residue to blow up by 1 / eps
+        if bool((x == x[0]).all()):  # Avoid amplifying rounding errors by 1 / eps. This covers groups of one.
             divisors[group] = math.inf
         else:
             divisors[group] = float(x.std()) + eps if std_normalization else 1.0
@@ -61,8 +66,7 @@ def grpo_rewards(
 def token_rewards(
     rewards: Sequence[float], loss_masks: Sequence[Tensor], penalties: Sequence[Tensor] | None = None
 ) -> list[Tensor]:
-    """Per-token rewards [R]: the sample's reward at its last token that counts, minus the penalty of each that counts. A
-    sample without one gets zeros."""
+    """Return per-token rewards [R]: each sample's reward at its last unmasked token, minus the unmasked penalties."""
     found = []
     for i, mask in enumerate(loss_masks):
         counts = mask != 0
@@ -81,11 +85,17 @@ def gae(
     gamma: float = 1.0,
     lambd: float = 1.0,
 ) -> tuple[list[Tensor], list[Tensor]]:
-    """Generalised advantage estimation (Schulman et al. 2016, eq. 16) over the whole response of each sample.
+    """Compute generalized advantage estimation (GAE; Schulman et al. 2016, eq. 16), without gradients.
 
-    rewards, values, loss_masks: [R] each; values[t] = V(state before token t); nothing follows the last token (V = 0).
-    Returns (advantages, returns), returns = advantages + values. Tokens whose mask is 0 are skipped: the token before
-    such a stretch sees the value after it. There the advantage is 0 and the return is the value itself. No gradient.
+    Args:
+        rewards: Per-token rewards, [R] per sample.
+        values: The value of the state before each token, [R] per sample. The value after the last token is 0.
+        loss_masks: [R] per sample. Masked tokens are skipped and get advantage 0.
+        gamma: The discount per token.
+        lambd: The GAE lambda.
+
+    Returns:
+        (advantages, returns), [R] per sample, where returns = advantages + values.
     """
     if not len(values):
         return [], []
@@ -108,12 +118,19 @@ def compute_advantages(
     penalties: Sequence[Tensor] | None,
     values: Sequence[Tensor],
 ) -> tuple[list[Tensor], list[Tensor]]:
-    """(advantages, returns) of each sample, [R] each, by `--advantage-estimator`.
+    """Return (advantages, returns), [R] per sample, for `--advantage-estimator`.
 
-    rewards: per sample; for grpo and reinforce_plus_plus_baseline the group-relative ones (`grpo_rewards`, the latter
-    without std). penalties: [R] each, --kl-coef · KL to the reference. grpo: the reward at every token (its KL belongs into
-    the loss). reinforce_plus_plus (Hu 2025): discounted returns of reward and penalty; …_baseline: the reward minus the
-    token's own penalty. ppo: `gae`, needs values.
+    - grpo: the reward at every token. Its KL term belongs in the loss.
+    - reinforce_plus_plus (Hu 2025): the discounted return of the reward and the penalties.
+    - reinforce_plus_plus_baseline: the reward minus the token's penalty.
+    - ppo: `gae`.
+
+    Args:
+        args: The trainer's options.
+        rewards: One per sample. For grpo and reinforce_plus_plus_baseline they come from `grpo_rewards`.
+        loss_masks: [R] per sample.
+        penalties: `--kl-coef` times the KL to the reference, [R] per sample.
+        values: The critic's values, [R] per sample. Only ppo uses them.
     """
     if args.advantage_estimator == "grpo":
         advantages = [torch.full(m.shape, float(r)) for m, r in zip(loss_masks, rewards, strict=True)]
@@ -132,10 +149,7 @@ def compute_advantages(
 
 
 def whiten(xs: Sequence[Tensor], loss_masks: Sequence[Tensor], eps: float = 1e-8) -> list[Tensor]:
-    """(x - mean) / sqrt(var + eps) over all tokens of the batch whose mask is not 0; zeros where it is.
-
-    Variance unbiased; a batch of one token gives 0.
-    """
+    """Normalize to zero mean and unit (unbiased) variance over all unmasked tokens. Masked tokens become 0."""
     counted = torch.cat([torch.zeros(0), *(x[m != 0] for x, m in zip(xs, loss_masks, strict=True))]).double()
     mean = counted.mean()
     scale = (counted.var() + eps).rsqrt() if len(counted) > 1 else 0.0
@@ -143,7 +157,7 @@ def whiten(xs: Sequence[Tensor], loss_masks: Sequence[Tensor], eps: float = 1e-8
 
 
 def explained_variance(values: Tensor, returns: Tensor) -> float | None:
-    """1 - Var(return - value) / Var(return) of all tokens that count; None if the returns do not vary."""
+    """Return 1 - Var(returns - values) / Var(returns), or None if the returns are constant."""
     if not len(returns) or returns.var(correction=0) <= 1e-12 * returns.square().mean():
         return None
     return 1 - float((returns - values).var(correction=0) / returns.var(correction=0))
@@ -152,13 +166,16 @@ def explained_variance(values: Tensor, returns: Tensor) -> float | None:
 def freeze_columns(
     args: argparse.Namespace, data: Mapping[str, Any], values: Sequence[Any] | None = None
 ) -> tuple[dict[str, list[Any]], dict[str, float]]:
-    """What all steps of a rollout share: its column advantages, a float32 array [R] a sample, and metrics.
+    """Compute the columns that stay fixed during all optimizer steps of a rollout.
 
-    data: `rewards`, `loss_masks`, and with --kl-coef `log_probs` and `ref_log_probs`, of all samples of the rollout, on
-    whichever cells they will be. values: a critic's, [R] of each sample; they and the returns become columns, too.
+    Args:
+        args: The trainer's options.
+        data: The whole rollout's `rewards` and `loss_masks`, and with `--kl-coef` its `log_probs` and `ref_log_probs`.
+        values: The critic's values, [R] per sample.
 
-    Metrics of a critic: explained_variance (of the returns by the values; absent where returns do not vary), value_mean,
-    return_mean.
+    Returns:
+        (columns, metrics). The column `advantages` has a float32 array [R] per sample. A critic adds the columns
+            `values` and `returns` and the metrics `value_mean`, `return_mean` and, if defined, `explained_variance`.
     """
     masks = [torch.as_tensor(m, dtype=torch.float32) for m in data["loss_masks"]]
     old = None if values is None else [torch.tensor(v, dtype=torch.float32) for v in values]

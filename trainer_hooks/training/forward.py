@@ -1,7 +1,6 @@
-"""Micro-batches of one cell through megatron-core's schedule, and what their output is trained on.
+"""Run a cell's micro-batches through megatron-core's pipeline schedule.
 
-The model ends where a response token is predicted: its output layer gets the hidden states of those N positions alone,
-packed or padded, whatever the prompts' lengths. A column of the batch is laid out as they are, [N].
+The output layer runs only on the N positions that predict a response token, so prompts cost no logits.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from trainer_hooks.training.objectives import OBJECTIVES
 def _run_schedule(
     model: torch.nn.Module, batches: Sequence[MicroBatch], use: Callable[[MicroBatch, torch.Tensor], Any], train: bool
 ) -> list[Any]:
-    """What `use` made of each micro-batch (the metrics alone, where it gives a loss), on the last pipeline stage."""
+    """Run the schedule. The last pipeline stage returns the result of `use` per micro-batch (in training, its metrics)."""
 
     def step(iterator: Any, model: torch.nn.Module) -> tuple[Any, Callable[..., Any]]:
         def result(output: Any, non_loss_data: bool = False) -> Any:
             if not train:
                 return output
             loss, metrics = output
-            # the schedule in its per-token mode scales nothing; the count it asks for is not used
+            # In per-token mode the schedule does not scale the loss, and we do not use the token count.
             return loss, torch.zeros((), dtype=torch.int, device=loss.device), metrics
 
         return next(iterator).run(model, use), result
@@ -49,9 +48,15 @@ def _run_schedule(
 
 
 def forward_backward(model: torch.nn.Module, batches: Sequence[MicroBatch], objective: str) -> dict[str, float]:
-    """Forward and backward of all micro-batches; gradients end up summed over the cell's ranks.
+    """Run forward and backward on all micro-batches, and sum the gradients across the cell's ranks.
 
-    objective: one of OBJECTIVES. Returns the additive metrics of the whole cell, equal on all of its ranks.
+    Args:
+        model: This rank's model.
+        batches: This rank's micro-batches.
+        objective: A key of `OBJECTIVES`.
+
+    Returns:
+        The cell's additive metrics, identical on all of its ranks.
     """
     results, groups = _run_schedule(model, batches, OBJECTIVES[objective], train=True), batches[0].groups
     names: list[list[str]] = [sorted(results[0]) if results else []]
@@ -64,28 +69,32 @@ def forward_backward(model: torch.nn.Module, batches: Sequence[MicroBatch], obje
     dist.all_reduce(values, group=groups.dp_cp)
     if groups.pp.size() > 1:
         dist.broadcast(values, src=last, group=groups.pp)
-    return dict(zip(names[0], values.tolist(), strict=True)) | _overruled(model, batches)
+    return dict(zip(names[0], values.tolist(), strict=True)) | _routing_mismatch(model, batches)
 
 
-def _overruled(model: torch.nn.Module, batches: Sequence[MicroBatch]) -> dict[str, float]:
-    """Additive metric of the whole cell: share of the routers' choices, weighted as the loss, that a replay changed."""
+def _routing_mismatch(model: torch.nn.Module, batches: Sequence[MicroBatch]) -> dict[str, float]:
+    """Return the routing mismatch: the loss-weighted fraction of router decisions that routing replay changed."""
     replays = [batch.replay for batch in batches if batch.replay is not None]
     if not replays:
         return {}
     spec, groups = batches[0].spec, batches[0].groups
     routers = sum(isinstance(module, Router) for module in model.modules())
-    found = torch.stack([sum(replay.overruled for replay in replays), torch.tensor(routers, device=device())]).double()
+    found = torch.stack([sum(replay.mismatch for replay in replays), torch.tensor(routers, device=device())]).double()
     dist.all_reduce(found, group=groups.mp)
     dist.all_reduce(found[:1], group=groups.dp_cp)
-    overruled, routers = found.tolist()  # both of each tensor-parallel rank, which has a part of the tokens, or all
-    return {"train_rollout_routing_diff": overruled / routers * (spec.tp if spec.sequence_parallel else 1)}
+    # Both are sums over TP ranks, which see the same tokens unless sequence parallel.
+    mismatch, routers = found.tolist()
+    return {"train_rollout_routing_diff": mismatch / routers * (spec.tp if spec.sequence_parallel else 1)}
 
 
 @torch.no_grad()
 def forward_only(
     model: torch.nn.Module, batches: Sequence[MicroBatch], read: Callable[[MicroBatch, torch.Tensor], torch.Tensor]
 ) -> list[torch.Tensor]:
-    """What `read` makes of the response tokens [N], for every sample of the cell, in row order, on the CPU of every rank."""
+    """Run a forward pass, and return one CPU tensor [R] per sample of the cell, in row order, on every rank.
+
+    `read` maps a micro-batch and its model output to one value per response token, [N].
+    """
     groups, was_training = batches[0].groups, model.training
     model.eval()
     results = _run_schedule(model, batches, lambda b, out: b.responses(read(b, out)), train=False)

@@ -29,16 +29,23 @@ COLUMNS = ("weights", "advantages", "log_probs", "ref_log_probs", "rollout_log_p
 
 
 class MicroBatch:
-    """One micro-batch on this rank's device, and the N positions of its context-parallel part that predict a response
-    token.
+    """One micro-batch on this rank's device. N is the number of response tokens that this CP rank predicts.
 
-    groups: the cell's process groups. input_ids, position_ids: [1, T/CP], or [B, S] where padded; packing is None then.
-    positions: [N], in the flat part. targets: [N], the tokens predicted there. columns: [N] each, float32. rows,
-    response_lengths: of its sequences, on all context-parallel ranks; own: [N], which of their response tokens these are.
+    Attributes:
+        groups: The cell's process groups.
+        input_ids: [1, T / CP] if packed, or [B, S] if padded. `position_ids` has the same shape.
+        packing: megatron-core's `PackedSeqParams`, or None if padded.
+        positions: [N], the predictor positions in the flattened input.
+        targets: [N], the tokens predicted there.
+        columns: The loss inputs, each float32 [N].
+        rows: The shard row of each sequence. `response_lengths` has the same order.
+        own: [N], the indices of this rank's tokens in the concatenated responses.
     """
 
     def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
-        """pack: some rows of `shard`, whose COLUMNS are tensors; both on the CPU. layers: of the model."""
+        """Build this rank's part of `pack`. The `COLUMNS` of `shard` are CPU tensors, and `layers` is the model's
+        depth.
+        """
         self.spec = spec
         self.groups = groups
         self.vocabulary_group = groups.tp if spec.tp > 1 else None
@@ -47,7 +54,7 @@ class MicroBatch:
         where, cp_rank = device(), groups.cp.rank()
         whole = torch.arange(pack.total_length)[None]
         held = pack.local(whole, spec.cp, cp_rank)[0]
-        place = torch.full((pack.total_length,), -1)  # in this rank's part
+        place = torch.full((pack.total_length,), -1)  # Maps a position in the pack to one on this rank.
         place[held] = torch.arange(len(held))
         predictors = torch.cat([held[:0], *pack.unpack_response(whole, shard["response_lengths"])])
         own = (place[predictors] >= 0).nonzero()[:, 0]
@@ -72,12 +79,12 @@ class MicroBatch:
         return self.columns[name]
 
     def run(self, model: torch.nn.Module, use: Callable[[MicroBatch, torch.Tensor], Any]) -> Any:
-        """On the last pipeline stage: what `use` makes of the output layer's [N, …]; before it, the hidden states."""
+        """Run the model. The last pipeline stage returns `use(self, output [N, ...])`, and others return hidden states."""
 
         def process(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> Any:
             sharded, output_layer.sequence_parallel = output_layer.sequence_parallel, False
             try:
-                if sharded:  # the output layer's backward sums over the ranks, so here the gradient is only cut
+                if sharded:  # The output layer's backward already all-reduces, so the gradient is only split here.
                     hidden_states = gather_from_sequence_parallel_region(
                         hidden_states, tensor_parallel_output_grad=False
                     )
@@ -95,7 +102,7 @@ class MicroBatch:
         return forward() if self.replay is None else self.replay.run(model, forward)
 
     def responses(self, values: torch.Tensor) -> list[tuple[int, torch.Tensor]]:
-        """(row, [R]) of each sequence, on the CPU, from this rank's [N]. Collective over the context-parallel group."""
+        """Gather `values` [N] across the CP group, and return (row, CPU tensor [R]) for each sequence."""
         whole = values.new_zeros(sum(self.response_lengths), dtype=torch.promote_types(values.dtype, torch.float32))
         whole[self.own] = values.to(whole.dtype)
         if self.spec.cp > 1:
@@ -104,7 +111,7 @@ class MicroBatch:
 
 
 def micro_batches(shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> list[MicroBatch]:
-    """Schedule a shard's samples over the data-parallel ranks of the cell; those of this rank. layers: of the model."""
+    """Distribute a shard across the cell's data-parallel ranks, and return this rank's micro-batches."""
     tokens = [torch.as_tensor(t, dtype=torch.long) for t in shard["tokens"]]
     factor = sequence_length_factor(spec.tp, spec.cp, spec.sequence_parallel)
     multiple_of = spec.make_sequence_length_divisible_by or factor

@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 import torch
 
-from trainer_hooks.training.losses import policy_loss, token_logprobs_and_entropy, value_loss
+from trainer_hooks.training.logprobs import token_logprobs_and_entropy
+from trainer_hooks.training.losses import policy_loss, value_loss
 from trainer_hooks.training.microbatches import MicroBatch
 
 #: The loss of this rank's tokens, and additive metrics.
@@ -14,7 +15,7 @@ Result = tuple[torch.Tensor, dict[str, torch.Tensor]]
 
 
 def response_logprobs(batch: MicroBatch, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Logprobs [N] and entropy of the response tokens. Backward writes over the logits."""
+    """Return the logprobs and entropy of the response tokens, each [N]. The backward pass overwrites `logits`."""
     spec, group = batch.spec, batch.vocabulary_group
     return token_logprobs_and_entropy(
         logits, batch.targets, temperature=spec.temperature, group=group, invariant=spec.true_on_policy
@@ -22,8 +23,7 @@ def response_logprobs(batch: MicroBatch, logits: torch.Tensor) -> tuple[torch.Te
 
 
 def policy_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
-    """Clipped policy loss on the columns `weights`, `advantages` and what the options ask for. Without `log_probs` this is
-    the only step of its rollout: the old policy is the present one."""
+    """Compute the clipped policy loss. Without a `log_probs` column, the old policy is the current one."""
     logprobs, entropy = response_logprobs(batch, logits)
     return policy_loss(
         logprobs,
@@ -38,8 +38,7 @@ def policy_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
 
 
 def value_objective(batch: MicroBatch, output: torch.Tensor) -> Result:
-    """Clipped value loss on the columns `weights`, `returns` and `values` (old). The output at a response token's
-    predictor position is the value of the state before that token, so nothing is shifted here."""
+    """Compute the clipped value loss. The output at a predictor position is the value of the state before its token."""
     return value_loss(
         output.squeeze(-1),
         batch.column("values"),
@@ -50,7 +49,7 @@ def value_objective(batch: MicroBatch, output: torch.Tensor) -> Result:
 
 
 def supervised_objective(batch: MicroBatch, logits: torch.Tensor) -> Result:
-    """Cross entropy of the response tokens, weighted by `weights`. The rollout's temperature has no part in it."""
+    """Compute the weighted cross-entropy of the response tokens, at temperature 1."""
     logprobs, _ = token_logprobs_and_entropy(logits, batch.targets, group=batch.vocabulary_group)
     loss = -(batch.column("weights") * logprobs).sum()
     return loss, {"loss": loss.detach().clone()}

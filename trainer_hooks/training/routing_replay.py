@@ -18,11 +18,12 @@ Shard = Mapping[str, Any]
 
 
 class Replay:
-    """Rollout routing replay: the experts that the tokens of one micro-batch went through when they were generated.
+    """The recorded MoE routing of one micro-batch, for this rank's tokens in the order in which the layers see them.
 
-    Rows are this rank's tokens in the order in which its layers see them. experts: [tokens, layers, k], -1 where none are
-    known. weights: [tokens], in the loss, of the tokens that they predict. overruled: sum of the weights where a router
-    would have chosen others, over this rank's routers.
+    Attributes:
+        experts: [tokens, layers, top_k], with -1 where no routing was recorded.
+        weights: [tokens], the loss weight of the token that each position predicts.
+        mismatch: The total weight of the decisions in which this rank's routers would have selected other experts.
     """
 
     def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
@@ -33,17 +34,17 @@ class Replay:
             own = (pack.as_rows(own) if spec.qkv_format == "bshd" else own).transpose(0, 1).flatten(0, 1)
             return (own.chunk(spec.tp)[groups.tp.rank()] if spec.sequence_parallel else own).to(device())
 
-        chosen = experts[0].shape[-1] if len(experts) else 1
-        known = np.full((1, pack.total_length, layers, chosen), -1, np.int32)
+        top_k = experts[0].shape[-1] if len(experts) else 1
+        known = np.full((1, pack.total_length, layers, top_k), -1, np.int32)
         for row, start, length in pack.spans():
             known[0, start : start + length - 1] = experts[row]
         counted = pack.pack_response(shard["weights"]) if "weights" in shard else torch.zeros(1, pack.total_length)
         self.experts = seen(torch.from_numpy(known))
         self.weights = seen(counted)
-        self.overruled = torch.zeros((), device=device())
+        self.mismatch = torch.zeros((), device=device())
 
     def run(self, model: torch.nn.Module, forward: Callable[[], Any]) -> Any:
-        """`forward` of `model`, whose routers send the tokens where the rollout's sent them."""
+        """Call `forward` with the routers of `model` forced to use the recorded experts."""
         routers = [module for module in model.modules() if isinstance(module, Router)]
         try:
             for router in routers:
@@ -53,5 +54,5 @@ class Replay:
             for router in routers:
                 router.replayed = None
         for router in routers:
-            self.overruled += (router.overruled * self.weights).sum()
+            self.mismatch += (router.overruled * self.weights).sum()
         return result

@@ -1,12 +1,10 @@
-"""Batches as `MegatronGeneration.generate` takes and gives them: dicts of right-padded tensors, one row a sample.
+"""Convert between requests and the padded batches of `MegatronGeneration.generate`, with one row per sample.
 
-In: input_ids [B, S] (right-padded), input_lengths [B]; optional per-row stop_strings, stop_token_ids (one or several a
-row), seeds and sampling overrides (temperature, top_p, top_k, max_new_tokens). Out: output_ids and logprobs [B, S_out],
-generation_lengths, unpadded_sequence_lengths and truncated [B], weight_versions (spans, one list a row), finish_reasons
-and seeds. Every other column is carried.
-
-A row that was aborted goes on from what it has: `aborted_rows` makes the batch for that, with the columns partial_ids,
-partial_logprobs and partial_versions (lists, one a row).
+- Input: right-padded `input_ids` [B, S] and `input_lengths` [B]. Optional per-row columns are `stop_strings`,
+  `stop_token_ids`, `seeds`, `temperature`, `top_p`, `top_k` and `max_new_tokens`.
+- Output: `output_ids` and `logprobs` [B, S_out]; `generation_lengths`, `unpadded_sequence_lengths` and `truncated` [B];
+  and the lists `weight_versions`, `finish_reasons` and `seeds`. Other input columns are passed through.
+- The input columns `partial_ids`, `partial_logprobs` and `partial_versions` resume aborted rows. See `aborted_rows`.
 """
 
 from __future__ import annotations
@@ -28,9 +26,17 @@ _PER_ROW = ("stop_strings", "stop_token_ids", "seeds", *_OVERRIDES, *_PARTIAL)
 def requests_of(
     data: Mapping[str, Any], defaults: SamplingParams, *, prefix: str, pad_token_id: int, seeds: Sequence[int]
 ) -> list[GenerationRequest]:
-    """One request a row of `data`; `seeds` are used where the batch brings none.
+    """Build one request per row of a batch.
 
-    Raises ValueError for columns of other lengths, lengths beyond the width, and rows that are not right-padded.
+    Args:
+        data: The input batch.
+        defaults: Sampling parameters that the per-row columns override or, for stop conditions, extend.
+        prefix: Prefix of the request ids.
+        pad_token_id: The token that pads `input_ids`.
+        seeds: One seed per row, used if the batch has no `seeds` column.
+
+    Raises:
+        ValueError: Column sizes disagree, a length is out of range, or a row is not right-padded.
     """
     ids = torch.as_tensor(data["input_ids"])
     lengths = torch.as_tensor(data["input_lengths"])
@@ -44,7 +50,7 @@ def requests_of(
         if len(column) != rows:
             raise ValueError(f"column {name!r} has {len(column)} rows, input_ids has {rows}")
     requests = []
-    first_row: dict[tuple[int, ...], int] = {}  # of each prompt: its samples share a group
+    first_row: dict[tuple[int, ...], int] = {}  # Rows with the same prompt share a routing group.
     for i, (row, length) in enumerate(zip(ids.tolist(), lengths.tolist(), strict=True)):
         if not 0 < length <= width:
             raise ValueError(f"sample {i}: input_lengths is {length}, input_ids is {width} wide")
@@ -73,8 +79,10 @@ def requests_of(
 
 
 def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[list[int], dict[str, Any]]:
-    """The rows of `data` whose output was aborted, and the batch that finishes them: with the budget, the noise, the
-    logprobs and the version spans that they have."""
+    """Return the indices of the aborted rows, and an input batch that resumes them.
+
+    The rows keep their token budget, sampling seed, logprobs and weight versions.
+    """
     rows = [i for i, reason in enumerate(output["finish_reasons"]) if reason == "abort"]
     batch = take_rows(data, rows, of=len(data["input_lengths"]))
     ends = output["unpadded_sequence_lengths"].tolist()
@@ -93,7 +101,7 @@ def batch_of(
     *,
     pad_token_id: int,
 ) -> dict[str, Any]:
-    """The batch of `outputs`, each the end of its request, which is a row of `data`."""
+    """Build the output batch. `outputs`, `requests` and the rows of `data` are in the same order."""
     total = [len(o.prompt_ids) + len(o.output_ids) for o in outputs]
     width = max(total, default=0)
     ids = torch.full((len(outputs), width), pad_token_id, dtype=torch.long)

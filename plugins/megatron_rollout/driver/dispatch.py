@@ -1,7 +1,7 @@
-"""Which rollout cell runs which sample, and what becomes of the samples of a cell that dies.
+"""Route requests to rollout cells (load balancing), and reassign the requests of a cell that fails.
 
-A router decides. It is pure and single-threaded, and knows all requests that are not finished: each is in one place,
-held back or in flight on one cell. The `Dispatcher` drives it with one thread a cell.
+A router is single-threaded bookkeeping without I/O: each unfinished request is either queued or in flight on exactly
+one cell. The `Dispatcher` drives a router, with one thread per cell.
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ logger = logging.getLogger(__name__)
 
 #: How many prompts are remembered for affinity.
 _REMEMBERED_GROUPS = 8192
-#: Seconds in which a leader answers `collect` if it has nothing, and after which a silent one is dead.
+#: The long-poll interval of `collect`, and the silence after which a leader counts as dead, in seconds.
 _POLL_S, _SILENT_S = 2.0, 60.0
 
 
 class Router:
-    """Least outstanding tokens, with affinity for samples of one prompt.
+    """Route each request to the cell with the fewest outstanding tokens, with prefix cache affinity.
 
-    A request goes to the cell with the fewest outstanding tokens (`GenerationRequest.cost`, summed over what is in flight
-    there; ties to the lowest index). Samples that share `request.group` follow the first of them, whose prompt is in that
-    cell's prefix cache, as long as that cell is at most `max_imbalance_tokens` ahead of the least loaded.
+    The load of a cell is the sum of `GenerationRequest.cost` over its requests. Ties go to the lowest index. Requests
+    with the same `group` prefer the cell that already has their prompt. `up` holds the cells that accept requests.
 
-    max_in_flight: requests a cell is given at once (None: all of them); the rest waits here, so that a slow cell takes
-    less of a batch and not just longer. max_deaths: after so many cells went down under a request it is lost, since it
-    may well be the cause. `up`: the cells that may be given requests, all of them at first.
+    Args:
+        cells: The cell indices. All of them start as up.
+        max_imbalance_tokens: Affinity is ignored once a cell is this far ahead of the least loaded one.
+        max_in_flight: Maximum requests per cell, or None. The rest stay queued, so a slow cell gets less of a batch.
+        max_deaths: A request fails after this many cells died while running it, because it may be the cause.
     """
 
     def __init__(
@@ -46,10 +47,10 @@ class Router:
         max_deaths: int = 5,
     ) -> None:
         self.up = set(cells)
-        self.tokens = dict.fromkeys(self.up, 0)  # outstanding, of each cell
-        self._flying: dict[int, dict[str, GenerationRequest]] = {cell: {} for cell in self.up}
-        self._held: deque[GenerationRequest] = deque()
-        self._where: dict[str, int | None] = {}  # of every request: its cell, None if it is held back
+        self.tokens = dict.fromkeys(self.up, 0)  # Outstanding tokens per cell.
+        self._in_flight: dict[int, dict[str, GenerationRequest]] = {cell: {} for cell in self.up}
+        self._queued: deque[GenerationRequest] = deque()
+        self._where: dict[str, int | None] = {}  # The cell of each request, or None while it is queued.
         self._deaths: dict[str, list[int]] = {}
         self._groups: OrderedDict[str, int] = OrderedDict()
         self._max_imbalance = max_imbalance_tokens
@@ -57,53 +58,50 @@ class Router:
         self._max_deaths = max_deaths
 
     def submit(self, *requests: GenerationRequest) -> None:
-        """Queue requests for `take`. Raises ValueError, and queues nothing, for an id that is queued or in flight
-        already."""
-        _refuse_known(requests, self._where)
+        """Queue requests for `take`. If an id is already in use, raise ValueError and queue nothing."""
+        _reject_duplicates(requests, self._where)
         self._where.update((request.request_id, None) for request in requests)
-        self._held.extend(requests)
+        self._queued.extend(requests)
 
     def take(self) -> list[tuple[int, GenerationRequest]]:
-        """(cell, request) of everything that may be sent now, in order of submission; what went down with a cell comes
-        first."""
+        """Return the (cell, request) pairs that can be sent now: retries first, then in submission order."""
         taken = []
         least = [(self.tokens[cell], cell) for cell in self.up]
         heapq.heapify(least)
-        while self._held:
+        while self._queued:
             while least and not (self._open(least[0][1]) and least[0][0] == self.tokens[least[0][1]]):
-                heapq.heappop(least)  # full, or an entry that is out of date
+                heapq.heappop(least)  # The cell is full, or the heap entry is stale.
             if not least:
                 break
-            request = self._held.popleft()
+            request = self._queued.popleft()
             cell = self._with_its_group(request, least[0][1])
             self._where[request.request_id] = cell
-            self._flying[cell][request.request_id] = request
+            self._in_flight[cell][request.request_id] = request
             self.tokens[cell] += request.cost
             heapq.heappush(least, (self.tokens[cell], cell))
             taken.append((cell, request))
         return taken
 
     def complete(self, request_id: str, cell: int) -> bool:
-        """The request ended on `cell`. False if it is not in flight there (any more): the answer is to be ignored."""
-        if request_id not in self._flying[cell]:
+        """Mark a request as finished. Return False if it is not in flight on `cell`, so its output must be ignored."""
+        if request_id not in self._in_flight[cell]:
             return False
         self._forget(request_id)
         return True
 
     def withdraw(self, *request_ids: str) -> None:
-        """The caller does not want them any more."""
+        """Remove requests that the caller has canceled."""
         for name in request_ids:
             self._forget(name)
-        self._held = deque(request for request in self._held if request.request_id in self._where)
+        self._queued = deque(request for request in self._queued if request.request_id in self._where)
 
     def cell_up(self, cell: int) -> None:
         self.up.add(cell)
 
     def cell_down(self, cell: int) -> dict[str, str]:
-        """Nothing more to `cell`; what it had in flight goes back to the head of the queue. Returns {request id: why} of
-        what is lost instead."""
+        """Stop routing to `cell` and requeue its requests. Return {request id: error} for those out of retries."""
         self.up.discard(cell)
-        flying, self._flying[cell], self.tokens[cell] = self._flying[cell], {}, 0
+        flying, self._in_flight[cell], self.tokens[cell] = self._in_flight[cell], {}, 0
         lost = {}
         for name, request in reversed(flying.items()):
             self._where[name] = None
@@ -114,22 +112,22 @@ class Router:
                 lost[name] = f"request {name!r} was in flight when cells {cells} went down; it is not tried again"
                 self._forget(name)
             else:
-                self._held.appendleft(request)
+                self._queued.appendleft(request)
         return lost
 
     def give_up(self, cell: int) -> None:
-        """`cell` will not come back. Nothing waits for it here."""
+        """Do nothing, because this router never holds requests for a particular cell."""
 
     def cell_of(self, request_id: str) -> int | None:
-        """Where it is in flight."""
+        """Return the cell on which the request is in flight, or None."""
         return self._where.get(request_id)
 
     def in_flight(self, cell: int) -> list[str]:
-        return list(self._flying[cell])
+        return list(self._in_flight[cell])
 
     def _open(self, cell: int) -> bool:
-        """Whether it takes another request now."""
-        return cell in self.up and (self._max_in_flight is None or len(self._flying[cell]) < self._max_in_flight)
+        """Return whether `cell` can accept another request."""
+        return cell in self.up and (self._max_in_flight is None or len(self._in_flight[cell]) < self._max_in_flight)
 
     def _with_its_group(self, request: GenerationRequest, least: int) -> int:
         if request.group is None:
@@ -137,7 +135,7 @@ class Router:
         cell = self._groups.get(request.group, least)
         if not self._open(cell) or self.tokens[cell] - self.tokens[least] > self._max_imbalance:
             cell = least
-        # In order of use: the prompt asked for least recently is the first to be forgotten.
+        # Evict the least recently used group.
         self._groups[request.group] = cell
         self._groups.move_to_end(request.group)
         if len(self._groups) > _REMEMBERED_GROUPS:
@@ -146,64 +144,63 @@ class Router:
 
     def _forget(self, request_id: str) -> None:
         if (cell := self._where.pop(request_id, None)) is not None:
-            self.tokens[cell] -= self._flying[cell].pop(request_id).cost
+            self.tokens[cell] -= self._in_flight[cell].pop(request_id).cost
         self._deaths.pop(request_id, None)
 
 
 class StaticRouter:
-    """Fixed assignment for `--deterministic`: sample i of a batch belongs to configured cell i mod n, alive or not.
+    """The router for `--deterministic`: sample i of a batch belongs to cell i mod n, even while that cell is down.
 
-    Matrix products depend on the composition of an engine's batch, so a *share* (all of one batch's samples of one
-    cell) is only ever run as a whole: the caller admits everything that one `take()` hands out for a cell before that
-    cell's next engine step. When a cell goes down its whole share is held, samples that had finished included (the second
-    answer is ignored, it holds the same bits), until the same cell is up again. The methods are those of `Router`.
+    Matmul results depend on the composition of a batch, so a cell's *share* of a batch always runs as a whole. The
+    caller must admit everything from one `take()` before the cell's next engine step. If a cell fails, its whole share
+    runs again when the cell is back, and the duplicate outputs are ignored. The interface is that of `Router`.
     """
 
     def __init__(self, cells: Iterable[int]) -> None:
         self.up = set(cells)
         self._shares: dict[int, list[dict[str, GenerationRequest]]] = {cell: [] for cell in sorted(self.up)}
-        self._flying: dict[int, set[str]] = {cell: set() for cell in self.up}  # of a cell's first share, if that runs
-        self._wanted: set[str] = set()  # those that nobody has an answer to
+        self._in_flight: dict[int, set[str]] = {cell: set() for cell in self.up}  # Ids in each cell's running share.
+        self._wanted: set[str] = set()  # Ids that still need an output.
         self._given_up: set[int] = set()
 
     def submit(self, *requests: GenerationRequest) -> None:
         """Queue one batch; a request's position in the call decides its cell."""
-        _refuse_known(requests, {name for shares in self._shares.values() for share in shares for name in share})
+        _reject_duplicates(requests, {name for shares in self._shares.values() for share in shares for name in share})
         for offset, cell in enumerate(self._shares):
             if mine := {request.request_id: request for request in requests[offset :: len(self._shares)]}:
-                self._shares[self._host_of(cell)].append(mine)
+                self._shares[self._runner_of(cell)].append(mine)
                 self._wanted |= mine.keys()
 
     def take(self) -> list[tuple[int, GenerationRequest]]:
-        """All requests of the next share of every cell that is up and runs none."""
+        """Return the next share of every idle cell that is up."""
         taken = []
         for cell in self.up:
-            if self._shares[cell] and not self._flying[cell]:
+            if self._shares[cell] and not self._in_flight[cell]:
                 share = self._shares[cell][0]
-                self._flying[cell] = set(share)
+                self._in_flight[cell] = set(share)
                 taken += [(cell, request) for request in share.values()]
         return taken
 
     def complete(self, request_id: str, cell: int) -> bool:
-        if request_id not in self._flying[cell]:
+        if request_id not in self._in_flight[cell]:
             return False
         first = request_id in self._wanted
         self.withdraw(request_id)
         return first
 
     def withdraw(self, *request_ids: str) -> None:
-        """A held share keeps the samples, so that its composition stays; their answers are ignored."""
+        """Ignore the outputs of these requests. They stay in their share, to preserve its composition."""
         self._wanted.difference_update(request_ids)
         for cell, shares in self._shares.items():
-            self._flying[cell].difference_update(request_ids)
-            running = shares[:1] if self._flying[cell] else []
+            self._in_flight[cell].difference_update(request_ids)
+            running = shares[:1] if self._in_flight[cell] else []
             shares[:] = running + [share for share in shares[len(running) :] if not self._wanted.isdisjoint(share)]
 
     def cell_down(self, cell: int) -> dict[str, str]:
-        """Hold the share that runs on `cell`."""
+        """Requeue the share that is running on `cell`."""
         self.up.discard(cell)
-        self._flying[cell].clear()
-        self.withdraw()  # the share itself, if all of it was answered or is not wanted any more
+        self._in_flight[cell].clear()
+        self.withdraw()  # Drop the share if none of its outputs is still needed.
         return {}
 
     def cell_up(self, cell: int) -> None:
@@ -211,28 +208,27 @@ class StaticRouter:
         self._given_up.discard(cell)
 
     def give_up(self, cell: int) -> None:
-        """`cell` will not come back: its shares, now and later, go to the next index that was not given up, to run after
-        that cell's own. Raises RuntimeError if no cell is left."""
+        """Permanently reassign the shares of `cell` to the next remaining cell. Raise RuntimeError if there is none."""
         self.cell_down(cell)
         self._given_up.add(cell)
         while self._shares[cell]:
-            self._shares[self._host_of(cell)].append(self._shares[cell].pop(0))
+            self._shares[self._runner_of(cell)].append(self._shares[cell].pop(0))
 
     def cell_of(self, request_id: str) -> int | None:
-        return next((cell for cell, flying in self._flying.items() if request_id in flying), None)
+        return next((cell for cell, flying in self._in_flight.items() if request_id in flying), None)
 
     def in_flight(self, cell: int) -> list[str]:
-        return list(self._flying[cell])
+        return list(self._in_flight[cell])
 
-    def _host_of(self, cell: int) -> int:
-        """Who runs what belongs to `cell`."""
+    def _runner_of(self, cell: int) -> int:
+        """Return the cell that runs the shares of `cell`."""
         left = [other for other in self._shares if other not in self._given_up]
         if not left:
             raise RuntimeError(f"all rollout cells {list(self._shares)} were given up; nothing can be generated")
         return next((other for other in left if other >= cell), left[0])
 
 
-def _refuse_known(requests: Iterable[GenerationRequest], known: Container[str]) -> None:
+def _reject_duplicates(requests: Iterable[GenerationRequest], known: Container[str]) -> None:
     seen: set[str] = set()
     for request in requests:
         if request.request_id in known or request.request_id in seen:
@@ -240,7 +236,7 @@ def _refuse_known(requests: Iterable[GenerationRequest], known: Container[str]) 
         seen.add(request.request_id)
 
 
-# -- threads ----------------------------------------------------------------------------------------------------------
+# -- dispatcher --------------------------------------------------------------------------------------------------------
 
 
 class NoCells(RuntimeError):
@@ -249,17 +245,17 @@ class NoCells(RuntimeError):
 
 @dataclass
 class _Sample:
-    """Somebody waits for `output`. arrived: tokens of `request` since it was handed out."""
+    """An unfinished request, its future, and the token deltas received since it was last sent."""
 
     request: GenerationRequest
     output: Future[GenerationOutput] = field(default_factory=Future)
     arrived: list[TokenDelta] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.output.set_running_or_notify_cancel()  # it always gets its output: who waits cannot cancel it
+        self.output.set_running_or_notify_cancel()  # Prevent cancellation, so that `set_result` always succeeds.
 
     def keep(self) -> None:
-        """Let the request go on from what has arrived."""
+        """Fold the received tokens into the request, so that it resumes after them."""
         if self.arrived:
             self.request = replace(
                 self.request,
@@ -271,12 +267,15 @@ class _Sample:
 
 
 class Dispatcher:
-    """Runs requests on `cells` as `router` decides.
+    """Send requests to cells as a router decides, and collect their outputs.
 
-    on_cell_down(index, cause) is called once a death, from the thread that found it, after the cell's requests were handed
-    out again. may_recover: whether a cell may come back; if not, and no cell is left, everything outstanding fails.
-    keep_partial: what a cell dies of goes on elsewhere from the tokens that had arrived, instead of from its prompt (not
-    with a `StaticRouter`).
+    Args:
+        cells: The running cells.
+        router: The routing policy.
+        on_cell_down: Called with (index, cause) once per death, after the cell's requests have been reassigned. It runs
+            in the thread that detected the death.
+        may_recover: Returns whether a dead cell may come back. If not, losing the last cell fails all requests.
+        keep_partial: Resume reassigned requests from their last received token. Ignored with a `StaticRouter`.
     """
 
     def __init__(
@@ -303,8 +302,11 @@ class Dispatcher:
     # -- requests -------------------------------------------------------------------------------------------------
 
     def submit(self, requests: Sequence[GenerationRequest]) -> list[Future[GenerationOutput]]:
-        """Queue samples. Whatever happens, the future of each gets an output, from a thread whose callbacks must not block.
-        Raises NoCells."""
+        """Queue requests and return their futures, which always resolve to an output. Callbacks must not block.
+
+        Raises:
+            NoCells: No cell is up, and none may come back.
+        """
         samples = [_Sample(request) for request in requests]
         with self._lock:
             if not self.router.up and not self.may_recover():
@@ -315,17 +317,17 @@ class Dispatcher:
         return [sample.output for sample in samples]
 
     def pump(self) -> None:
-        """Send everything that the router hands out now."""
+        """Send all requests that the router can assign now."""
         with self._lock:
             by_cell: dict[int, list[GenerationRequest]] = {}
             for cell, request in self.router.take():
-                sample = self._samples.get(request.request_id)  # none: it was aborted, but is still part of its share
+                sample = self._samples.get(request.request_id)  # None if aborted but still part of a share.
                 by_cell.setdefault(cell, []).append(sample.request if sample else request)
             for cell, requests in by_cell.items():
                 self.cells[cell].submit(requests, stream=self._keep_partial)
 
     def abort(self, request_ids: Iterable[str]) -> None:
-        """End samples wherever they are. Those in flight come back as "abort"; those held here do so at once."""
+        """Abort requests. Queued ones resolve immediately, and running ones when their cell returns them."""
         by_cell: dict[int | None, list[str]] = {}
         with self._lock:
             for name in request_ids:
@@ -339,16 +341,17 @@ class Dispatcher:
                 cell.abort(names)
 
     def abort_all(self) -> None:
-        """End every sample, held or in flight."""
+        """Abort all queued and running requests."""
         self.abort(list(self._samples))
 
     def fail_all(self, reason: str) -> None:
+        """Resolve all unfinished requests with the error `reason`."""
         self._end(dict.fromkeys(list(self._samples), reason), "error")
 
     def _end(self, reasons: Mapping[str, str], finish_reason: str, cell: int | None = None) -> None:
-        """Samples {id: error} are what has come of them so far.
+        """Resolve the requests in {id: error} with their partial output.
 
-        Without the lock: those who are told may wait for one that another thread holds while it calls us.
+        Do not hold the lock here: a future's callback may need another lock whose holder is calling the dispatcher.
         """
         with self._lock:
             self.router.withdraw(*reasons)
@@ -359,41 +362,40 @@ class Dispatcher:
     # -- cells ----------------------------------------------------------------------------------------------------
 
     def attach(self, cell: RolloutCell) -> None:
-        """Take a (re)started cell in; it gets requests once `cell_up` is called."""
+        """Register a new or restarted cell. It gets requests after `cell_up`."""
         with self._lock:
             self.cells[cell.index] = cell
         threading.Thread(target=self._collect, args=(cell,), name=f"collect-{cell.index}", daemon=True).start()
 
     def cell_up(self, index: int) -> None:
-        """It holds the current weights and gets requests. Does nothing if it died meanwhile."""
+        """Start routing to a cell that has the current weights, unless it has died."""
         with self._lock:
             if index in self.cells:
                 self.router.cell_up(index)
         self.pump()
 
     def cell_down(self, index: int, cause: str) -> None:
-        """Nothing more to this cell; what it had in flight goes elsewhere."""
+        """Stop routing to a cell, and reassign its requests."""
         with self._lock:
             failed = self._take_down(index, cause)
         self._end(failed, "error", index)
         self.pump()
 
     def cell_died(self, cell: RolloutCell, cause: str) -> None:
-        """Its processes are gone: nothing more to it, and its late answers are not taken, until a replacement is
-        attached."""
+        """Remove a dead cell, reassign its requests, and ignore any late outputs from it."""
         with self._lock:
             if self.cells.get(cell.index) is not cell:
                 return
             failed = self._take_down(cell.index, cause)
             del self.cells[cell.index]
             if self.router.up and not self.may_recover():
-                self.router.give_up(cell.index)  # what is kept for it would wait for ever
+                self.router.give_up(cell.index)  # Otherwise its shares would wait forever.
         self._end(failed, "error", cell.index)
         self.pump()
         self.on_cell_down(cell.index, cause)
 
     def _take_down(self, index: int, cause: str) -> dict[str, str]:
-        """{request id: why} of what can go nowhere now. With the lock held."""
+        """Mark a cell as down, and return {id: error} for requests that cannot be retried. Requires the lock."""
         if index not in self.router.up:
             return {}
         logger.warning("rollout cell %d is down: %s", index, cause)
@@ -403,14 +405,14 @@ class Dispatcher:
             self._samples[name].keep()
         lost = self.router.cell_down(index)
         if withdrawn:
-            self.cells[index].abort(withdrawn)  # if it still lives, it need not finish them
+            self.cells[index].abort(withdrawn)  # The cell may still be alive and working on them.
         failed = {name: f"{why}; last cause: {cause}" for name, why in lost.items()}
         if not self.router.up and not self.may_recover():
             return dict.fromkeys(self._samples, self._no_cells()) | failed
         return failed
 
     def give_up(self, index: int) -> None:
-        """Cell `index` will not come back; others will run what is kept for it."""
+        """Reassign the requests held for cell `index`, which will not come back."""
         with self._lock:
             self.router.give_up(index)
         self.pump()
@@ -428,14 +430,14 @@ class Dispatcher:
                     self._arrived(cell, item)
                 if items:
                     self.pump()
-            except Exception as error:  # whatever it was: nobody would hear of this cell's samples any more
+            except Exception as error:  # Without this thread, the cell's requests would never resolve.
                 if not self._closed:
                     known = isinstance(error, CellDead)
                     self.cell_died(cell, str(error) if known else f"rollout cell {cell.index}: {error!r}")
                 return
 
     def _arrived(self, cell: RolloutCell, item: GenerationOutput | TokenDelta) -> None:
-        """Ignores a cell that was declared dead, and the same answer twice."""
+        """Handle one result, ignoring duplicates and results from a cell that was declared dead."""
         with self._lock:
             if self.cells.get(cell.index) is not cell or self.router.cell_of(item.request_id) != cell.index:
                 return

@@ -1,8 +1,7 @@
-"""An SGLang server in the place of a rollout cell: `ExternalEngine` answers as a cell's leader does.
+"""Use an external SGLang server as a rollout cell.
 
-So everything that drives rollout cells (dispatch, heartbeats, refits, the event log) drives external servers too, and
-`--rollout-backend` is the only difference. Weights come through a directory that both sides see, as the server's
-`/update_weights_from_disk` wants them.
+`ExternalEngine` has the interface of a cell's leader, so routing, heartbeats, refits and the event log work unchanged.
+Weights are transferred through a shared directory and `/update_weights_from_disk`.
 """
 
 from __future__ import annotations
@@ -25,19 +24,23 @@ from megatron_rollout.types import CellFailed, GenerationOutput, GenerationReque
 
 _POLL_S = 0.05
 _CONTROL_S = 600.0
-#: A server that generates and has finished nothing for so long is asked how it is, and has so long to answer.
+#: Seconds without a finished sample before a busy server gets a health check, and the timeout of that check.
 _QUIET_S, _HEALTH_S = 60.0, 30.0
-#: That wait for their answers at once, a thread each; a driver sends fewer (`Generation`).
+#: Maximum concurrent requests, with one thread each. `Generation` sends fewer than this.
 _SAMPLES = 4096
 
 
 class ServerRefused(RuntimeError):
-    """The server answered with an error; the message has the call, the status and its words."""
+    """The server returned an error. The message has the route, the status and the response body."""
 
 
 class ExternalEngine:
-    """A Ray actor for the server at `url` ("host:port" will do), with the methods of `worker.RolloutWorker` that a
-    driver calls. token: bearer token of the server."""
+    """A proxy actor that implements the driver-facing methods of `RolloutWorker` over HTTP.
+
+    Args:
+        url: The server's URL, or "host:port".
+        token: The server's bearer token, if it needs one.
+    """
 
     def __init__(self, url: str, token: str | None = None) -> None:
         self.url = url if "://" in url else f"http://{url}"
@@ -52,20 +55,20 @@ class ExternalEngine:
         self._heard = time.monotonic()
         self._wants_experts = False
 
-    # -- life ---------------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def identity(self) -> tuple[str, int]:
         return socket.gethostname(), os.getpid()
 
     def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:
-        """The server has its world already."""
+        """Do nothing, because the server has its own process group."""
         return "", 0
 
     def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
         pass
 
     def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
-        """Wait until the server generates: one whose engine hangs still answers all else. Raises TimeoutError."""
+        """Wait until `/health_generate` succeeds, or raise TimeoutError. Other routes respond even if the engine hangs."""
         self._wants_experts = spec.engine.return_routed_experts
         deadline = time.monotonic() + timeout_s
         while True:
@@ -81,13 +84,13 @@ class ExternalEngine:
             time.sleep(0.5)
 
     def beat(self) -> tuple[int, str, str]:
-        """Progress is a finished sample. `collect` tells the server's death."""
+        """Return a heartbeat that counts finished samples. `collect` detects a dead server."""
         return self._completed, "idle", ""
 
     # -- samples ------------------------------------------------------------------------------------------------
 
     def submit(self, requests: list[GenerationRequest], stream: bool = False) -> None:
-        """Queue samples; `stream` is not supported: whole outputs come, and no deltas."""
+        """Queue requests. `stream` is ignored, and only complete outputs are returned."""
         for request in requests:
             self._generating.add(request.request_id)
             self._samples.submit(self._generate, request)
@@ -97,7 +100,9 @@ class ExternalEngine:
             experts = {"return_routed_experts": True} if self._wants_experts else {}
             output = output_of(request, self._post("/generate", payload(request) | experts, timeout_s=None))
             if self._wants_experts and output.routed_experts is None:
-                raise ServerRefused("it does not say routed_experts; start it with --enable-return-routed-experts")
+                raise ServerRefused(
+                    "the server returned no routed_experts; start it with --enable-return-routed-experts"
+                )
             self._completed += 1
             item: Item = output
         except httpx.TransportError as cause:
@@ -112,7 +117,7 @@ class ExternalEngine:
         return CellFailed(f"the SGLang server at {self.url}: {type(cause).__name__}: {cause}")
 
     def collect(self, max_wait_s: float = 5.0) -> list[Item]:
-        """What came; a server that hangs, its connections open, is told as a death."""
+        """Return the results since the last call. A server that hangs is reported as failed."""
         items = take_all(self._outbox, max_wait_s)
         if items or not self._generating:
             self._heard = time.monotonic()
@@ -125,19 +130,19 @@ class ExternalEngine:
         return items
 
     def abort(self, request_ids: list[str]) -> None:
-        """What was generated so far comes back through `collect`."""
+        """Abort requests. `collect` returns their partial outputs."""
         for request_id in request_ids:
             self._post("/abort_request", {"rid": request_id})
 
     # -- commands -----------------------------------------------------------------------------------------------
 
     def call(self, command: str, deadline_s: float = 120.0, **arguments: Any) -> Any:
-        """The commands of `rollout_rank` that make sense here. Raises ValueError for another one."""
+        """Run the equivalent of a `RolloutRank` command. Raise ValueError if there is none."""
         known: dict[str, Callable[..., Any]] = {
             "join_refit_group": self._join_refit_group,
             "refit": self._refit,
             "checksum": lambda: self._post("/weights_checker", {"action": "checksum"})["checksums"],
-            # it has its memory for itself, and stops by itself while it takes weights
+            # The server does not share its GPUs, and it pauses by itself during a weight update.
             **dict.fromkeys(("pause", "resume", "suspend", "resume_memory", "drop_prefix_cache"), lambda **_: None),
         }
         if command not in known:
@@ -163,17 +168,17 @@ class ExternalEngine:
             raise ServerRefused(f"/update_weights_from_disk on {self.url}: {answer.get('message')}")
 
     def abort_refit(self, name: str, reason: str) -> None:
-        """Nothing to abort: a directory has no peers that wait."""
+        """Do nothing, because a disk transfer has no collective to abort."""
 
     def _post(self, path: str, body: dict[str, Any], timeout_s: float | None = _CONTROL_S) -> dict[str, Any]:
         answer = self._client.post(path, json=body, timeout=timeout_s)
         if answer.is_error:
             raise ServerRefused(f"{path} on {self.url}: {answer.status_code}: {answer.text[:500]}")
-        return answer.json() if answer.content else {}  # SGLang answers an abort with nothing
+        return answer.json() if answer.content else {}  # SGLang's response to an abort is empty.
 
 
 def external_engine(address: str) -> Any:
-    """A Ray actor for the server at `address`; the token, if the server wants one, is in $MEGATRON_ROLLOUT_TOKEN."""
+    """Create the proxy actor for the server at `address`, with the token from `MEGATRON_ROLLOUT_TOKEN`."""
     import ray
 
     actor = ray.remote(num_cpus=0, max_concurrency=8, max_restarts=0, concurrency_groups={"health": 2})(ExternalEngine)
@@ -181,7 +186,7 @@ def external_engine(address: str) -> Any:
 
 
 def payload(request: GenerationRequest) -> dict[str, Any]:
-    """The sample as a body of SGLang's `/generate`. A resumed one sends what it has as part of its prompt."""
+    """Build the body of a `/generate` request. A resumed sample appends its partial output to the prompt."""
     sampling = request.sampling
     return {
         "rid": request.request_id,
@@ -206,16 +211,13 @@ def payload(request: GenerationRequest) -> dict[str, Any]:
 
 
 def output_of(request: GenerationRequest, answer: dict[str, Any]) -> GenerationOutput:
-    """SGLang's answer as the output of `request`.
-
-    Raises KeyError for an answer without logprobs: training could not use it.
-    """
+    """Convert a `/generate` response to an output. Raise KeyError if it lacks the logprobs that training needs."""
     meta = answer["meta_info"]
     entries = meta["output_token_logprobs"]
     finish = meta["finish_reason"] or {"type": "abort"}
     start = len(request.output_ids)
     experts = meta.get("routed_experts")
-    spans = meta.get("weight_versions")  # of our own servers; SGLang says one version for the whole sample
+    spans = meta.get("weight_versions")  # Only our servers send spans. SGLang sends one version per sample.
     if spans is None:
         version = str(meta.get("weight_version", ""))
         spans = [{"start": 0, "version": version if version.isdecimal() else "0"}]

@@ -1,10 +1,11 @@
-"""What NeMo RL settles before there are rollout cells: their options from its policy configuration, and their addresses.
+"""Translate a NeMo RL policy configuration, place the rollout cells and reserve their HTTP addresses.
 
-A policy configuration is a plain mapping:
-`{"megatron_cfg": {...}, "generation": {"colocated": {"enabled": bool}, "mcore_generation_config": {...}}}`. Read are
-`model_name`, `precision`, `max_total_sequence_length`, `megatron_cfg`, and of `generation`: the sampling parameters,
-`colocated`, `refit_transport`, `num_rollout_cells` and `mcore_generation_config` (layout, engine, `expose_http_server`,
-`refit_backend`, and `host` and `token` of our servers). What else that says has no counterpart here and is logged.
+The configuration is a plain mapping. These keys are used:
+
+- `model_name`, `precision`, `max_total_sequence_length` and `megatron_cfg`.
+- In `generation`: the sampling parameters, `colocated.enabled`, `refit_transport` and `num_rollout_cells`.
+- In `generation.mcore_generation_config`: the fields of `LayoutConfig` and `EngineConfig`, `expose_http_server`,
+  `refit_backend`, `host` and `token`. Unknown keys there are ignored with a warning.
 """
 
 from __future__ import annotations
@@ -47,15 +48,15 @@ _EXPERTS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
 
 
 def layout_of(megatron_cfg: Mapping[str, Any]) -> LayoutConfig:
-    """The layout that a megatron_cfg asks for; keys that are absent or None have Megatron's defaults."""
+    """Return the parallel layout in `megatron_cfg`. Missing or None keys take Megatron's defaults."""
     return LayoutConfig(**{key: megatron_cfg[key] for key in _LAYOUT if megatron_cfg.get(key) is not None})
 
 
 def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Training configuration with the generation options on top, without activation checkpointing and with CP 1.
+    """Overlay the generation options on `megatron_cfg`, with CP 1 and without activation checkpointing.
 
-    Raises ConfigError if the generation options set a context-parallel size other than 1, or ask for a layout that
-    cannot be.
+    Raises:
+        ConfigError: The generation options request context parallelism or an invalid layout.
     """
     options = config["generation"].get("mcore_generation_config") or {}
     merged = deepcopy({**config["megatron_cfg"], **options})
@@ -68,8 +69,9 @@ def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
-    """The megatron_cfg that the rollout models run with, always a fresh dict: the merged one, or, colocated, a copy of the
-    training configuration where its model can generate."""
+    """Return a copy of the `megatron_cfg` used for generation: the trainer's if they share a model, else the merged
+    one.
+    """
     merged, training = merged_megatron_cfg(config), config["megatron_cfg"]
     if is_colocated(config) and layout_of(merged).shares_model_with(layout_of(training)):
         return deepcopy(dict(training))
@@ -77,31 +79,30 @@ def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def nvlink_domain_span(config: RolloutConfig | Mapping[str, Any]) -> int:
-    """GPUs that must share an NVLink domain: those of the rollout layout and, colocated, of the training layout."""
+    """Return how many GPUs must share an NVLink domain. When colocated, the training layout counts too."""
     own = config_of(None, config)
     return max(own.layout.span, own.train_layout.span if own.colocate and own.train_layout is not None else 1)
 
 
 def init_cluster_placement_groups(cluster: Cluster, config: RolloutConfig | Mapping[str, Any]) -> None:
-    """Reserve the room that the cells need; nothing if it is reserved already."""
+    """Reserve the placement groups for the cells, unless they already exist."""
     places_of(cluster, config_of(cluster, config))
 
 
 def frontend_ranks(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> list[int]:
-    """Ranks of the cells' leaders, which serve HTTP, if the cells are read as data-parallel replicas of one Megatron world:
-    TP is its fastest axis, PP the slowest."""
+    """Return the global ranks of the cell leaders, treating the cells as the DP replicas of one TP-DP-PP world."""
     own = config_of(cluster, config)
     return [cell * own.layout.tensor_model_parallel_size for cell in range(own.num_cells)]
 
 
 def places_of(cluster: Cluster, config: RolloutConfig) -> list[list[Any]]:
-    """Ray's `scheduling_strategy` of each rank of each cell."""
+    """Return Ray's `scheduling_strategy` for each rank of each cell."""
     cells = Cells(config.num_cells, config.ranks_per_cell, config.layout.span)
     return cluster.place(cells, config.timeouts.reserve_s)
 
 
 def is_colocated(config: Mapping[str, Any]) -> bool:
-    """Whether the trainer's processes generate as well."""
+    """Return whether generation runs in the trainer's processes."""
     return bool((config["generation"].get("colocated") or {}).get("enabled", False))
 
 
@@ -109,8 +110,12 @@ def is_colocated(config: Mapping[str, Any]) -> bool:
 
 
 def validate_settings(master_config: Mapping[str, Any]) -> None:
-    """Raises ConfigError, all violations at once: the trainer is not Megatron; `recompute_kv_cache_after_weight_updates`
-    disagrees with the KV mode (the engine recomputes in mode "recompute", and only there); the layout is not a legal one."""
+    """Validate a NeMo RL master configuration.
+
+    Raises:
+        ConfigError: The trainer is not Megatron, `recompute_kv_cache_after_weight_updates` contradicts the KV cache
+            mode, or the layout is invalid. The message lists every problem.
+    """
     problems = []
     policy, grpo = master_config["policy"], master_config.get("grpo") or {}
     recomputes = bool((grpo.get("async_grpo") or {}).get("recompute_kv_cache_after_weight_updates", False))
@@ -128,7 +133,7 @@ def validate_settings(master_config: Mapping[str, Any]) -> None:
 
 
 def problems_of(check: Callable[[Any], Any], config: Any) -> list[str]:
-    """What `check(config)` finds."""
+    """Return the problems in the ConfigError that `check(config)` raises, if any."""
     try:
         check(config)
     except ConfigError as error:
@@ -137,8 +142,13 @@ def problems_of(check: Callable[[Any], Any], config: Any) -> list[str]:
 
 
 def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | None) -> RolloutConfig:
-    """The options of the rollout cells. device: "cuda" or "cpu". world_size: ranks of the cluster, None for the trainer's
-    own (then `generation.num_rollout_cells` says how many cells there are). Raises ConfigError."""
+    """Translate a policy configuration to a `RolloutConfig`, or raise ConfigError.
+
+    Args:
+        config: A NeMo RL policy configuration.
+        device: "cuda" or "cpu".
+        world_size: Number of rollout ranks. If None, `generation.num_rollout_cells` sets the number of cells.
+    """
     generation = config["generation"]
     own = dict(generation.get("mcore_generation_config") or {})
     colocate = is_colocated(config)
@@ -152,7 +162,7 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
         logger.warning("mcore_generation_config: %s have no effect on rollout cells", ", ".join(unread))
     transport, backend = generation.get("refit_transport"), None
     if transport is None and own.get("refit_backend") and not colocate:
-        transport = "mcore"  # the transport that has backends
+        transport = "mcore"  # Only this transport has a choice of backend.
     if transport == "mcore":
         backend = own.get("refit_backend") or "gloo"
     effective = effective_megatron_cfg(config)
@@ -173,17 +183,17 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
 
 
 def config_of(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> RolloutConfig:
-    """The options of the rollout cells on `cluster`, from whatever says them."""
+    """Return `config` as a `RolloutConfig` for `cluster`, translating it if necessary."""
     if isinstance(config, RolloutConfig):
         return config
-    from megatron_rollout.device import on_gpu  # loads torch
+    from megatron_rollout.device import on_gpu  # Imported late, because it loads torch.
 
     device = "cuda" if on_gpu() else "cpu"
     return rollout_config(config, device=device, world_size=getattr(cluster, "world_size", None))
 
 
 def sampling_of(config: Mapping[str, Any]) -> SamplingParams:
-    """Raises ConfigError for values that no request may have."""
+    """Return the configured default sampling parameters, or raise ConfigError if they are invalid."""
     generation = config["generation"]
     names = ("temperature", "top_p", "top_k", "max_new_tokens", "ignore_eos")
     chosen = {name: generation[name] for name in names if generation.get(name) is not None}
@@ -195,8 +205,7 @@ def sampling_of(config: Mapping[str, Any]) -> SamplingParams:
 
 
 def local_checkpoint(checkpoint: str) -> str:
-    """The directory of a checkpoint; a name of the Hugging Face Hub is looked up in the cache, and fetched if it is not
-    there, as transformers do it."""
+    """Return a checkpoint's local directory. A Hugging Face Hub name is downloaded unless it is cached."""
     if os.path.isdir(checkpoint) or checkpoint.startswith((".", "/")):
         return checkpoint
     from huggingface_hub import snapshot_download
@@ -208,14 +217,14 @@ def local_checkpoint(checkpoint: str) -> str:
 
 
 def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
-    """What makes the `RolloutWorker`s of a cell in the bundles that are its."""
+    """Return a function that creates a cell's `RolloutWorker` actors in its placement group bundles."""
 
     def make(cell: int) -> list[Any]:
         import ray
 
         from megatron_rollout.rank.worker import RolloutWorker
 
-        run = uuid.uuid4().hex[:8]  # names are the cluster's, not ours alone
+        run = uuid.uuid4().hex[:8]  # Actor names must be unique in the Ray cluster.
         remote = ray.remote(num_cpus=1, num_gpus=int(cluster.use_gpus), max_concurrency=8, max_restarts=0)(
             RolloutWorker
         )
@@ -235,10 +244,10 @@ def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
 
 
 class PortHolder(HeldPort):
-    """A held port as a Ray actor, where the server will be. The server binds it beside its holder, which may end then."""
+    """A Ray actor that reserves a port on a leader's node. It can be killed once the server has bound the port."""
 
     def address(self) -> tuple[str, int]:
-        """(this node, the port)."""
+        """Return (node address, port)."""
         import ray
 
         return str(ray.util.get_node_ip_address()), self.port
@@ -247,11 +256,15 @@ class PortHolder(HeldPort):
 def reserve_http_server_addresses(
     cluster: Cluster, policy_config: RolloutConfig | Mapping[str, Any]
 ) -> tuple[list[str], dict[int, int], list[Any]]:
-    """Reserve an address for the leader of every cell before there is any rollout process.
+    """Reserve an HTTP address for each cell before any rollout process starts.
 
-    Returns (base URLs, {frontend rank: port}, holder actors), all in the order of the cells. The caller ends the holders
-    (`ray.kill`, in a `finally`) when the leaders serve. Raises TimeoutError after `config.timeouts.reserve_s`, ConfigError
-    where clients could not reach `config.host`.
+    Returns:
+        (base URLs, {leader rank: port}, holder actors), in cell order. The caller must `ray.kill` the holders once the
+            leaders are serving.
+
+    Raises:
+        TimeoutError: The reservation took longer than `timeouts.reserve_s`.
+        ConfigError: Clients could not reach the configured `host`.
     """
     import ray
 
@@ -272,10 +285,12 @@ def reserve_http_server_addresses(
 
 
 def advertised_hosts(bind_host: str, nodes: Sequence[str]) -> list[str]:
-    """Under which host clients reach a server that binds `bind_host`, for one on each of `nodes` (addresses).
+    """Return the address that clients use for a server bound to `bind_host` on each of `nodes`.
 
-    A wildcard is advertised as the node's own address, anything else as it is. Raises ConfigError where clients on other
-    nodes could not get there.
+    A wildcard becomes the node's own address.
+
+    Raises:
+        ConfigError: The servers would be unreachable from other nodes.
     """
     distinct = sorted(set(nodes))
     if bind_host.strip("[]") not in ("0.0.0.0", "::"):
@@ -295,14 +310,11 @@ def _ip_version(host: str) -> int | None:
     try:
         return ip_address(host.strip("[]")).version
     except ValueError:
-        return None  # a name: may be both
+        return None  # A hostname may resolve to either version.
 
 
 def verify_served_addresses(served_urls: Iterable[str | None], reserved_urls: Iterable[str]) -> None:
-    """Raises RuntimeError unless the servers are exactly where they were announced; order does not matter.
-
-    served_urls: of each server, None for ranks without one.
-    """
+    """Raise RuntimeError unless the served URLs equal the reserved ones, ignoring order and None entries."""
     have, want = Counter(url for url in served_urls if url is not None), Counter(reserved_urls)
     if have != want:
         missing, unexpected = sorted((want - have).elements()), sorted((have - want).elements())

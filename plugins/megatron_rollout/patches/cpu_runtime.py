@@ -11,6 +11,8 @@ from typing import Any
 import torch
 import torch.utils._device
 
+from megatron_rollout.patches import patch, patched, require
+
 # fmt: off
 _FACTORIES = (
     "tensor", "as_tensor", "zeros", "ones", "empty", "full", "arange", "rand", "randn", "randint",
@@ -21,13 +23,13 @@ _KV_BUFFER_BYTES_ASSUMED_FREE = 8 << 30  # megatron-core only compares its KV bu
 
 
 class Event(torch.cpu.Event):
-    """`torch.cuda.Event`: the CPU is always done with what was asked of it."""
+    """A replacement for `torch.cuda.Event` that has always completed."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None: ...
 
 
 class Stream(torch.cpu.Stream):
-    """`torch.cuda.Stream`: one stream, always idle."""
+    """A replacement for `torch.cuda.Stream` that is always idle."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None: ...
 
@@ -39,7 +41,7 @@ class Stream(torch.cpu.Stream):
 
 @functools.cache
 def install_cpu_runtime() -> None:
-    """Once a process."""
+    """Apply all patches, once per process. A process with a GPU never calls this."""
     import_uncompiled()
     _devices()
     _literals()
@@ -49,26 +51,27 @@ def install_cpu_runtime() -> None:
 
 
 def import_uncompiled() -> None:
-    """megatron-core hands functions to `torch.compile` while it is imported, which loads torch's compiler: nearly half
-    of the time that a process takes to start. On the CPU those functions run as they are written."""
-    compiler = torch.compile
-    torch.compile = lambda model=None, **options: (lambda f: f) if model is None else model  # type: ignore[assignment]
-    try:
-        import megatron.core.jit  # keeps what it finds for all modules that are imported later  # noqa: F401
-    finally:
-        torch.compile = compiler  # type: ignore[assignment]
+    """Import megatron-core without `torch.compile`, whose import takes nearly half of a CPU process's startup time."""
+
+    def identity(model: Any = None, **options: Any) -> Any:
+        return (lambda f: f) if model is None else model
+
+    with patched(torch, "compile", identity, reason="Skip loading the compiler while megatron-core is imported."):
+        import megatron.core.jit  # noqa: F401  (It caches the decorator for all later imports.)
 
 
 def _devices() -> None:
     cpu = torch.device("cpu")
-    cuda: Any = torch.cuda
-    cuda.current_device = lambda: cpu
-    cuda.set_device = lambda device: None
-    cuda.synchronize = lambda *args, **kwargs: None
-    cuda.memory_stats = lambda *args, **kwargs: defaultdict(int)
-    cuda.mem_get_info = lambda *args, **kwargs: (_KV_BUFFER_BYTES_ASSUMED_FREE,) * 2
-    torch.Tensor.cuda = lambda self, *args, **kwargs: self  # type: ignore[assignment,method-assign]
-    torch.nn.Module.cuda = lambda self, *args, **kwargs: self  # type: ignore[assignment,method-assign]
+    for name, replacement in {
+        "current_device": lambda: cpu,
+        "set_device": lambda device: None,
+        "synchronize": lambda *args, **kwargs: None,
+        "memory_stats": lambda *args, **kwargs: defaultdict(int),
+        "mem_get_info": lambda *args, **kwargs: (_KV_BUFFER_BYTES_ASSUMED_FREE,) * 2,
+    }.items():
+        patch(torch.cuda, name, replacement, reason="Answer CUDA device queries without a GPU.")
+    patch(torch.Tensor, "cuda", lambda self, *args, **kwargs: self, reason="Keep data on the CPU.")
+    patch(torch.nn.Module, "cuda", lambda self, *args, **kwargs: self, reason="Keep data on the CPU.")
 
 
 def _is_cuda_literal(device: Any) -> bool:
@@ -76,7 +79,7 @@ def _is_cuda_literal(device: Any) -> bool:
 
 
 def _literals() -> None:
-    """`device="cuda"` and `pin_memory=True` in factory calls, `.to("cuda")`, `.pin_memory()`, `Tensor.type()`."""
+    """Redirect hard-coded "cuda" devices and pinned memory to the CPU."""
 
     def on_cpu(factory: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
         @functools.wraps(factory, assigned=("__name__",))
@@ -89,11 +92,10 @@ def _literals() -> None:
 
         return create
 
-    # `with torch.device(...)` looks its factories up once and remembers them: it must know the real ones
-    torch.utils._device._device_constructors()
+    # `with torch.device(...)` looks up the factories only once.
+    require(torch.utils._device, "_device_constructors", reason="Cache the tensor factories before they are patched.")()
     for name in _FACTORIES:
-        setattr(torch, name, on_cpu(getattr(torch, name)))
-    original_to, original_type = torch.Tensor.to, torch.Tensor.type
+        patch(torch, name, on_cpu(getattr(torch, name)), reason="Create CUDA and pinned tensors in plain CPU memory.")
 
     def to(self: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
         if args and not isinstance(args[0], (torch.dtype, torch.Tensor)) and _is_cuda_literal(args[0]):
@@ -107,37 +109,46 @@ def _literals() -> None:
         kind = original_type(self, *args, **kwargs)
         return kind.replace("torch.", "torch.cuda.", 1) if isinstance(kind, str) and "cuda" not in kind else kind
 
-    torch.Tensor.to = to  # type: ignore[assignment,method-assign]
-    torch.Tensor.type = type_  # type: ignore[assignment,method-assign]
-    torch.Tensor.pin_memory = lambda self, *args, **kwargs: self  # type: ignore[assignment,method-assign]
+    original_to = patch(torch.Tensor, "to", to, reason="Keep data on the CPU.")
+    original_type = patch(torch.Tensor, "type", type_, reason="megatron-core's optimizers expect CUDA type names.")
+    patch(torch.Tensor, "pin_memory", lambda self, *args, **kwargs: self, reason="Pinned memory needs a GPU.")
 
 
 def _streams() -> None:
-    cuda: Any = torch.cuda
-    cuda.Event, cuda.Stream = Event, Stream
     only = Stream()
-    cuda.current_stream = cuda.default_stream = lambda *args, **kwargs: only
-    cuda.stream = lambda stream: contextlib.nullcontext()
-    cuda.nvtx.range_push = lambda *args, **kwargs: 0
-    cuda.nvtx.range_pop = lambda *args, **kwargs: 0
+    for name, replacement in {
+        "Event": Event,
+        "Stream": Stream,
+        "current_stream": lambda *args, **kwargs: only,
+        "default_stream": lambda *args, **kwargs: only,
+        "stream": lambda stream: contextlib.nullcontext(),
+    }.items():
+        patch(torch.cuda, name, replacement, reason="CPU work is synchronous, so streams and events do nothing.")
+    for name in ("range_push", "range_pop"):
+        patch(torch.cuda.nvtx, name, lambda *args, **kwargs: 0, reason="NVTX needs CUDA.")
 
 
 def _random_states() -> None:
-    """`torch.cuda`'s generator is torch's default one here; megatron-core's tracker forks that one."""
     import megatron.core.tensor_parallel.random as tp_random
 
-    cuda: Any = torch.cuda
-    cuda.manual_seed = torch.default_generator.manual_seed
-    cuda.manual_seed_all = lambda seed: None  # `torch.manual_seed` calls it, and has seeded the only generator
-    cuda.get_rng_state = cuda.random.get_rng_state = lambda *args, **kwargs: torch.get_rng_state()
-    cuda.set_rng_state = lambda state, *args, **kwargs: torch.set_rng_state(state)
-    module: Any = tp_random
-    module._set_cuda_rng_state = lambda state, device=-1, graph_safe=False: torch.set_rng_state(state)
+    def set_state(state: torch.Tensor, *args: Any, **kwargs: Any) -> None:
+        torch.set_rng_state(state)
+
+    reason = "Make megatron-core's RNG tracker use the CPU generator."
+    for name, replacement in {
+        "manual_seed": torch.default_generator.manual_seed,
+        "manual_seed_all": lambda seed: None,  # Its caller, `torch.manual_seed`, already seeds the CPU generator.
+        "get_rng_state": lambda *args, **kwargs: torch.get_rng_state(),
+        "set_rng_state": set_state,
+    }.items():
+        patch(torch.cuda, name, replacement, reason=reason)
+    patch(torch.cuda.random, "get_rng_state", torch.cuda.get_rng_state, reason=reason)
+    patch(tp_random, "_set_cuda_rng_state", set_state, reason=reason)
 
 
 def _megatron() -> None:
     import megatron.core.inference.communication_utils as communication
     import megatron.core.inference.contexts.dynamic_context as dynamic_context
 
-    communication._is_cuda = lambda tensor: None  # type: ignore[assignment]  # pipeline sends assert CUDA tensors
-    dynamic_context.triton_append_key_value_cache = None  # the fallback writes the KV cache with index_put
+    patch(communication, "_is_cuda", lambda tensor: None, reason="Allow pipeline sends of CPU tensors.")
+    patch(dynamic_context, "triton_append_key_value_cache", None, reason="Write the KV cache without Triton.")

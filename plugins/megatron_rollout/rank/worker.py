@@ -1,6 +1,6 @@
-"""A process that hosts one rank of a rollout cell, as a Ray actor; the leader's also takes requests and serves HTTP.
+"""The Ray actor that runs one rank of a rollout cell. The leader rank also accepts requests and serves HTTP.
 
-The methods here run in Ray's threads and never touch the engine themselves: they hand commands to the step loop.
+Actor methods run in Ray's threads. They never touch the engine directly, but pass commands to the step loop.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class RolloutWorker(CellProcess):
 
     def __init__(self, *, threads: int = 1, deterministic: bool = False, local_rank: int = 0) -> None:
         self.begin_process()
-        if is_loopback(self.host):  # gloo would take the address of the machine's name
+        if is_loopback(self.host):  # By default, gloo listens on the address that the hostname resolves to.
             os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         logging.basicConfig()
         logging.getLogger("megatron").setLevel(logging.ERROR)
         device.setup_process(threads=threads, local_rank=local_rank, deterministic=deterministic)
-        self._outbox: SimpleQueue[Item] = SimpleQueue()  # for the driver
+        self._outbox: SimpleQueue[Item] = SimpleQueue()  # Results that the driver has not collected yet.
         self.loop: StepLoop | None = None
         self._store: dist.Store | None = None
         self._server: ServerHandle | None = None
@@ -55,7 +55,7 @@ class RolloutWorker(CellProcess):
         return str(ray.util.get_node_ip_address())
 
     def beat(self) -> tuple[int, str, str]:
-        """(progress counter, "idle" or "working", what it does), for whoever watches this rank. Never blocks."""
+        """Return a heartbeat without blocking: (progress counter, "idle" or "working", current activity)."""
         if self.loop is None:
             return 0, "idle", ""
         return self.loop.turns, "working" if self.loop.outstanding() else "idle", "generate"
@@ -66,13 +66,13 @@ class RolloutWorker(CellProcess):
     # -- start --------------------------------------------------------------------------------------------------
 
     def serve_world_store(self, timeout_s: float = 600.0, host: str = "", port: int = 0) -> tuple[str, int]:
-        """Rank 0 of a cell: serve the store at which its world meets, by default on any port of this node. Returns host
-        and port."""
+        """Serve the cell's rendezvous store on rank 0, by default on a free port, and return (host, port)."""
         host = host or self.host
         self._store, port = parallel.serve_store(host, timeout_s, port)
         return host, port
 
     def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
+        """Join the cell's `torch.distributed` world through the store at `host:port`."""
         if self._store is None:
             self._store = dist.TCPStore(host, port, is_master=False, timeout=timedelta(seconds=timeout_s))
         parallel.init_world(self._store, rank=rank, world_size=world_size, timeout_s=timeout_s)
@@ -85,18 +85,20 @@ class RolloutWorker(CellProcess):
         self.host_rollout(RolloutRank(spec), cell)
 
     def host_rollout(self, rollout: RolloutRank, cell: int) -> None:
+        """Start the step loop for a rank that has already been built."""
         from megatron_rollout.rank.step_loop import StepLoop
 
-        assert self._store is not None  # `join_world` came first
+        assert self._store is not None  # Set by `join_world`.
         self._cell = cell
         self.loop = StepLoop(rollout, self._store, name=f"cell-{cell}")
         self.loop.start()
 
     def serve_http(self, settings: FrontendSettings, *, port: int = 0) -> str:
-        """Leader only: serve both wires from this process; returns the URL. Idempotent.
+        """Start the OpenAI and SGLang APIs on the leader, unless they are running, and return the base URL.
 
-        port: of the settings' host, which may be held for this cell; 0: any. A wildcard is reported as this node's own
-        address.
+        Args:
+            settings: Server settings. For a wildcard host, the URL contains this node's address.
+            port: A port reserved for this cell, or 0 for any free port.
         """
         from megatron_rollout.http.app import build_app, serve
         from megatron_rollout.http.calls import LeaderClient
@@ -109,12 +111,12 @@ class RolloutWorker(CellProcess):
         return base_url(self.host if host in ("0.0.0.0", "::") else host, self._server.port)
 
     def expect_version(self, version: int) -> None:
-        """The run is at `version`: over HTTP this cell serves nothing while its weights are older."""
+        """Reject HTTP generation requests until this cell has weights of at least `version`."""
         if self._http is not None:
             self._http.expected_version = max(self._http.expected_version, version)
 
     def captured(self) -> list[GenerationOutput]:
-        """Leader only: what was served over HTTP since the last call (see `LeaderClient.capture`)."""
+        """Return the outputs that the leader served over HTTP since the last call."""
         if self._http is None:
             raise RuntimeError("this cell serves no HTTP")
         return self._http.capture()
@@ -122,12 +124,11 @@ class RolloutWorker(CellProcess):
     # -- requests (leader) ----------------------------------------------------------------------------------------
 
     def submit(self, requests: list[GenerationRequest], stream: bool = False) -> None:
-        """Queue samples; their outputs (and deltas, if `stream`) come from `collect`, and so does whatever fails:
-        nobody waits for this call."""
+        """Queue requests without blocking. `collect` returns outputs, failures and, with `stream`, token deltas."""
         try:
             fault_point("generate")
             futures = self._loop().submit(requests, self._outbox.put if stream else None)
-        except Exception as error:  # reported, and the cell is taken for dead
+        except Exception as error:  # The driver will mark the cell as dead.
             self._outbox.put(CellFailed(f"{type(error).__name__}: {error}"))
             return
         for request, future in zip(requests, futures, strict=True):
@@ -143,22 +144,24 @@ class RolloutWorker(CellProcess):
             self._outbox.put(request.ended("error", error=f"{type(error).__name__}: {error}"))
 
     def collect(self, max_wait_s: float = 5.0) -> list[Item]:
-        """Everything that came since the last call, in order; waits up to `max_wait_s` for the first."""
+        """Return the results since the last call, waiting up to `max_wait_s` seconds for the first."""
         return take_all(self._outbox, max_wait_s)
 
     def abort(self, request_ids: list[str] | None = None) -> None:
+        """Abort the given requests, or all requests if `request_ids` is None."""
         self._loop().abort(request_ids)
 
     def call(self, command: str, deadline_s: float = 120.0, **arguments: Any) -> Any:
-        """Execute a command on every rank of the cell and return the leader's result.
+        """Run a command on every rank of the cell, and return the leader's result or raise its error.
 
-        Raises TimeoutError after `deadline_s`, else what the command raised.
+        Raises:
+            TimeoutError: The command did not finish within `deadline_s` seconds.
         """
         fault_point(command)
         return self._loop().call(command, **arguments).result(timeout=deadline_s)
 
     def abort_refit(self, name: str, reason: str) -> None:
-        """Make this rank's part in refit group `name` raise now. From any thread, whatever the step loop does."""
+        """Make this rank's transfer in refit group `name` fail now. It is safe to call from any thread."""
         if self.loop is not None:
             self.loop.rank.refit_member.abort(name, reason)
 
@@ -169,10 +172,10 @@ class RolloutWorker(CellProcess):
 
 
 class LocalWorker(RolloutWorker):
-    """One without Ray (`serve`)."""
+    """A worker that runs without Ray, in the standalone server."""
 
-    host = ""  # its owner knows where it serves
+    host = ""  # The supervisor chooses the address.
 
     def wait(self) -> None:
-        """Until the engine has failed."""
+        """Block until the step loop exits, which means that the engine has failed."""
         self._loop().join()

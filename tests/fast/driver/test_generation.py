@@ -256,7 +256,7 @@ def test_suspend_and_resume_with_requests_in_flight(generation: MegatronGenerati
         for _ in range(2):
             generation.suspend_for_refit()
         assert set(generation.states.values()) == {CellState(State.SUSPENDED, 1)}
-        with pytest.raises(IllegalState, match="rollout cell 0 is SUSPENDED: generate is refused"):
+        with pytest.raises(IllegalState, match="rollout cell 0 is SUSPENDED: generate is not allowed"):
             generation.generate(batch([[1]]))
 
     def resume() -> None:

@@ -50,9 +50,9 @@ def test_engines_and_servers_that_start_with_the_first_refit(checkpoint: Path, r
         assert made.dp_openai_server_base_urls == []
         with pytest.raises(httpx.ConnectError):
             httpx.get(urls[0], trust_env=False)
-        with pytest.raises(IllegalState, match="CREATED .without weights.: prepare_for_generation is refused"):
+        with pytest.raises(IllegalState, match="CREATED .without weights.: prepare_for_generation is not allowed"):
             made.prepare_for_generation()
-        with pytest.raises(IllegalState, match="generate is refused"):
+        with pytest.raises(IllegalState, match="generate is not allowed"):
             made.generate(batch([[1]]))
         made.call_all("randomize_weights", cells=[0], version=4)
         made.refitted(made.cells[0], 4)
@@ -87,7 +87,7 @@ def test_colocated_cells_sleep_while_training_has_the_memory(checkpoint: Path, r
         assert made.finish_generation(release_gpu=False) and made.states == {0: CellState(State.AWAKE, 1)}
         for _ in range(2):
             made.finish_generation()
-        with pytest.raises(IllegalState, match="ASLEEP: generate is refused"):
+        with pytest.raises(IllegalState, match="ASLEEP: generate is not allowed"):
             made.generate(batch([[1]]))
         made.prepare_for_generation()
         again = made.generate({**batch([[1, 2, 3]]), "seeds": first["seeds"]})

@@ -84,7 +84,7 @@ def test_a_pause_outlasts_a_refit(make: Make) -> None:
     made.suspend_for_refit()
     assert set(made.states.values()) == {CellState(State.SUSPENDED, 0)}
     made.resume_after_refit()
-    with pytest.raises(IllegalState, match="cell 0 is PAUSED: generate is refused; call continue_generation first"):
+    with pytest.raises(IllegalState, match="cell 0 is PAUSED: generate is not allowed; call continue_generation first"):
         made.check_generate()
     made.continue_generation()
     made.check_generate()
@@ -100,7 +100,9 @@ def test_a_refit_in_their_sleep_leaves_colocated_cells_asleep(make: Make) -> Non
     for cell in made.cells.values():
         made.refitted(cell, 1)
     made.resume_after_refit()
-    with pytest.raises(IllegalState, match="cell 0 is ASLEEP: generate is refused; call prepare_for_generation first"):
+    with pytest.raises(
+        IllegalState, match="cell 0 is ASLEEP: generate is not allowed; call prepare_for_generation first"
+    ):
         made.check_generate()
     made.prepare_for_generation()
     assert set(made.states.values()) == {CellState(State.AWAKE, 1)}
@@ -173,5 +175,5 @@ def test_a_cell_that_fails_a_call_is_dead_and_the_last_one_says_why(make: Make) 
         made.resume_after_refit()
     wait_for(lambda: not made.live_cells)
     made.shutdown()
-    with pytest.raises(IllegalState, match="the rollout cells are SHUT_DOWN: the call is refused"):
+    with pytest.raises(IllegalState, match="the rollout cells are SHUT_DOWN: the call is not allowed"):
         made.prepare_for_generation()

@@ -200,7 +200,7 @@ def test_settings_are_checked_as_nemo_rl_hands_them_over() -> None:
 
 def test_a_colocated_wake_brings_the_trainers_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     generation = Generation(colocate=True, train_layout=LayoutConfig())
-    generation.newest_version, generation._asked, generation._paused = 4, State.CREATED, False
+    generation.newest_version, generation._requested, generation._paused = 4, State.CREATED, False
     told: list[tuple[str, Any]] = []
 
     def call_all(command: str, **arguments: Any) -> dict[int, Any]:

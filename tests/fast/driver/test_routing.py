@@ -184,7 +184,7 @@ class RouterMachine(RuleBasedStateMachine):
 
     @invariant()
     def every_request_is_in_exactly_one_place(self) -> None:
-        held = [one.request_id for one in self.router._held]
+        held = [one.request_id for one in self.router._queued]
         assert sorted(held) == sorted(self.open.keys() - self.flying.keys())
         for cell in range(self.cells):
             mine = {name for name, on in self.flying.items() if on == cell}

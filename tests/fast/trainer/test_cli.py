@@ -161,7 +161,7 @@ def test_a_reward_that_is_not_there(
         (["--expert-model-parallel-size", "2"], "--expert-model-parallel-size"),
         (
             ["--moe-aux-loss-coeff", "0.001"],
-            "--moe-aux-loss-coeff 0.001: a router learns from the policy's loss alone; set it to 0",
+            "--moe-aux-loss-coeff 0.001: MoE routers are trained by the policy loss only; set it to 0",
         ),
         (["--colocate", "--num-trainer-cells", "2", "--num-rollout-cells", "3"], "--num-rollout-cells"),
         (["--colocate", "--context-parallel-size", "2"], "a trainer cell has 2 ranks, a rollout cell of TP 1 x PP 1"),

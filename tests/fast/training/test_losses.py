@@ -11,13 +11,13 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.packing import first_fit_decreasing, pack_sequences
+from trainer_hooks.training.logprobs import token_logprobs_and_entropy
 from trainer_hooks.training.losses import (
     KL_LOSS_TYPES,
     PolicyLossConfig,
     approx_kl,
     loss_weights,
     policy_loss,
-    token_logprobs_and_entropy,
     value_loss,
 )
 
