@@ -1,4 +1,4 @@
-"""Balance and time of `seqlen_balanced_partitions`, beside samples that are dealt out in turn.
+"""Balance and time of `seqlen_balanced_partitions`, compared with round-robin assignment.
 
     python benchmarks/bench_sharding.py [--quick] [--output FILE]
 

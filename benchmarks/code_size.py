@@ -40,7 +40,7 @@ sys.monitoring.set_events(sys.monitoring.COVERAGE_ID, sys.monitoring.events.PY_S
 
 
 def code_lines(source: str) -> int:
-    """Those that are neither empty, a comment nor part of a docstring."""
+    """Count the lines that are not blank, comments or docstrings."""
     lines = {number for number, line in enumerate(source.splitlines(), 1) if line.strip()[:1] not in ("", "#")}
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):

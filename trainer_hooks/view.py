@@ -20,6 +20,8 @@ from starlette.routing import Route
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
+from trainer_hooks.formats import UnsupportedFormat
+from trainer_hooks.log import LogCorrupt, iter_events
 
 _PAGE = Path(__file__).with_name("page.html")
 #: The JSON Lines files that the dashboard reads.
@@ -78,6 +80,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if not any((options.run / name).exists() for name in _LOGS):
         print(f"error: {options.run} holds no run: neither {' nor '.join(_LOGS)}", file=sys.stderr)
+        return 2
+    try:
+        if (log := options.run / "events.jsonl").exists():
+            next(iter_events(log), None)
+    except (UnsupportedFormat, LogCorrupt) as error:
+        print(f"error: {error}", file=sys.stderr)
         return 2
     app = Starlette(routes=routes(options.run))
     server = serve(app, bind_socket("127.0.0.1", options.port))

@@ -1,9 +1,9 @@
-"""SmolLM2-135M-Instruct learns to add up on two CPU cores: sums of reasoning-gym.
+"""Teach SmolLM2-135M-Instruct addition on two CPU cores.
 
     uv run --with reasoning-gym python docs/recipes/sums.py [OPTION ...]
 
-This takes the model from the Hugging Face hub, writes the sums to runs/sums and starts the built-in trainer with them.
-Options are the trainer's; they win over those of this recipe.
+The script downloads the model from the Hugging Face Hub, writes problems to runs/sums and starts the built-in trainer.
+Any options are passed to the trainer and override the recipe's.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def right(args: Any, sample: Any) -> bool:
 
 def write_sums() -> dict[str, Path]:
     """Sums of two numbers below 100; 256 different ones are held out. Returns the files by option."""
-    warnings.simplefilter("ignore", SyntaxWarning)  # of a library that it brings along
+    warnings.simplefilter("ignore", SyntaxWarning)  # Raised by a dependency of reasoning-gym.
     import reasoning_gym
 
     tasks = reasoning_gym.create_dataset("chain_sum", min_terms=2, max_terms=2, max_digits=2, size=4000, seed=1)

@@ -1,4 +1,4 @@
-"""What the tests share: tiny checkpoints, and processes that run megatron-core, started once for the whole session."""
+"""Session-wide fixtures: tiny checkpoints, and pools of processes that run megatron-core."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.fixture(scope="session")
 def one_rank() -> Iterator[RankPool]:
-    """A process of its own for what runs megatron-core on one rank."""
+    """A separate process for tests that run megatron-core on one rank."""
     with RankPool(1) as pool:
         yield pool
 

@@ -1,4 +1,4 @@
-"""Reserved HTTP addresses: where they are, that they are held until adopted, and that nobody else gets them."""
+"""Reserved HTTP addresses are reachable, exclusive, and held until a server takes them over."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.timeout(400)
         ("0.0.0.0", ("fd00::1", "10.0.0.2"), r"--host 0.0.0.0 listens on IPv4 only, .* are \['fd00::1'\]"),
     ],
 )
-def test_addresses_that_other_nodes_cannot_reach_are_refused(bind: str, nodes: tuple[str, ...], message: str) -> None:
+def test_addresses_that_other_nodes_cannot_reach_are_rejected(bind: str, nodes: tuple[str, ...], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         advertised_hosts(bind, nodes)
 
@@ -55,7 +55,7 @@ def test_served_addresses_must_be_the_reserved_ones_in_any_order() -> None:
 # -- two runs on one host -------------------------------------------------------------------------------------
 
 
-def test_g12_two_runs_of_eight_cells_started_at_once_never_meet() -> None:
+def test_concurrent_runs_never_share_a_port() -> None:
     code = "import sys, address_nodes; address_nodes.run_of_eight(sys.argv[1], int(sys.argv[2]))"
     runs = [
         subprocess.Popen(

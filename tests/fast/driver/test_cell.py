@@ -1,4 +1,4 @@
-"""A cell as its driver has it: what it hands over comes once and in order, and a start that fails leaves nothing."""
+"""The driver's cell handle: result delivery, and cleanup after a failed start."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, GenerationRequest
 
 
-def test_everything_comes_once_and_in_order() -> None:
+def test_results_arrive_once_and_in_order() -> None:
     outbox, count = SimpleQueue[Any](), 200
     outputs = [GenerationRequest(str(i), (i,)).ended("abort") for i in range(count)]
     sender = threading.Thread(target=lambda: [outbox.put(output) for output in outputs])
@@ -35,7 +35,7 @@ def test_the_first_arrival_ends_the_wait() -> None:
     assert take_all(outbox, 60.0) == [CellFailed("gone")]
 
 
-def test_a_request_that_ends_early_keeps_what_it_had() -> None:
+def test_early_finish_keeps_partial_output() -> None:
     request = GenerationRequest("r", (1, 2), output_ids=(3,), logprobs=(-0.5,), weight_versions=((0, 4),))
     output = request.ended("error", error="out of memory", cell=2)
     assert (output.output_ids, output.logprobs, output.weight_versions) == ((3,), (-0.5,), ((0, 4),))

@@ -1,4 +1,4 @@
-"""The dispatcher with real threads over cells that only pretend to generate (the border here is the Ray actor)."""
+"""The dispatcher, with real threads and fake cells in place of Ray actors."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_all_four_cells_work(start: Start) -> None:
 
 
 def test_one_slow_cell_does_not_hold_up_the_batch(start: Start) -> None:
-    """Everybody waits for what the slow cell gets. Of a static split it has its quarter."""
+    """The batch waits for the slow cell, which would get a quarter of a static split."""
     count = 40
 
     def of_the_slow_one(router: Any) -> int:
@@ -106,7 +106,7 @@ def test_requests_on_a_dying_cell_are_run_again_once(start: Start) -> None:
     assert dispatcher.router.up == {0}
 
 
-def test_g06_when_no_cell_is_left_everything_fails_with_the_first_cause(start: Start) -> None:
+def test_when_no_cell_is_left_everything_fails_with_the_first_cause(start: Start) -> None:
     cells = [FakeCell(0), FakeCell(1)]
     for cell in cells:
         cell.failure = f"ValueError: broken weights on {cell.index}"
@@ -156,7 +156,7 @@ def test_a_cell_gets_requests_only_once_it_is_up_again(start: Start) -> None:
     assert cells[1].got
 
 
-def test_a_fixed_share_moves_on_when_its_cell_will_not_come_back(start: Start) -> None:
+def test_static_share_is_reassigned_when_its_cell_is_given_up(start: Start) -> None:
     cells, outcome = [FakeCell(0, 0.01), FakeCell(1, None)], Outcome(6)
     ask(start(cells, StaticRouter([0, 1])), requests(6), outcome)
     cells[1].death = RuntimeError("what nobody thought of")
@@ -165,7 +165,7 @@ def test_a_fixed_share_moves_on_when_its_cell_will_not_come_back(start: Start) -
     assert cells[0].got == ["r0", "r2", "r4", "r1", "r3", "r5"], "after its own share, and whole"
 
 
-def test_what_was_aborted_may_be_submitted_again(start: Start) -> None:
+def test_aborted_request_ids_can_be_reused(start: Start) -> None:
     """A run that goes back to a checkpoint generates the same samples again."""
     cells = [FakeCell(0), FakeCell(1)]
     dispatcher = start(cells, StaticRouter([0, 1]), may_recover=lambda: True)
@@ -181,7 +181,7 @@ def test_what_was_aborted_may_be_submitted_again(start: Start) -> None:
     assert {o.finish_reason for o in second.wait()} == {"stop"}
 
 
-def test_who_is_told_of_a_loss_may_wait_for_another_caller(start: Start) -> None:
+def test_failure_callbacks_run_outside_the_lock(start: Start) -> None:
     cells = [FakeCell(0, None)]
     free: list[bool] = []
 
@@ -197,7 +197,7 @@ def test_who_is_told_of_a_loss_may_wait_for_another_caller(start: Start) -> None
     wait_for(lambda: free == [True])
 
 
-def test_a_callback_that_raises_harms_nobody_else(start: Start) -> None:
+def test_raising_callback_does_not_affect_other_requests(start: Start) -> None:
     dispatcher, outcome = start([FakeCell(0, 0.01)]), Outcome(3)
 
     def broken(_: GenerationOutput) -> None:
@@ -209,7 +209,7 @@ def test_a_callback_that_raises_harms_nobody_else(start: Start) -> None:
     assert len(outcome.wait()) == 3
 
 
-def test_aborting_what_is_held_back_answers_at_once(start: Start) -> None:
+def test_aborting_queued_requests_resolves_them_immediately(start: Start) -> None:
     cells = [FakeCell(0, None)]
     outcome = Outcome(2)
     dispatcher = start(cells, Router([0], max_in_flight=1))
@@ -220,7 +220,7 @@ def test_aborting_what_is_held_back_answers_at_once(start: Start) -> None:
 
 @pytest.mark.parametrize("router", [Router, StaticRouter])
 @pytest.mark.parametrize("keep_partial", [True, False])
-def test_what_had_arrived_from_a_dead_cell_is_kept_where_asked_for(
+def test_keep_partial_resumes_from_received_tokens(
     router: type[Router] | type[StaticRouter], keep_partial: bool
 ) -> None:
     class Streaming(FakeCell):
@@ -236,7 +236,7 @@ def test_what_had_arrived_from_a_dead_cell_is_kept_where_asked_for(
             self._done.put(TokenDelta("nobody", (6,), (-0.25,)))
 
         def collect(self, max_wait_s: float, timeout_s: float) -> list[Any]:
-            self.taken = self.handed_over  # the dispatcher comes back when it has dealt with what it got
+            self.taken = self.handed_over  # The dispatcher polls again only after handling the results.
             items = super().collect(max_wait_s, timeout_s)
             self.handed_over = self.handed_over or any(item.request_id == "nobody" for item in items)
             return items
@@ -260,7 +260,7 @@ def test_what_had_arrived_from_a_dead_cell_is_kept_where_asked_for(
         dispatcher.close()
 
 
-def test_a_replacement_serves_http_on_the_port_of_the_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacement_reuses_the_http_port(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cell's own part, binding the port, is real in test_generation_start.py."""
     from megatron_rollout import generation
     from megatron_rollout.config import EngineConfig, RolloutConfig
@@ -296,7 +296,7 @@ def test_a_replacement_serves_http_on_the_port_of_the_dead(monkeypatch: pytest.M
     made.shutdown()
 
 
-def test_a_forgotten_generation_ends_its_cells(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_collection_shuts_down_the_cells(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its collector threads must not keep it alive."""
     from megatron_rollout import generation
     from megatron_rollout.config import EngineConfig, RolloutConfig

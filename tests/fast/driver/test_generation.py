@@ -74,7 +74,7 @@ def test_on_one_node_everything_listens_on_loopback(generation: MegatronGenerati
 
 
 @pytest.mark.parametrize("count", [0, 2, 5])
-def test_g10_rows_come_in_input_order(generation: MegatronGeneration, reference: Any, count: int) -> None:
+def test_rows_come_in_input_order(generation: MegatronGeneration, reference: Any, count: int) -> None:
     prompts = random_prompts(count)
     output = generation.generate(batch(prompts, teacher_log_probs=[[0.5]] * count), greedy=True)
     assert output["output_ids"].shape[0] == output["logprobs"].shape[0] == count
@@ -92,7 +92,7 @@ def test_g10_rows_come_in_input_order(generation: MegatronGeneration, reference:
     assert output["weight_versions"] == [[(0, 0)]] * count
 
 
-def test_bad_batches_and_parameters_are_refused(generation: MegatronGeneration) -> None:
+def test_bad_batches_and_parameters_are_rejected(generation: MegatronGeneration) -> None:
     padded_left = batch([[0, 0, 5, 6]])
     padded_left["input_lengths"] = torch.tensor([2])
     with pytest.raises(ValueError, match="sample 0: input_ids must be right-padded with 0"):
@@ -111,7 +111,7 @@ def test_bad_batches_and_parameters_are_refused(generation: MegatronGeneration) 
     assert output["finish_reasons"] == ["length", "error"]
 
 
-def test_g05_samples_of_one_prompt_differ_and_a_seed_repeats_on_any_cell(generation: MegatronGeneration) -> None:
+def test_samples_of_one_prompt_differ_and_a_seed_repeats_on_any_cell(generation: MegatronGeneration) -> None:
     same = batch([[5, 6, 7]] * 8)
     first = generation.generate(same)
     assert len({tuple(response(first, row)) for row in range(8)}) == 8
@@ -119,7 +119,7 @@ def test_g05_samples_of_one_prompt_differ_and_a_seed_repeats_on_any_cell(generat
     assert [response(again, r) for r in range(8)] == [response(first, r) for r in reversed(range(8))]
 
 
-def test_g05_static_assignment_repeats_the_bits(generation: MegatronGeneration) -> None:
+def test_static_assignment_is_bitwise_reproducible(generation: MegatronGeneration) -> None:
     """What `--deterministic` adds to a run: fixed cells, and the whole share admitted before the first step."""
     adaptive, generation.dispatcher.router = generation.dispatcher.router, StaticRouter(range(CELLS))
     requests = [
@@ -204,7 +204,7 @@ def test_rows_arrive_one_by_one_and_closing_aborts_the_rest(generation: Megatron
 
 
 def interrupted(generation: MegatronGeneration, data: dict[str, Any], stop: Any, go_on: Any) -> dict[str, Any]:
-    """The output of `generate(data)`, during which `stop` was called and, while samples were left, `go_on`."""
+    """Run `generate(data)`, calling `stop` during it and `go_on` while samples remain."""
     for _ in range(10):
         outputs: list[dict[str, Any]] = []
         worker = threading.Thread(target=lambda kept=outputs: kept.append(generation.generate(data)))
@@ -221,7 +221,7 @@ def interrupted(generation: MegatronGeneration, data: dict[str, Any], stop: Any,
     raise AssertionError("the engines were always done before")
 
 
-def test_g08_aborted_samples_go_on_with_what_they_have(generation: MegatronGeneration) -> None:
+def test_aborted_samples_resume_from_partial_output(generation: MegatronGeneration) -> None:
     data = batch(random_prompts(18), max_new_tokens=[100] * 18)
     whole = generation.generate(data)
     data["seeds"] = whole["seeds"]
@@ -324,7 +324,7 @@ def test_the_openai_client_talks_to_a_real_cell(client: OpenAI, reference: Any) 
         client.completions.create(model=model, prompt=[1] * 257, max_tokens=1)
 
 
-def test_g13_a_stop_string_cuts_the_text_only(client: OpenAI) -> None:
+def test_a_stop_string_cuts_the_text_only(client: OpenAI) -> None:
     model = client.models.list().data[0].id
     free = client.completions.create(model=model, prompt=[5, 9], max_tokens=40, seed=1, extra_body={"ignore_eos": True})
     text = free.choices[0].text
@@ -338,7 +338,7 @@ def test_g13_a_stop_string_cuts_the_text_only(client: OpenAI) -> None:
     assert len(tokens) == len(cut.generation_log_probs)  # type: ignore[attr-defined]
 
 
-def test_the_sglang_wire_and_captured_tokens(generation: MegatronGeneration) -> None:
+def test_the_sglang_api_and_captured_tokens(generation: MegatronGeneration) -> None:
     with pytest.raises(RuntimeError, match="before setup_token_capture"):
         generation.set_rollout_weight_version(2)
     generation.setup_token_capture()
@@ -370,7 +370,7 @@ def test_the_sglang_wire_and_captured_tokens(generation: MegatronGeneration) -> 
     assert generation.captured_tokens() == []
 
 
-def test_what_the_models_cannot_do_is_refused_by_name(generation: MegatronGeneration) -> None:
+def test_unsupported_features_are_rejected_by_name(generation: MegatronGeneration) -> None:
     with pytest.raises(ValueError, match="capture_media"):
         generation.setup_token_capture(capture_media=True)
 
@@ -430,7 +430,7 @@ def test_a_killed_cell_loses_nothing(generation: MegatronGeneration, reference: 
     assert generation.states[0] == CellState(State.DEAD)
 
 
-def test_shutdown_ends_every_process_and_what_comes_later_is_refused(generation: MegatronGeneration) -> None:
+def test_shutdown_kills_all_processes_and_rejects_later_calls(generation: MegatronGeneration) -> None:
     pids = [pid for cell in generation.cells.values() for pid in cell.pids]
     assert generation.shutdown() and generation.shutdown()
     assert pids and not any(alive(pid) for pid in pids)

@@ -68,7 +68,7 @@ def test_engines_and_servers_that_start_with_the_first_refit(checkpoint: Path, r
 
 
 def test_colocated_cells_sleep_while_training_has_the_memory(checkpoint: Path, ray_here: None) -> None:
-    """Generation in processes that belong to somebody else, with a model of its own."""
+    """Generation runs in the trainer's processes, with a separate rollout model."""
     wanted = config(colocate=True, train_layout=LayoutConfig(tensor_model_parallel_size=2))
     cell = RolloutCell(0, actor(0))
     try:

@@ -1,4 +1,4 @@
-"""The life cycle as the driver sees it: `MegatronGeneration` over cells that only note what they are told."""
+"""The driver's lifecycle logic, tested with fake cells that record their commands."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from megatron_rollout.nemo_rl import MegatronGeneration
 
 
 class Cell(FakeCell):
-    """fails: the command that ends it."""
+    """A fake cell that dies on the command `fails`."""
 
     def __init__(self, index: int, actors: Any) -> None:
         super().__init__(index)
@@ -93,7 +93,7 @@ def test_a_pause_outlasts_a_refit(make: Make) -> None:
         made.prepare_for_generation(["weight"])
 
 
-def test_a_refit_in_their_sleep_leaves_colocated_cells_asleep(make: Make) -> None:
+def test_refit_does_not_wake_sleeping_colocated_cells(make: Make) -> None:
     made = make(colocate=True, train_layout=LayoutConfig())
     made.finish_generation()
     made.prepare_for_generation(["weights"])
@@ -120,7 +120,7 @@ def test_a_cell_that_missed_a_refit_serves_nothing_until_the_next(make: Make) ->
     assert made.live_cells == [0, 1]
 
 
-def test_news_of_replaced_processes_is_ignored(make: Make) -> None:
+def test_refit_result_of_a_replaced_cell_is_ignored(make: Make) -> None:
     """The replacement has the checkpoint's weights, whatever its predecessor had just received."""
     made = make()
     before = made.cells[1]
@@ -135,7 +135,7 @@ def test_news_of_replaced_processes_is_ignored(make: Make) -> None:
     assert made.live_cells == [0, 1]
 
 
-def test_every_refit_goes_on_from_the_newest_version(make: Make) -> None:
+def test_refits_continue_from_the_latest_version(make: Make) -> None:
     made = make(expose_http=True)
     made.setup_token_capture()
     made.set_rollout_weight_version(100)
@@ -152,7 +152,7 @@ def test_every_refit_goes_on_from_the_newest_version(make: Make) -> None:
 
 @pytest.mark.usefixtures("make")
 @pytest.mark.parametrize(("given", "used"), [(None, 9), (0, 0)])
-def test_a_pad_token_that_is_given_comes_before_the_tokenizers(given: int | None, used: int) -> None:
+def test_explicit_pad_token_overrides_the_tokenizer(given: int | None, used: int) -> None:
     tokenizer = SimpleNamespace(pad_token_id=9)
     made = MegatronGeneration(RolloutConfig(), tokenizer, lambda index: [None], hf_checkpoint=".", pad_token_id=given)
     made.shutdown()
@@ -164,7 +164,7 @@ def test_tokens_are_captured_over_http(make: Make) -> None:
         make().setup_token_capture()
 
 
-def test_a_cell_that_fails_a_call_is_dead_and_the_last_one_says_why(make: Make) -> None:
+def test_failed_call_kills_the_cell_and_raises_for_the_last_cell(make: Make) -> None:
     made = make()
     first, second = list[Any](made.cells.values())
     first.fails = "suspend"

@@ -1,4 +1,4 @@
-"""NeMo RL's interface: its names and arguments, and of its refit calls what is arithmetic: who joins what as which rank."""
+"""NeMo RL's interface: method signatures, and the rank assignment in refit groups."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _said(generation: Generation, cell: int) -> Any:
     return generation.cells[cell].calls[-1]  # type: ignore[attr-defined]
 
 
-def test_live_cells_join_behind_the_trainer() -> None:
+def test_rollout_ranks_follow_the_trainer_ranks() -> None:
     generation = Generation()
     assert generation.uses_native_refit and generation.preinit_nvshmem_collective() == []
     assert len(generation.init_collective("host", 1, 8, train_world_size=4)) == 2
@@ -124,7 +124,7 @@ def test_one_group_for_all_stages() -> None:
         generation.init_nccl_reshard_comm_group(**stages, sub_world_size=7)
 
 
-def test_what_became_of_a_refit_is_settled_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refit_results_are_applied_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def get(references: list[Any], timeout_s: float) -> list[Any]:
         if references[0].actors[0] == "2.0":
             raise TimeoutError("late")
@@ -158,7 +158,7 @@ def test_a_row_has_one_stop_or_several(strings: Any, ids: Any, expected: Any) ->
 
 
 @pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
-def test_aborted_rows_go_on_whatever_holds_the_columns(kind: Any) -> None:
+def test_aborted_rows_resume_with_any_column_container(kind: Any) -> None:
     data = {"input_ids": kind([[1], [2]]), "input_lengths": kind([1, 1]), "label": kind([7, 8])}
     first, second = requests = requests_of(data, SamplingParams(), prefix="r", pad_token_id=0, seeds=[1, 2])
     output = batch_of([first.ended("stop"), second.ended("abort")], requests, data, pad_token_id=0)
@@ -167,7 +167,7 @@ def test_aborted_rows_go_on_whatever_holds_the_columns(kind: Any) -> None:
     assert (rows, again.prompt_ids, list(rest["label"])) == ([1], (2,), [8])
 
 
-#: Of a later revision than the table's.
+#: Added in a NeMo RL revision that is newer than the table.
 LATER = {
     "frontend_ranks": ["cluster", "config"],
     "reserve_http_server_addresses": ["cluster", "policy_config"],
@@ -180,7 +180,7 @@ LATER = {
 
 
 def test_every_call_has_the_names_and_arguments_of_nemo_rl() -> None:
-    """The table is made anew by `nemo_rl_signatures.py`."""
+    """The table is made again by `nemo_rl_signatures.py`."""
     table = json.loads(Path(__file__).with_name("nemo_rl_signatures.json").read_text())
     assert len(table["revision"]) == 40 and len(table["methods"]) > 15
     for name, arguments in (table["methods"] | LATER).items():
@@ -188,7 +188,7 @@ def test_every_call_has_the_names_and_arguments_of_nemo_rl() -> None:
         assert ours[: len(arguments)] == arguments, name
 
 
-def test_settings_are_checked_as_nemo_rl_hands_them_over() -> None:
+def test_validate_settings_accepts_a_master_config() -> None:
     generation = {"mcore_generation_config": {"kv_cache_management_mode": "recompute"}}
     settings: dict[str, Any] = {"policy": {"megatron_cfg": {"enabled": True}, "generation": generation}}
     settings["grpo"] = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}

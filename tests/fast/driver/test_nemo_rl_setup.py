@@ -1,4 +1,4 @@
-"""What NeMo RL settles before there are cells: its policy configuration, and what a constructor refuses."""
+"""Translation of NeMo RL policy configurations, and constructor validation."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def test_merged_configuration_generates_without_cp_and_checkpointing() -> None:
 
 
 @pytest.mark.parametrize("colocated", [True, False])
-def test_explicit_generation_cp_is_refused(colocated: bool) -> None:
+def test_explicit_generation_cp_is_rejected(colocated: bool) -> None:
     config = layouts({TP: 2}, {CP: 2, PP: 0}, colocated)
     problems = problems_of(effective_megatron_cfg, config)
     assert "context_parallel_size must be 1" in problems[0] and "got 2" in problems[0]
     assert "--pipeline-model-parallel-size must be an integer >= 1" in problems[1]  # both at once
 
 
-def test_expert_parallelism_is_refused() -> None:
+def test_expert_parallelism_is_rejected() -> None:
     config = layouts({TP: 2}, {"expert_model_parallel_size": 2})
     [problem] = problems_of(rollout_config, config, device="cpu", world_size=2)
     assert problem.startswith("expert_model_parallel_size 2: experts are dealt out over the tensor-parallel ranks")
@@ -116,7 +116,7 @@ def test_kv_mode_and_recompute_flag_must_agree(mode: str | None, recompute: bool
     assert "kv_cache_management_mode" in problem and repr(mode) in problem
 
 
-def test_validate_settings_needs_the_megatron_trainer_and_says_everything() -> None:
+def test_validate_settings_requires_megatron_and_lists_all_problems() -> None:
     policy = {"generation": {"mcore_generation_config": {CP: 2}}}
     grpo = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}
     problems = problems_of(validate_settings, {"policy": policy, "grpo": grpo})
@@ -158,7 +158,7 @@ def test_colocated_cells_get_their_weights_from_the_trainer() -> None:
     assert spec.releasable_weights and not spec.load_weights
 
 
-def test_the_refit_backend_of_the_policy_configuration_is_the_cells() -> None:
+def test_configured_refit_backend_reaches_the_cells() -> None:
     policy = policy_config()
     policy["generation"]["mcore_generation_config"]["refit_backend"] = "nccl"
     config = rollout_config(policy, device="cpu", world_size=2)
@@ -204,7 +204,7 @@ def test_constructor_rules(options: dict[str, Any], arguments: dict[str, Any], m
     assert any(message in line for line in problems_of(MegatronGeneration, RolloutConfig(**options), **arguments))
 
 
-def test_everything_wrong_comes_at_once() -> None:
+def test_all_constructor_problems_are_reported_together() -> None:
     config = RolloutConfig(engine=EngineConfig.for_device("cpu"))
     arguments: dict[str, Any] = dict(processor=object(), skip_weight_load=True, policy=nobody)
     text = "\n".join(problems_of(MegatronGeneration, config, **arguments))
@@ -212,9 +212,7 @@ def test_everything_wrong_comes_at_once() -> None:
         assert part in text
 
 
-def test_a_name_of_the_hub_is_found_in_the_cache_of_transformers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hub_name_resolves_from_the_local_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     repository = tmp_path / "models--Qwen--tiny"

@@ -43,7 +43,7 @@ def test_affinity_is_left_when_the_cell_goes_down() -> None:
     assert ids(router.take()) == [("a", 1), ("b", 1)]
 
 
-def test_forgotten_groups_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_affinity_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatch, "_REMEMBERED_GROUPS", 2)
     router = Router([0, 1])
     for name in "abcd":
@@ -75,7 +75,7 @@ def test_without_a_cell_requests_wait_for_one() -> None:
     assert ids(router.take()) == [("a", 0)]
 
 
-def test_a_request_under_which_cells_keep_dying_is_given_up_and_named() -> None:
+def test_request_fails_after_repeated_cell_deaths() -> None:
     router = Router([0, 1], max_deaths=2)
     router.submit(request("poison"))
     assert ids(router.take()) == [("poison", 0)]
@@ -88,7 +88,7 @@ def test_a_request_under_which_cells_keep_dying_is_given_up_and_named() -> None:
     router.submit(request("poison"))  # its id is free again
 
 
-def test_a_slow_cell_takes_less_of_a_batch_when_each_may_hold_only_so_many() -> None:
+def test_max_in_flight_gives_a_slow_cell_less_work() -> None:
     router = Router([0, 1], max_in_flight=2)
     router.submit(*[request(str(i)) for i in range(7)])
     flying = ids(router.take())
@@ -114,7 +114,7 @@ def test_withdraw() -> None:
     assert ids(router.take()) == [("c", 0)]
 
 
-def test_a_request_that_is_there_already_is_named() -> None:
+def test_duplicate_request_id_is_rejected() -> None:
     router = Router([0, 2])
     router.submit(request("a"))
     with pytest.raises(ValueError, match="'a'"):
@@ -241,7 +241,7 @@ def test_a_dead_cells_whole_share_is_run_again_in_the_same_composition() -> None
     assert not router.complete("3", 1)
 
 
-def test_a_given_up_cells_share_runs_alone_after_its_hosts_own() -> None:
+def test_share_of_a_given_up_cell_runs_separately_on_the_next_cell() -> None:
     router = StaticRouter([0, 1])
     router.submit(*[request(str(i)) for i in range(4)])
     router.take()

@@ -1,4 +1,4 @@
-"""The control server over real HTTP (F10), in front of cells that only write down what becomes of them."""
+"""The control API over real HTTP, with fake cells that record their commands."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def bench() -> Iterator[Bench]:
     bench.close()
 
 
-def test_F10_what_is_refused_changes_nothing(bench: Bench) -> None:
+def test_rejected_requests_change_nothing(bench: Bench) -> None:
     body = {"action": "suspend"}
     other = Bench()
     try:
@@ -97,14 +97,14 @@ def test_F10_what_is_refused_changes_nothing(bench: Bench) -> None:
     assert bench.done == []
 
 
-def test_other_web_pages_are_refused(bench: Bench) -> None:
-    """Also those that only read: what the run does is nobody's business."""
+def test_cross_origin_requests_are_rejected(bench: Bench) -> None:
+    """This includes read-only requests, because the run's data is private."""
     for headers in ({"host": "page.example"}, {"origin": "http://page.example"}, {"sec-fetch-site": "cross-site"}):
         assert bench.client.get("/status", headers=headers).status_code == 403
     assert bench.client.get("/status", headers={"sec-fetch-site": "same-origin"}).status_code == 200
 
 
-def test_a_change_is_a_call_of_the_cells(bench: Bench) -> None:
+def test_suspend_and_resume_reach_the_cells(bench: Bench) -> None:
     token = bench.server.token
     assert bench.patch("/cells/trainer/1", {"action": "suspend"}, token).status_code == 200
     assert bench.patch("/cells/rollout/0", {"action": "resume"}, token).status_code == 200
@@ -136,7 +136,7 @@ def test_faults_exist_only_where_they_are_enabled(bench: Bench) -> None:
         enabled.close()
 
 
-def test_what_people_and_prometheus_see(bench: Bench) -> None:
+def test_status_and_prometheus_metrics(bench: Bench) -> None:
     page = bench.client.get("/")
     assert page.headers["content-type"].startswith("text/html") and "fetch(" in page.text
     assert bench.client.get("/status").json() == STATUS

@@ -1,4 +1,4 @@
-"""The page of a run: what it reads over HTTP, and what a browser makes of it."""
+"""The dashboard: its HTTP routes, and its rendering in a browser."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ from trainer_hooks.trainer.data import Sample
 
 
 def write_run(output: Path, *, cells: int = 2, rollouts: int = 4, samples: int = 8) -> None:
-    """As the built-in trainer leaves it: trainer cell 1 died before the vote of rollout 2 and was replaced. samples: of each
-    rollout. Its clock is made up: a rollout takes 10 s."""
+    """Write a run with `samples` per rollout and a fake clock. Trainer cell 1 dies in rollout 2 and is replaced."""
     rng, clock = random.Random(1), itertools.count(1_700_000_000, 0.25)
     seconds = SimpleNamespace(time=lambda: next(clock))
     every = range(cells)
@@ -112,7 +111,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
-def test_the_page_reads_what_was_added_since(run: Path) -> None:
+def test_logs_can_be_read_incrementally(run: Path) -> None:
     client = TestClient(Starlette(routes=view.routes(run)))
     assert "events.jsonl" in client.get("/").text
     events = (run / "events.jsonl").read_bytes()
@@ -125,7 +124,7 @@ def test_the_page_reads_what_was_added_since(run: Path) -> None:
     assert client.get("/samples/4").status_code == client.get("/control.json").status_code == 404
 
 
-def test_a_server_for_others_shows_samples_to_those_with_the_token(run: Path) -> None:
+def test_samples_require_the_token_outside_loopback(run: Path) -> None:
     client = TestClient(Starlette(routes=view.routes(run, "secret")))
     assert client.get("/events.jsonl").status_code == 200
     for path in ("/samples", "/samples/3"):
@@ -161,7 +160,7 @@ def test_long_answers_lose_their_middle(tmp_path: Path, monkeypatch: pytest.Monk
     assert len(response) < 50 and response.startswith("begin") and response.endswith("end")
 
 
-def test_a_directory_without_a_run_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_directory_without_a_run_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert view.main([str(tmp_path)]) == 2
     assert f"{tmp_path} holds no run" in capsys.readouterr().err
 
@@ -184,17 +183,26 @@ def clicked(run: Path) -> Iterator[str]:
 
 
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="needs Chromium (Debian: apt-get install chromium)")
-def test_the_page_in_a_browser(clicked: str, tmp_path: Path) -> None:
+def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     quiet = ["background-networking", "component-update", "sync", "gpu", "quic"]
     browser = ["chromium", "--headless", "--no-first-run", *(f"--disable-{what}" for what in quiet)]
     browser += [f"--user-data-dir={tmp_path}", "--virtual-time-budget=4000", "--dump-dom", clicked]
-    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # it refuses to start as root without
+    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # it rejects to start as root without
     page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
     text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
     assert "Run demo finished" in text and "cells ready 4 of 4" in text
     assert page.count("<svg") == 6 and "held out" in text
     assert "trainer 1 ● ready refits rollout 1 1 restart" in text
     assert "rollout 0 ● ready weights 4 from trainer 0" in text
-    assert "weights 4 reached 2 rollout cells" in text and "the run is done after 4 rollouts" in text
+    assert "weights 4 reached 2 rollout cells" in text and "run finished after 4 rollouts" in text
     assert "trainer cell 1 died: exit (&lt;b&gt;killed&lt;/b&gt;)" in text, "what a log says is text, not markup"
     assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text
+
+
+def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):
+    damaged = tmp_path / "damaged"
+    damaged.mkdir()
+    (damaged / "events.jsonl").write_text("not an event\n" + (run / "events.jsonl").read_text())
+    assert view.main([str(damaged)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("error: ") and "events.jsonl" in line

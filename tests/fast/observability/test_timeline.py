@@ -1,4 +1,4 @@
-"""--profile: a timeline is worth no run."""
+"""Problems with `--profile` never stop a run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def profile(output: Path) -> report.Profile:
     return report.Profile(argparse.Namespace(**options, colocate=False, output_dir=str(output)))
 
 
-def test_who_does_not_answer_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_process_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def actor(answer: Any) -> Any:
         return SimpleNamespace(take_timeline=SimpleNamespace(remote=lambda: answer))
 

@@ -45,7 +45,7 @@ def test_bins_are_those_of_plain_first_fit_decreasing(lengths, budget):
     assert all(len(members) == 1 or sum(lengths[i] for i in members) <= budget for members in bins)
 
 
-def test_s07_static_micro_batches():
+def test_static_micro_batches():
     """249 samples, two a micro-batch: 125, one of them with one."""
     (mine,) = schedule_micro_batches([list(rows) for rows in batched(range(249), 2)], [5] * 249)
     assert sorted(map(len, mine)) == [1] + [2] * 124
@@ -59,7 +59,7 @@ def test_no_sequences_no_bins():
     assert first_fit_decreasing([], 8) == []
 
 
-def test_bad_bins_are_refused_in_one_error():
+def test_bad_bins_are_rejected_in_one_error():
     with pytest.raises(ValueError, match=r"token budget must be >= 1, got 0; sequence 1 has no token"):
         first_fit_decreasing([3, 0], 0)
 
@@ -136,7 +136,7 @@ def test_zigzag_inverse_is_exact(units, cp):
     assert torch.equal(torch.cat(parts)[inverse(lengths, cp)], full)
 
 
-def test_zigzag_refuses_what_does_not_divide():
+def test_zigzag_rejects_indivisible_lengths():
     with pytest.raises(ValueError, match=r"padded length 6 of sequence 1 is not divisible by 2\*CP = 4"):
         zigzag_indices([8, 6], 2, 0)
 
@@ -170,7 +170,7 @@ def test_attention_arguments_are_those_of_megatron_core():
 
 @settings(max_examples=60, deadline=None)
 @given(LENGTHS, st.integers(1, 120), st.sampled_from([1, 2, 3]), st.booleans(), st.booleans())
-def test_packs_round_trip_for_any_cut(lengths, budget, cp, sequence_parallel, alike):
+def test_packs_round_trip_for_any_binning(lengths, budget, cp, sequence_parallel, alike):
     factor = sequence_length_factor(2, cp, sequence_parallel)
     tokens = [torch.randint(0, 1000, (n,)) for n in lengths]
     bins = first_fit_decreasing(lengths, budget)
@@ -186,7 +186,7 @@ def test_packs_round_trip_for_any_cut(lengths, budget, cp, sequence_parallel, al
         assert all(torch.equal(real, tokens[row]) for row, real in zip(pack.rows, unpack(pack, restored), strict=True))
 
 
-def test_response_columns_stand_where_they_are_predicted():
+def test_response_columns_are_at_predictor_positions():
     tokens = [[1, 2, 3, 4, 5], [6, 7], [8, 9, 10]]
     responses = [torch.tensor([30.0, 40.0, 50.0]), torch.zeros(0), torch.tensor([90.0, 100.0])]
     (pack,) = pack_sequences(tokens, [[0, 1, 2]], multiple_of=4)
@@ -213,7 +213,7 @@ def test_no_sequence_gives_one_pack_of_padding():
     assert pack.local(pack.input_ids, 2, 1).shape == (1, 4)
 
 
-def test_sequence_without_tokens_is_refused():
+def test_sequence_without_tokens_is_rejected():
     with pytest.raises(ValueError, match="row 1 has no token"):
         pack_sequences([[1], []], [[0, 1]])
 

@@ -1,7 +1,6 @@
-"""The same step over any number of cells, ranks and micro-batches has the same loss and gradient: split, schedule and
-normalisation together with the project's losses, in fp64, against a plain autograd formula over the whole batch.
+"""Loss and gradient do not depend on the number of cells, ranks or micro-batches.
 
-Cases of the list: S02, S03, S04, S10, S13, S14 (as far as no Megatron is needed).
+The tests combine sharding, scheduling, normalization and the losses in float64, and compare with plain autograd.
 """
 
 from __future__ import annotations
@@ -197,14 +196,14 @@ def test_ranks_of_one_cell_with_empty_micro_batches(ranks: int, mean: str) -> No
 @pytest.mark.parametrize("mean", MEANS)
 @pytest.mark.parametrize("balance", [False, True])
 @pytest.mark.parametrize("num_samples", [5, 3], ids=["s02", "s03"])
-def test_s02_s03_few_samples_over_4_cells_equal_the_one_cell_step(num_samples: int, balance: bool, mean: str) -> None:
+def test_few_samples_over_4_cells_equal_the_one_cell_step(num_samples: int, balance: bool, mean: str) -> None:
     data = batch_of(num_samples)
     args = Namespace(micro_batch_size=2, balance_data=balance)
     assert_equal(cut_step(data, mean, args, cells=4), cut_step(data, mean, args, cells=1))
     assert_equal(cut_step(data, mean, args, cells=4), plain_step(data, mean))
 
 
-def test_s03_the_empty_shard_takes_part_with_zero_loss_and_gradient() -> None:
+def test_the_empty_shard_takes_part_with_zero_loss_and_gradient() -> None:
     data = batch_of(3)
     counted = normalisation(data)
     data["rollout_mask_sums"] = list(counted.rollout_mask_sums)
@@ -218,7 +217,7 @@ def test_s03_the_empty_shard_takes_part_with_zero_loss_and_gradient() -> None:
 
 
 @pytest.mark.parametrize("mean", MEANS)
-def test_s04_parts_as_cells_and_as_ranks_equal_the_one_cell_run(mean: str) -> None:
+def test_parts_as_cells_and_as_ranks_equal_the_one_cell_run(mean: str) -> None:
     data = batch_of(7)
     data["tokens"] = [torch.randint(VOCABULARY, (80 if i == 0 else 40,)) for i in range(7)]
     counted = normalisation(data)
@@ -231,7 +230,7 @@ def test_s04_parts_as_cells_and_as_ranks_equal_the_one_cell_run(mean: str) -> No
 
 
 @pytest.mark.parametrize("micro_batches", [[[0], [1]], [[0, 1]]])
-def test_s10_a_token_mean_does_not_depend_on_the_micro_batching(micro_batches: list[list[int]]) -> None:
+def test_a_token_mean_does_not_depend_on_the_micro_batching(micro_batches: list[list[int]]) -> None:
     masks = [[1.0], [1.0] * 9]
     losses = [torch.ones(1), torch.zeros(9)]
     counted = normalisation({"loss_masks": masks})
@@ -244,7 +243,7 @@ def test_s10_a_token_mean_does_not_depend_on_the_micro_batching(micro_batches: l
 
 
 @pytest.mark.parametrize("mean", MEANS)
-def test_s13_all_five_samples_are_trained_and_divided_by_five(mean: str) -> None:
+def test_all_five_samples_are_trained_and_divided_by_five(mean: str) -> None:
     data = batch_of(5)
     args = Namespace(micro_batch_size=2)
     shards = split_train_data_by_dp(args, data, dp_size=2)
@@ -254,7 +253,7 @@ def test_s13_all_five_samples_are_trained_and_divided_by_five(mean: str) -> None
 
 
 @pytest.mark.parametrize("mean", MEANS)
-def test_s14_one_micro_batch_or_four_give_the_same_gradients(mean: str) -> None:
+def test_one_micro_batch_or_four_give_the_same_gradients(mean: str) -> None:
     data = batch_of(8)
     counted = normalisation(data)
     data["rollout_mask_sums"] = list(counted.rollout_mask_sums)

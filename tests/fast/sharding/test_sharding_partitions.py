@@ -143,13 +143,13 @@ def test_a_large_sum_of_flops_neither_overflows_nor_loses_balance() -> None:
         (["a", "b"], "one number per sample"),
     ],
 )
-def test_bad_costs_are_refused_by_name(costs: list, message: str) -> None:
+def test_bad_costs_are_rejected_by_name(costs: list, message: str) -> None:
     for sizes in ("free", "equal"):
         with pytest.raises(ValueError, match=message):
             seqlen_balanced_partitions(costs, 2, sizes=sizes)
 
 
-def test_bad_part_counts_and_sizes_are_refused() -> None:
+def test_bad_part_counts_and_sizes_are_rejected() -> None:
     cases: list[tuple[Any, str]] = [(0, ">= 1, got 0"), (-2, ">= 1, got -2"), (1.5, "got 1.5"), (True, "got True")]
     for k, message in cases:
         with pytest.raises(ValueError, match=message):

@@ -1,4 +1,4 @@
-"""Optimizer steps, their counts and their micro-batches: the invariants of their docstrings and the listed inputs."""
+"""Planning of optimizer steps and micro-batches."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_steps_keep_their_invariants(rollouts: list[int], size: int, keep: bool)
     assert not dropped & set().union(*groups)
 
 
-def test_s04_cells_have_their_own_counts_and_ranks_of_one_cell_do_not() -> None:
+def test_micro_batch_counts_are_equal_only_within_a_cell() -> None:
     lengths, parts = [8000] + [4000] * 6, [[0], [1, 2, 3, 4, 5, 6]]
     packed = [first_fit_decreasing([lengths[i] for i in part], 8192) for part in parts]
     cells = [schedule_micro_batches(bins, [lengths[i] for i in part]) for bins, part in zip(packed, parts, strict=True)]
@@ -76,13 +76,13 @@ def test_s04_cells_have_their_own_counts_and_ranks_of_one_cell_do_not() -> None:
     assert [len(rank) for rank in ranks] == [2, 2], "one cell spreads its four micro-batches"
 
 
-def test_s05_counts_for_virtual_pipelining_are_filled_with_empty_micro_batches() -> None:
+def test_counts_for_virtual_pipelining_are_filled_with_empty_micro_batches() -> None:
     lengths = [51, 60, 70, 80, 90]
     (rank,) = schedule_micro_batches(first_fit_decreasing(lengths, 100), lengths, multiple_of=4)
     assert [len(mb) for mb in rank] == [1, 1, 1, 1, 1, 0, 0, 0]
 
 
-def test_s06_the_cap_is_exceeded_by_a_single_sample_only_and_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_a_single_sample_may_exceed_the_token_cap(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         assert first_fit_decreasing([7] * 8, 8) == [[i] for i in range(8)]
         assert not caplog.text
@@ -91,14 +91,14 @@ def test_s06_the_cap_is_exceeded_by_a_single_sample_only_and_said(caplog: pytest
     assert "above the cap of 8 tokens, each alone in a micro-batch: sample 8 with 9" in caplog.text
 
 
-def test_s08_a_batch_without_a_step_names_what_is_there_and_what_is_needed() -> None:
+def test_too_small_batch_reports_actual_and_required_size() -> None:
     data = {"tokens": [[1] * 10] * 128, "rollout_ids": [rollout for rollout in range(16) for _ in range(8)]}
     message = "16 rollouts .128 samples., global_batch_size needs 256; 240 are missing"
     with pytest.raises(ValueError, match=message):
         split_train_data_by_dp(Namespace(global_batch_size=256), data, dp_size=2)
 
 
-def test_a_trailing_partial_step_is_trimmed_and_said_or_kept_as_asked(caplog: pytest.LogCaptureFixture) -> None:
+def test_trailing_partial_step_is_dropped_with_a_warning_or_kept(caplog: pytest.LogCaptureFixture) -> None:
     data = {"tokens": [[1]] * 7, "rollout_ids": [0, 0, 1, 2, 2, 3, 4]}
     for args, sizes in [
         (options(2), [2, 2]),
@@ -114,7 +114,7 @@ def test_a_trailing_partial_step_is_trimmed_and_said_or_kept_as_asked(caplog: py
         assert ("the last 1 of 5 rollouts don't fill a step of 2: dropped" in caplog.text) == dropped
 
 
-def test_the_batch_says_how_many_rollouts_a_step_has_before_the_options_do() -> None:
+def test_batch_size_column_overrides_the_options() -> None:
     data = {"tokens": [[1]] * 3, "dynamic_global_batch_size": 3}
     assert plan_steps(options(2), data) == [[0, 1, 2]]
 
@@ -135,12 +135,12 @@ def test_dynamic_global_batch_size_of_nothing_and_bad_steps() -> None:
 
 
 @pytest.mark.parametrize("size", [0, -1, 1.5])
-def test_a_global_batch_size_below_one_is_refused(size: float) -> None:
+def test_a_global_batch_size_below_one_is_rejected(size: float) -> None:
     with pytest.raises(ValueError, match=f"global_batch_size must be an integer >= 1, got {size}"):
         plan_steps(Namespace(global_batch_size=size), {"tokens": [[1]]})
 
 
-def test_normalisation_counts_whole_rollouts_of_the_step() -> None:
+def test_normalization_counts_whole_rollouts_of_the_step() -> None:
     data = {
         "tokens": [[1] * 4] * 5,
         "loss_masks": [[1, 1], [1, 0], [0, 0], [1, 1], [0, 1]],

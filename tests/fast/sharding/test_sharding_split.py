@@ -1,4 +1,4 @@
-"""The split, that nothing is lost in it, and every kind of bad input."""
+"""`split_train_data_by_dp` loses no data and rejects invalid batches."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MODES = [
 
 
 def batch_of(lengths: list[int]) -> dict[str, Any]:
-    """A batch with a column of every kind that a host or a user may put in."""
+    """Build a batch with every kind of column that an RL framework or a user may add."""
     n = len(lengths)
     return {
         "tokens": [list(range(length)) for length in lengths],
@@ -88,7 +88,7 @@ def sizes_of(shards: list) -> list[int]:
     st.sampled_from(MODES),
 )
 @settings(deadline=None)
-def test_the_shards_are_the_whole_batch_which_stays_as_it_was(lengths: list[int], cells: int, args: Namespace) -> None:
+def test_shards_cover_the_batch_without_modifying_it(lengths: list[int], cells: int, args: Namespace) -> None:
     data = batch_of(lengths)
     before = copy.deepcopy(data)
     shards = split_train_data_by_dp(args, data, dp_size=cells)
@@ -117,7 +117,7 @@ def test_unbalanced_is_the_static_assignment_of_prompts_to_rollout_cells(prompts
     assert merged(shards, data) == data
 
 
-def test_samples_are_dealt_out_in_turn_whatever_the_steps() -> None:
+def test_round_robin_continues_across_steps() -> None:
     data = {"tokens": [[1]] * 20}
     shards = split_train_data_by_dp(Namespace(global_batch_size=5), data, dp_size=4)
     assert [shard["partition"] for shard in shards] == [list(range(cell, 20, 4)) for cell in range(4)]
@@ -125,7 +125,7 @@ def test_samples_are_dealt_out_in_turn_whatever_the_steps() -> None:
 
 
 @pytest.mark.parametrize("sizes", ["free", "equal"])
-def test_s01_206_samples_over_4_cells(sizes: str) -> None:
+def test_206_samples_over_4_cells(sizes: str) -> None:
     lengths = np.minimum(np.random.default_rng(0).lognormal(7, 1, 206) + 50, 16_384).astype(int).tolist()
     data = {"tokens": [[0] * length for length in lengths]}
     shards = split_train_data_by_dp(Namespace(balance_data=True, balance_sizes=sizes), data, dp_size=4)
@@ -137,13 +137,13 @@ def test_s01_206_samples_over_4_cells(sizes: str) -> None:
 
 
 @pytest.mark.parametrize("args", MODES[:3], ids=["strided", "free", "equal"])
-def test_s02_5_samples_over_4_cells(args: Namespace) -> None:
+def test_5_samples_over_4_cells(args: Namespace) -> None:
     shards = split_train_data_by_dp(args, batch_of([10, 20, 30, 40, 50]), dp_size=4)
     assert sizes_of(shards) == [2, 1, 1, 1]
 
 
 @pytest.mark.parametrize("args", MODES[:3], ids=["strided", "free", "equal"])
-def test_s03_3_samples_over_4_cells_leave_one_empty_shard_with_all_columns(args: Namespace) -> None:
+def test_3_samples_over_4_cells_leave_one_empty_shard_with_all_columns(args: Namespace) -> None:
     data = batch_of([10, 20, 30])
     shards = split_train_data_by_dp(args, data, dp_size=4)
     assert sizes_of(shards) == [1, 1, 1, 0]
@@ -160,7 +160,7 @@ def test_16_samples_over_3_live_cells(sizes: str) -> None:
     assert sizes == "free" or sizes_of(shards) == [6, 5, 5]
 
 
-def test_s11_unknown_columns_are_carried_by_their_shape() -> None:
+def test_unknown_columns_are_carried_by_their_shape() -> None:
     metadata, table = [{"id": i} for i in range(12)], {i: str(i) for i in range(12)}
     data = {"tokens": [[1, 2]] * 12, "metadata": metadata, "note": "twelve chars", "table": table}
     for shard in split_train_data_by_dp(Namespace(), data, dp_size=5):
@@ -229,7 +229,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("change", "message"), BAD.values(), ids=BAD.keys())
-def test_bad_batches_are_refused_by_column_sample_and_number(change: dict, message: str) -> None:
+def test_bad_batches_are_rejected_by_column_sample_and_number(change: dict, message: str) -> None:
     good = {
         "tokens": [[1, 2], [1, 2, 3], [1, 2, 3, 4]],
         "response_lengths": [1, 2, 1],
@@ -253,12 +253,12 @@ def test_all_violations_are_in_one_error() -> None:
 
 
 @pytest.mark.parametrize("dp_size", [0, -1, 2.0, True])
-def test_dp_size_below_one_is_refused(dp_size: Any) -> None:
+def test_dp_size_below_one_is_rejected(dp_size: Any) -> None:
     with pytest.raises(ValueError, match="dp_size must be"):
         split_train_data_by_dp(Namespace(), {"tokens": [[1]]}, dp_size=dp_size)
 
 
-def test_a_batch_without_samples_to_count_is_refused() -> None:
+def test_a_batch_without_samples_to_count_is_rejected() -> None:
     with pytest.raises(ValueError, match="no per-sample column in the batch; its columns are: note"):
         split_train_data_by_dp(Namespace(), {"note": "abc"}, dp_size=2)
     with pytest.raises(ValueError, match="'a' has 2 rows, column 'b' has 3"):
@@ -267,7 +267,7 @@ def test_a_batch_without_samples_to_count_is_refused() -> None:
 
 @pytest.mark.parametrize("make", [list, np.array, torch.tensor], ids=["list", "numpy", "torch"])
 @pytest.mark.parametrize("args", MODES[:3], ids=["strided", "free", "equal"])
-def test_segments_of_a_rollout_are_taken_as_the_hosts_give_them(args: Namespace, make: Any) -> None:
+def test_multi_segment_rollouts_are_accepted(args: Namespace, make: Any) -> None:
     """Several samples of one rollout share its ids and have rewards of their own."""
     data = {
         "tokens": make([[1, 2, 3]] * 6),

@@ -1,4 +1,4 @@
-"""What the tests of addresses run in processes of their own, which import little: servers with a name, on held ports."""
+"""Lightweight subprocesses for the address tests: named servers on reserved ports."""
 
 from __future__ import annotations
 

@@ -1,14 +1,11 @@
-"""Runs test functions on several gloo ranks, each a process of its own, and never leaves one behind.
+"""Run test functions on several ranks, each in its own process, without leaks or hangs.
 
-`run_ranks(fn, world, *args)` is the usual way in; `RankPool` keeps the processes for several functions. Functions must be
-module-level and are called as `fn(rank, world, *args)` inside an initialised default process group. All processes are
-forked by one server (`fork_context`) that has imported torch and megatron-core, which would cost each of them ten
-seconds of a core; it holds no thread and no group.
+`run_ranks(fn, world, *args)` runs one function, and `RankPool` reuses its processes. A function must be defined at
+module level, and is called as `fn(rank, world, *args)` in an initialized process group. A fork server imports torch and
+megatron-core once for all ranks.
 
-How leaks and hangs are ruled out: every run has a deadline; children get SIGKILL from the kernel when the server dies,
-which ends with the test process; each is the leader of its own process group, so what it starts is killed with it; ranks
-meet through a file, not through a port that somebody else may take; at the deadline the stack of every rank that still
-runs is in the error.
+Every run has a deadline, at which the error shows the stack of each rank. Ranks and their children are killed when the
+test process exits. The rendezvous uses a file, so there is no race for a port.
 """
 
 from __future__ import annotations
@@ -53,8 +50,7 @@ def fork_context() -> Any:
 
 
 def find_free_port() -> int:
-    """A TCP port that was free on 127.0.0.1 a moment ago, of those that the kernel gives to nobody by itself. Prefer
-    `loopback_listener`, which cannot lose the race."""
+    """Return a currently free loopback port below the ephemeral range. Prefer `loopback_listener`, which has no race."""
     while True:
         port = 20_000 + secrets.randbelow(12_000)  # not `random`: tests seed it
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -244,7 +240,7 @@ def run_ranks(
 
 
 def wait_for[T](what: Callable[[], T], seconds: float = 120.0) -> T:
-    """What `what` returns as soon as it is true. `seconds` are for the busiest machine: only what fails takes them."""
+    """Poll `what` until it is truthy, and return its value. The timeout is generous, because only failures reach it."""
     until, pause = time.monotonic() + seconds, 0.002
     while not (found := what()):
         assert time.monotonic() < until, f"it did not happen within {seconds:g} s"

@@ -11,7 +11,7 @@ from megatron_rollout.types import CellFailed, GenerationOutput, GenerationReque
 
 
 class FakeCell:
-    """Answers each request after `seconds` (None: never), one at a time, until it is `dead`; a `failure` is its engine's."""
+    """Finish one request every `seconds` (None: never) until `dead`. `failure` simulates an engine error."""
 
     url = ""
 

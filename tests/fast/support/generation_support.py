@@ -1,4 +1,4 @@
-"""Real rollout cells for the tests of `MegatronGeneration`: Ray, a tiny model, and what to ask of them."""
+"""Helpers for testing `MegatronGeneration` on real Ray actors with a tiny model."""
 
 from __future__ import annotations
 

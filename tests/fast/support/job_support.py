@@ -29,7 +29,7 @@ def metrics_of(output: Path) -> list[dict[str, Any]]:
 
 
 def run_to_end(output: Path, *options: str, modules: Path | None = None) -> tuple[str, int]:
-    """(what it printed, exit status); nothing of it may be left."""
+    """Run the trainer, check that it leaves no process behind, and return (output, exit status)."""
     command = [*_COMMAND, "--output-dir", str(output), *options]
     path = os.pathsep.join(p for p in (str(modules or ""), os.environ.get("PYTHONPATH", "")) if p)
     process = subprocess.Popen(

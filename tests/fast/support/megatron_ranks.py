@@ -9,7 +9,7 @@ from typing import Any
 
 
 def use_layout(tp: int = 1, pp: int = 1, cp: int = 1) -> None:
-    """megatron-core's groups over the ranks of this pool, anew if the layout differs from the last one."""
+    """Initialize megatron-core's process groups, rebuilding them if the layout has changed."""
     import logging
 
     warnings.filterwarnings("ignore")
@@ -74,14 +74,14 @@ def start_loop(rank: Any) -> Any:
 
     from megatron_rollout.rank.step_loop import StepLoop
 
-    rank.do_exit = sys.exit  # a thread that exits says nothing
+    rank.do_exit = sys.exit  # SystemExit ends the thread silently.
     loop = StepLoop(rank, dist.HashStore(), name="test")
     loop.start()
     return loop
 
 
 def end(loop: Any) -> None:
-    """On all ranks, by their leader."""
+    """Stop the step loop on all ranks through the leader."""
     loop.call("exit")
     loop.join(60.0)
 

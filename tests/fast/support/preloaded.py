@@ -1,7 +1,4 @@
-"""What the server that forks test processes has imported: everything heavy that they use, as a cell on the CPU imports it.
-
-With megatron-core's functions as they are, every test process would start torch's compiler, and that one g++.
-"""
+"""Heavy modules that the fork server imports once for all test processes, without `torch.compile`."""
 # ruff: noqa: E402, F401
 
 import gc
@@ -14,4 +11,4 @@ import megatron_rollout.rank.rollout_rank
 import trainer_hooks.cells.group
 import trainer_hooks.training.rank
 
-gc.freeze()  # who is forked need not look through all of this for what to collect
+gc.freeze()  # Forked processes then skip these objects during garbage collection.

@@ -26,7 +26,7 @@ def plain(args: argparse.Namespace, sample: Sample) -> float:
 
 
 async def together(args: argparse.Namespace, sample: Sample, **kwargs: Any) -> float:
-    """Only comes where 40 are awaited at once."""
+    """Finish only once 40 calls are awaited concurrently."""
     here.append(sample)
     if len(here) == 40:
         all_are_here.set()
@@ -47,7 +47,7 @@ def both(args: argparse.Namespace, sample: Sample) -> dict[str, Any]:
 
 
 def valued(args: argparse.Namespace, sample: Sample) -> Any:
-    """What the response says in Python."""
+    """Evaluate the response as a Python expression."""
     import numpy
 
     return eval(sample.response, {"numpy": numpy})
@@ -57,7 +57,7 @@ def picky(args: argparse.Namespace, sample: Sample) -> float:
     return 1.0 / len(sample.response)
 
 
-# -- those that never come --------------------------------------------------------------------------------------------
+# -- rewards that hang -------------------------------------------------------------------------------------------------
 
 
 def endless(args: argparse.Namespace, sample: Sample) -> float:
@@ -66,7 +66,7 @@ def endless(args: argparse.Namespace, sample: Sample) -> float:
 
 
 def backtracking(args: argparse.Namespace, sample: Sample) -> float:
-    """Holds Python's lock for years: no other thread could do anything about it."""
+    """Hold the GIL indefinitely, so that no other thread can intervene."""
     return float(bool(re.match(r"(a+)+$", "a" * 60 + "b")))
 
 
@@ -106,7 +106,7 @@ async def never_cancelled(args: argparse.Namespace, sample: Sample) -> float:
 
 
 def with_an_alarm_of_its_own(args: argparse.Namespace, sample: Sample) -> float:
-    """As math-verify does: it sets the process' alarm clock, and takes it back."""
+    """Set and clear SIGALRM, as math-verify does."""
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     signal.alarm(0)
     return endless(args, sample)

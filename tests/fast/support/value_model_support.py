@@ -88,7 +88,7 @@ def measure(
     role: str,
     sharpen: float = 10.0,
 ) -> list[dict[str, Any]]:
-    """What one cell computes of `batch()` under each cut: values, loss and gradient."""
+    """Compute the values, loss and gradient of `batch()` under each batching scheme."""
     from dataclasses import replace
 
     from megatron.core.inference.utils import InferenceMode

@@ -50,7 +50,7 @@ def _start_a_sleeper(rank: int, world: int) -> int:
     return subprocess.Popen(["sleep", "1000"]).pid
 
 
-def test_a_pool_returns_results_in_rank_order_and_starts_anew_after_a_failure() -> None:
+def test_a_pool_returns_results_in_rank_order_and_starts_again_after_a_failure() -> None:
     with RankPool(2) as pool:
         first = pool.run(_sum_of_ranks, 10)
         second = pool.run(_sum_of_ranks, 0)
@@ -80,7 +80,7 @@ def test_a_rank_that_is_killed_is_an_error_with_its_exit_code() -> None:
         run_ranks(_die_on, 1, 0)
 
 
-def test_what_a_rank_started_is_killed_with_it() -> None:
+def test_children_of_a_rank_are_killed_with_it() -> None:
     [sleeper] = run_ranks(_start_a_sleeper, 1)
     wait_for(lambda: not alive(sleeper))
 

@@ -1,4 +1,4 @@
-"""What the trainer's command says about wrong input: one clear line each, exit status 2, nothing started."""
+"""Invalid options produce one error line each and exit status 2, before anything starts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_all_violations_come_at_once(capsys: pytest.CaptureFixture[str]) -> None
     assert len(lines) == 4
 
 
-def test_everything_that_would_be_ignored_is_named_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_options_without_effect_are_reported_together(capsys: pytest.CaptureFixture[str]) -> None:
     options = "--input-key q --label-key a --reward-key score --rm-type exact_match --control-host ::1"
     lines = refuse(capsys, *options.split())
     named = [line.split()[1] for line in lines]
@@ -141,7 +141,7 @@ def test_a_bad_line_is_named(
         ([], "--custom-rm-path"),
     ],
 )
-def test_a_reward_that_is_not_there(
+def test_missing_reward_function_is_rejected(
     capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path, reward: list[str], part: str
 ) -> None:
     (line,) = refuse(capsys, "--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts), *reward)
@@ -168,7 +168,7 @@ def test_a_reward_that_is_not_there(
         (["--colocate", "--refit-transport", "disk"], "--refit-transport disk"),
     ],
 )
-def test_layouts_that_are_refused(capsys: pytest.CaptureFixture[str], options: list[str], part: str) -> None:
+def test_layouts_that_are_rejected(capsys: pytest.CaptureFixture[str], options: list[str], part: str) -> None:
     (line,) = refuse(capsys, *options)
     assert part in line
 
@@ -209,28 +209,30 @@ def test_layouts_that_are_refused(capsys: pytest.CaptureFixture[str], options: l
         ("--advantage-estimator ppo --critic-load /nowhere", "--critic-load"),
     ],
 )
-def test_what_would_be_ignored_or_fail_later(capsys: pytest.CaptureFixture[str], options: str, part: str) -> None:
+def test_conflicting_options_are_rejected_at_startup(
+    capsys: pytest.CaptureFixture[str], options: str, part: str
+) -> None:
     for line in refuse(capsys, *options.split()):
         assert part in line
 
 
 @pytest.mark.parametrize("name", ["output-dir", "save", "load", "save-hf", "update-weight-disk-dir"])
-def test_a_directory_without_a_name_is_not_this_one(capsys: pytest.CaptureFixture[str], name: str) -> None:
+def test_empty_directory_name_is_rejected(capsys: pytest.CaptureFixture[str], name: str) -> None:
     assert f"error: --{name} is empty: name a directory" in refuse(capsys, f"--{name}", "")
 
 
 @pytest.mark.parametrize("name", ["output-dir", "save", "save-hf"])
-def test_a_directory_that_another_run_writes(capsys: pytest.CaptureFixture[str], tmp_path: Path, name: str) -> None:
-    """Also in its first seconds, when there is nothing of it to be seen yet."""
+def test_directory_in_use_by_another_run_is_rejected(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, name: str
+) -> None:
+    """This holds even before the other run has written any output."""
     (tmp_path / "taken").mkdir()
     with lock(tmp_path / "taken"):
         (line,) = refuse(capsys, f"--{name}", str(tmp_path / "taken"))
     assert f"--{name}: another run is writing {tmp_path / 'taken'}" in line
 
 
-def test_a_model_is_saved_only_where_nothing_is_lost(
-    capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path
-) -> None:
+def test_save_hf_never_overwrites_files(capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path) -> None:
     before = {path: path.read_bytes() for path in checkpoint.iterdir()}
     (line,) = refuse(capsys, "--save-hf", str(checkpoint))
     assert f"--save-hf: {checkpoint} is neither empty nor written by a run: config.json" in line
@@ -255,7 +257,7 @@ def test_a_damaged_checkpoint_is_named(
     assert "--hf-checkpoint" in line and str(damaged) in line
 
 
-def test_a_checkpoint_of_other_prompts_is_refused(
+def test_a_checkpoint_of_other_prompts_is_rejected(
     capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "saved" / "rollout-0000003").mkdir(parents=True)
@@ -307,7 +309,7 @@ def test_flops_are_counted_from_the_checkpoints_dimensions(checkpoint: Path) -> 
         ("--rm-type exact_match --rollout-max-context-len 1", "every prompt is longer than the context of 1 tokens"),
     ],
 )
-def test_what_only_the_built_in_task_brings_along(
+def test_defaults_specific_to_the_built_in_task(
     capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path, options: str, part: str
 ) -> None:
     data = ["--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts)]
@@ -321,7 +323,7 @@ def test_settings_of_cells_are_not_for_external_servers(capsys: pytest.CaptureFi
     assert ["--rollout-max-requests" in lines[0], "--refit-transport broadcast" in lines[1]] == [True, True]
 
 
-def test_the_warm_up_has_the_prompts_of_rollouts(tmp_path: Path) -> None:
+def test_warm_up_formats_prompts_like_rollouts(tmp_path: Path) -> None:
     """Through the same chat template, with the same switches, whether a line has a text or a conversation."""
     template = "{{ messages[0].content }}{% if short %}>{% else %}>>{% endif %}"
     model = make_checkpoint(tmp_path / "chat", characters="ab>", chat_template=template)
@@ -344,14 +346,14 @@ def test_the_warm_up_has_the_prompts_of_rollouts(tmp_path: Path) -> None:
     assert [p.prompt for p in prompts.prompts] == [p.prompt for p in warmup] == ["a>", "a>"]
 
 
-def test_the_kl_is_measured_where_only_that_is_asked(checkpoint: Path) -> None:
+def test_use_kl_loss_measures_kl_without_a_coefficient(checkpoint: Path) -> None:
     options = [*BACKEND, "--hf-checkpoint", str(checkpoint), "--num-steps-per-rollout", "1"]
     options += ["--rollout-max-context-len", "16"]
     assert not train_spec(parse_args(options)).with_reference
     assert train_spec(parse_args([*options, "--use-kl-loss"])).with_reference
 
 
-def test_the_help_has_one_sentence_for_each_option_and_what_few_need_at_the_end() -> None:
+def test_every_option_has_help_and_advanced_groups_come_last() -> None:
     groups = [group for group in build_parser()._action_groups if group._group_actions]
     advanced = [str(group.title).startswith("Advanced") for group in groups]
     assert advanced == sorted(advanced) and 0 < sum(advanced) < len(groups)

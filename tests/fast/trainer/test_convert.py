@@ -1,4 +1,4 @@
-"""Samples to a batch: the odd ones give defined numbers, are counted, and nothing a user added is lost."""
+"""Conversion of samples to a batch, including edge cases and custom attributes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_removed_samples_do_not_shift_their_group() -> None:
     assert removed["rewards"][:2] == convert_samples_to_train_data(ARGS, rest)["rewards"]
 
 
-def test_what_only_some_samples_have_is_carried() -> None:
+def test_attributes_of_only_some_samples_are_kept() -> None:
     data = convert_samples_to_train_data(
         ARGS,
         [sample(0, 0, 1, 0.0, difficulty=3, train_metadata={"source": "a"}), sample(1, 0, 1, 0.0)],

@@ -1,4 +1,4 @@
-"""The main job as its user runs it: a process of its own, real Ray, real cells. Each run has a deadline."""
+"""End-to-end runs of the built-in trainer in a subprocess, with real Ray and real cells."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
 def check_timeline(output: Path, cells: set[str], ranks: int = 1) -> None:
-    """One rollout: a process for each rank; whoever trains does so while the driver is in that phase, and so on."""
+    """Check that the trace has a process per rank, and that its spans lie within the driver's phases."""
     events = json.loads((output / "timeline.json").read_text())["traceEvents"]
     processes = {e["args"]["name"]: e["pid"] for e in events if e["name"] == "process_name"}
     assert set(processes) == {"driver", *(f"{cell}, rank {rank}" for cell in cells for rank in range(ranks))}
@@ -59,7 +59,7 @@ def test_the_default_job_learns(tmp_path: Path) -> None:
     assert audited.returncode == 0, audited.stdout
 
 
-#: Of one trainer and one rollout cell, of which one waits for the other most of the time.
+#: Runs with one trainer cell and one rollout cell, which use about one core each.
 PAIRS = {
     "no learning rate": "--lr 0 --num-rollout 4",
     "no rollouts": "--num-rollout 0",
@@ -70,7 +70,7 @@ PAIRS = {
 
 @pytest.fixture(scope="module")
 def ended(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], tuple[Path, str, int]]]:
-    """The runs of `PAIRS`, side by side: (output directory, what it printed, exit status)."""
+    """The runs of `PAIRS`, in parallel: (output directory, what it printed, exit status)."""
     outputs = {name: tmp_path_factory.mktemp("pairs") / "run" for name in PAIRS}
     with ThreadPoolExecutor(len(PAIRS)) as pool:
         runs = {
@@ -96,7 +96,7 @@ def test_without_rollouts_it_only_evaluates(ended: Callable[[str], tuple[Path, s
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-def test_a_run_whose_generations_all_fail_does_not_end_well(ended: Callable[[str], tuple[Path, str, int]]) -> None:
+def test_run_fails_when_all_generations_fail(ended: Callable[[str], tuple[Path, str, int]]) -> None:
     _, text, status = ended("no generation")
     assert status == 1
     assert "error: " in text and "injected at 'generate'" in text
@@ -104,7 +104,7 @@ def test_a_run_whose_generations_all_fail_does_not_end_well(ended: Callable[[str
 
 @pytest.mark.timeout(DEADLINE_S + 60)
 def test_own_model_data_and_reward_colocated(tmp_path: Path) -> None:
-    """As a user would: a mixture of experts, a JSONL with other keys, a reward function in a module of theirs. The cell has
+    """As a user would: an MoE model, a JSONL with other keys, a reward function in a module of theirs. The cell has
     two ranks, which both train and generate."""
     model = make_checkpoint(tmp_path / "model", characters="0123456789+=", kind="qwen3_moe", tied=False)
     lines = [json.dumps({"question": f"{a}+{b}=", "answer": a + b}) for a in range(5) for b in range(5)]
@@ -135,7 +135,7 @@ def test_other_seeds_learn_too(tmp_path: Path, seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * DEADLINE_S)
-def test_a_mixture_learns_through_the_death_of_a_cell(tmp_path: Path) -> None:
+def test_moe_model_learns_through_a_cell_failure(tmp_path: Path) -> None:
     fault = "--use-fault-tolerance --enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:1@20"
     metrics = run(tmp_path / "run", "--model-family", "qwen3_moe", *fault.split())
     assert learned(metrics)
@@ -148,7 +148,7 @@ def test_a_mixture_learns_through_the_death_of_a_cell(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3 * DEADLINE_S)
 @pytest.mark.parametrize("colocate", [False, True], ids=["paired", "colocated"])
-def test_a_resumed_run_goes_on_bitwise(tmp_path: Path, colocate: bool) -> None:
+def test_resumed_run_is_bitwise_identical(tmp_path: Path, colocate: bool) -> None:
     common = ["--deterministic", "--seed", "3", *(["--colocate"] if colocate else [])]
     whole = run(tmp_path / "whole", *common, "--num-rollout", "4")
     first = run(tmp_path / "first", *common, "--num-rollout", "4", "--save-interval", "2", "--save-retain", "9")

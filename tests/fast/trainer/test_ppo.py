@@ -1,4 +1,4 @@
-"""PPO through the built-in trainer: what is frozen, what is refused, and runs with critic cells that may die."""
+"""PPO in the built-in trainer: advantages, option validation, and critic cell failures."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from trainer_hooks.training.losses import approx_kl
 PPO = ["--advantage-estimator", "ppo"]
 
 
-# --- what is frozen --------------------------------------------------------------------------------------------------
+# -- advantages and returns --------------------------------------------------------------------------------------------
 
 
 def rollout() -> tuple[dict[str, Any], list[np.ndarray]]:
@@ -108,7 +108,7 @@ def refused(*options: str) -> list[str]:
     return str(error.value).splitlines()
 
 
-def test_everything_that_is_wrong_with_both_layouts_comes_at_once_and_names_the_factor() -> None:
+def test_actor_and_critic_layout_problems_are_reported_together() -> None:
     problems = refused(
         *PPO,
         *("--tensor-model-parallel-size", "2", "--sequence-parallel", "--context-parallel-size", "2"),
@@ -137,7 +137,7 @@ def test_a_critic_has_the_trainers_layout_unless_told_otherwise() -> None:
     assert [getattr(args, f"critic_{name}") for name in layout] == [1, 2, 1]
 
 
-def test_gpus_that_are_not_there_and_critic_cells_of_another_number_are_refused(
+def test_missing_gpus_and_mismatched_critic_cell_counts_are_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     options = "--rollout-backend megatron --num-trainer-cells 2 --tensor-model-parallel-size 2 --critic-num-gpus 4"
@@ -153,7 +153,7 @@ def test_gpus_that_are_not_there_and_critic_cells_of_another_number_are_refused(
         count_cells(args)
 
 
-def test_a_critic_without_ppo_is_refused() -> None:
+def test_a_critic_without_ppo_is_rejected() -> None:
     (problem,) = refused("--use-critic")
     assert "--use-critic" in problem and "grpo" in problem
 
@@ -206,7 +206,7 @@ def test_ppo_learns_the_default_task(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * DEADLINE_S)
-def test_both_models_go_on_bitwise_from_a_checkpoint(tmp_path: Path) -> None:
+def test_actor_and_critic_resume_bitwise(tmp_path: Path) -> None:
     common = [*PPO, "--deterministic", "--num-rollout", "4", "--warmup-steps", "5", "--normalize-advantages"]
     whole = run(tmp_path / "whole", *common, "--save-interval", "2")
     checkpoints = tmp_path / "whole" / "checkpoints"

@@ -1,4 +1,4 @@
-"""What a run leaves in its output directory, and what becomes of what was there."""
+"""The files in a run's output directory, on fresh starts and on resumes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def checkpoint(directory: Path, rollout: int, text: str) -> None:
     (directory / f"rollout-{rollout:07d}" / STATE).write_text(text)
 
 
-def test_a_log_goes_on_only_with_a_checkpoint_of_its_own_run(tmp_path: Path) -> None:
+def test_log_continues_only_with_a_checkpoint_of_the_same_run(tmp_path: Path) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     checkpoint(ours, 1, state(run="a"))
     checkpoint(ours, 2, '{"run": "a", "steps": {')  # damaged: the one before counts
@@ -72,7 +72,7 @@ def test_a_log_goes_on_only_with_a_checkpoint_of_its_own_run(tmp_path: Path) -> 
     assert not goes_on(options(tmp_path))
 
 
-def test_a_checkpoint_of_another_layout_is_refused(tmp_path: Path) -> None:
+def test_a_checkpoint_of_another_layout_is_rejected(tmp_path: Path) -> None:
     args = options(tmp_path, load=str(tmp_path), tensor_model_parallel_size=2, trainer_cell_size=2)
     checkpoint(tmp_path, 1, state(shards=shards(options(tmp_path))))
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""Rewards: the built-in ones, a user's own function in slime's form, and what is said when either fails."""
+"""Built-in and custom reward functions, and their error messages."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_label_may_be_a_number_a_list_or_missing(response: str, label: Any, ex
 
 
 @given(st.text("ab ", max_size=6), st.text("ab ", max_size=6))
-def test_built_in_rewards_are_shares(response: str, label: str) -> None:
+def test_built_in_rewards_are_between_zero_and_one(response: str, label: str) -> None:
     sample = answered(response, label)
     assert 0 <= position_match(options(), sample) <= 1
     if label.strip():
@@ -102,7 +102,7 @@ def test_rm_type_and_its_override_in_metadata() -> None:
         ({"rm_type": "exactmatch"}, "--rm-type 'exactmatch' is unknown; known are exact_match, position_match"),
     ],
 )
-def test_a_type_that_is_not_there_is_named(values: dict[str, Any], expected: str) -> None:
+def test_unknown_rm_type_is_rejected(values: dict[str, Any], expected: str) -> None:
     with pytest.raises(ValueError, match=expected):
         check_types(options(**values), [])
 
@@ -118,7 +118,7 @@ def test_a_type_that_is_not_there_is_named(values: dict[str, Any], expected: str
         ("broken_rewards.fn", "importing broken_rewards: ZeroDivisionError: division by zero"),
     ],
 )
-def test_what_cannot_be_loaded_is_named(
+def test_import_errors_name_the_function(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, expected: str
 ) -> None:
     (tmp_path / "broken_rewards.py").write_text("fn = 1 / 0\n")
@@ -139,7 +139,7 @@ def test_own_function_plain_and_asynchronous() -> None:
     assert rewarded("together", *samples, rm_timeout=60) == [1.0, 0.0] * 20
 
 
-def test_an_iterator_that_ends_is_named_like_any_error() -> None:
+def test_stop_iteration_is_reported_as_an_error() -> None:
     with pytest.raises(RewardError, match="of sample 0: StopIteration"):
         rewarded("ends", answered("x"))
 
@@ -157,7 +157,7 @@ def test_numbers_of_any_kind() -> None:
 
 
 @pytest.mark.parametrize("value", ["None", "'0.5'", "float('nan')", "float('inf')", "10**400", "[1.0, 2.0]"])
-def test_what_is_no_reward_is_refused(value: str) -> None:
+def test_invalid_reward_values_are_rejected(value: str) -> None:
     with pytest.raises(RewardError, match="of sample 7 is .*; a finite number is needed"):
         rewarded("valued", answered(value, index=7))
 
@@ -183,7 +183,7 @@ def test_a_failing_function_is_named_with_its_cause() -> None:
         "with_an_alarm_of_its_own",
     ],
 )
-def test_a_reward_that_never_comes_ends_the_wait(never: str) -> None:
+def test_hanging_reward_times_out(never: str) -> None:
     expected = rf"reward {never}: none arrived for 0.05 s \(--rm-timeout\); 2 of 2 .* sample 5"
     with pytest.raises(RewardError, match=expected):
         rewarded(never, answered("x", index=5), answered("x", index=6), rm_timeout=0.05)
@@ -218,7 +218,7 @@ def test_a_functions_own_timeout_is_its_own_error() -> None:
         rewarded("its_own_timeout", answered("x"))
 
 
-def test_what_a_function_keeps_serves_the_next_rollout_too() -> None:
+def test_event_loop_persists_across_rollouts() -> None:
     """A semaphore belongs to the event loop in which somebody had to wait for it."""
     with closing(RewardProcess(options(custom_rm_path="reward_functions.limited"))) as process:
         for _ in range(2):

@@ -44,7 +44,7 @@ def plain_gae(rewards, values, mask, gamma, lambd):
 # --- groups ----------------------------------------------------------------------------------------------------------
 
 
-def test_s09_a_rollout_of_several_segments_counts_once():
+def test_a_rollout_of_several_segments_counts_once():
     rewards, rollouts = [1.0, 0.0, 0.0, 0.0], ["A", "B", "B", "B"]
     got = grpo_rewards(rewards, rollouts, [0] * 4, std_normalization=False)
     assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # the mean is 0.5 (two rollouts), not 0.25
@@ -84,7 +84,7 @@ def test_groups_equal_the_formula_and_do_not_depend_on_order(group_rewards, std_
 # --- per-token -------------------------------------------------------------------------------------------------------
 
 
-def test_terminal_reward_stands_at_the_last_token_that_counts():
+def test_terminal_reward_is_at_the_last_unmasked_token():
     masks = [torch.tensor(m) for m in ([1, 1, 0, 0, 1], [1, 1, 0], [0, 0], [])]
     got = token_rewards([5.0, 6.0, 7.0, 8.0], masks)
     assert [r.tolist() for r in got] == [[0, 0, 0, 0, 5], [0, 6, 0], [0, 0], []]
@@ -159,7 +159,7 @@ def test_estimators(estimator):
 
 @settings(deadline=None)
 @given(st.lists(st.integers(0, 12), min_size=1, max_size=6), st.integers(0, 10**6))
-def test_whitening_is_over_all_tokens_that_count(lengths, seed):
+def test_whitening_covers_all_unmasked_tokens(lengths, seed):
     masks, xs, _ = random_samples(lengths, seed)
     whole = whiten(xs, masks)
     live = torch.cat(xs)[torch.cat(masks) != 0]

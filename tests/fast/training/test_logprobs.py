@@ -14,7 +14,7 @@ from trainer_hooks.training import logprobs as scores
 
 
 def token_logprobs_and_entropy(logits, targets, **options):
-    """Of a copy: the backward pass writes over what it is given."""
+    """Call the function on a copy, because its backward pass overwrites the logits."""
     return scores.token_logprobs_and_entropy(logits.clone(), targets, **options)
 
 
@@ -24,7 +24,7 @@ def token_logprobs(logits, targets, **options):
 
 @pytest.fixture
 def few_at_once(monkeypatch):
-    """Several rounds of the CPU over the rows."""
+    """Force the CPU path to use several chunks."""
     monkeypatch.setattr(scores, "_AT_ONCE", 24)
 
 
@@ -36,7 +36,7 @@ def reference(logits, targets, temperature):
 
 
 @pytest.mark.parametrize("target", [0, 1, 2])
-def test_g09_logprob_under_the_sampling_temperature(target):
+def test_logprob_under_the_sampling_temperature(target):
     logits = torch.tensor([[2.0, 1.0, 0.0]])
     targets = torch.tensor([target])
     expected = torch.log_softmax(logits / 0.6, -1)[0, target]
@@ -46,7 +46,7 @@ def test_g09_logprob_under_the_sampling_temperature(target):
     assert abs(raw - expected) > 0.1 or target == 1
 
 
-def test_g01_temperature_zero_is_raw():
+def test_temperature_zero_is_raw():
     logits, targets = torch.randn(4, 9), torch.arange(4)
     assert torch.equal(token_logprobs(logits, targets, temperature=0), token_logprobs(logits, targets, temperature=1))
     assert token_logprobs(logits, targets, temperature=0).isfinite().all()
@@ -92,7 +92,7 @@ def test_bfloat16_logits_give_float32_results_and_a_gradient_in_their_place():
 
 
 def test_impossible_tokens():
-    """-inf logits: probability 0, finite entropy and gradients (G03: all -inf but one)."""
+    """Logits of -inf have probability 0, and entropy and gradients stay finite."""
     logits = torch.tensor([[0.0, -math.inf, -math.inf], [1.0, 2.0, -math.inf]], requires_grad=True)
     logprobs, entropy = token_logprobs_and_entropy(logits, torch.tensor([0, 1]), temperature=0.6)
     torch.testing.assert_close(logprobs, torch.tensor([0.0, torch.log_softmax(torch.tensor([1.0, 2.0]) / 0.6, 0)[1]]))

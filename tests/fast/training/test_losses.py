@@ -1,4 +1,4 @@
-"""The losses: their formulas, and that no cut into micro-batches, context-parallel ranks and cells changes them."""
+"""The losses match their formulas for any split into micro-batches, context-parallel ranks and cells."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ def assert_same(got: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
 
 
 @pytest.mark.parametrize("per_token", [True, False], ids=["token_mean", "rollout_mean"])
-def test_s14_any_cut_gives_the_loss_and_gradient_of_the_formulas(per_token):
+def test_any_split_matches_the_reference_loss_and_gradient(per_token):
     """13 samples over 1-4 cells × micro-batch sizes 1, 2, 4 × token caps, fp64 to 1e-6 relative."""
     batch = make_batch(13)
     expected = by_hand(batch, per_token)
@@ -195,7 +195,7 @@ def test_context_parallel_parts_sum_to_the_whole(per_token):
         assert_same(trained(batch, [[[0, 1], [2, 3, 4]]], per_token, cp=cp), whole)
 
 
-def test_s02_s03_cells_without_samples():
+def test_cells_without_samples():
     for num_samples in (5, 3):
         batch = make_batch(num_samples, seed=num_samples)
         whole = trained(batch, [[list(range(num_samples))]], True)
@@ -209,7 +209,7 @@ def test_cells_of_padding_only_add_exact_zeros():
     assert all(not number.any() and number.isfinite().all() for number in got.values())
 
 
-def test_s10_token_mean():
+def test_token_mean():
     """One token with loss 1 in one micro-batch, nine with loss 0 in another: 0.1."""
     masks = [torch.ones(1), torch.ones(9)]
     weights = loss_weights(masks, calculate_per_token_loss=True, global_tokens=10)

@@ -1,4 +1,4 @@
-"""The value model: one head, one convention, and the same values and gradients whatever the layout and the cut."""
+"""The value model gives the same values and gradients for every parallel layout and micro-batching."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_the_policy_packed_and_padded(
             same(found, one_policy, (layout, cut))
 
 
-# --- the same whatever the cut: the schedule scales nothing ----------------------------------------------------------
+# -- independence of micro-batching ------------------------------------------------------------------------------------
 
 
 def _cut_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any], role: str) -> list[Any]:
@@ -305,10 +305,10 @@ def _training(rank: int, world: int, checkpoint: str, directory: str, layout: di
 
 
 @pytest.mark.parametrize("layout", [{"tp": 2, "sequence_parallel": True}, {"pp": 2}], ids=["TP2+SP", "PP2"])
-def test_head_and_trunk_learn_together_and_come_back(
+def test_critic_learns_resumes_and_exports(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, layout: dict[str, Any]
 ) -> None:
-    """The value loss falls; there is one learning rate; a resumed critic goes on bitwise; an exported one is itself."""
+    """The value loss falls; there is one learning rate; a resumed critic continues bitwise; an exported one is itself."""
     found = two_ranks.run(_training, str(checkpoints["qwen3-tied"]), str(tmp_path / "critic"), layout)[0]
     assert found["losses"][-1] < 0.8 * found["losses"][0]
     assert all(len(rates) == 1 for rates in found["rates"]) and found["rates"][9] == {1e-2}
@@ -333,7 +333,7 @@ def _heads(rank: int, world: int, checkpoint: str, layout: dict[str, Any]) -> di
     }
 
 
-def test_the_head_is_initialised_and_never_loaded(
+def test_the_head_is_initialized_and_never_loaded(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path]
 ) -> None:
     import torch
