@@ -49,6 +49,10 @@ NAMES = {
         "Penalties": "megatron_rollout.engine.penalties",
         "prompt_logprobs": "megatron_rollout.engine.prompt_logprobs",
     },
+    "megatron_rollout.http.calls": {
+        "CAPTURED": "megatron_rollout.http.leader",
+        "EngineStatus": "megatron_rollout.http.leader",
+    },
     "megatron_rollout.http.wire": {
         "LONG_TEXT": "megatron_rollout.http.tokenization",
         "Prompt": "megatron_rollout.http.tokenization",

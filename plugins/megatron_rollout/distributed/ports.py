@@ -19,18 +19,33 @@ TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
 
 @dataclass(frozen=True)
 class FrontendSettings:
-    """host: the address that a server is bound to. token: what calls must present as a bearer token; whoever sets a host has
-    to see to it. admin_token: where given, what calls that change the cell must present instead. separate_reasoning: chat
-    answers have the model's thoughts in `reasoning_content`, beside the content. chat_template: instead of the tokenizer's.
-    Raises ValueError."""
+    """The settings of a cell's HTTP server. Raises ValueError for invalid ones.
+
+    Attributes:
+        host: The address to bind. Set a token for any address but loopback.
+        token: The bearer token that calls must present.
+        admin_token: If set, calls that change the cell must present this token instead.
+        separate_reasoning: Whether chat responses put reasoning in `reasoning_content`.
+        chat_template: Replaces the tokenizer's template.
+        tool_call_parser: The tool call format, or "auto" to detect it from each response.
+        request_timeout_s: When a generation call is aborted with status 504. None means one hour.
+        return_top_p_token_ids: Whether `/generate` answers all top-p requests with nuclei, as slime expects.
+        scale_prompt_logprobs: Whether the sampling temperature scales prompt logprobs.
+    """
 
     host: str = "127.0.0.1"
     token: str | None = field(default=None, repr=False)
     admin_token: str | None = field(default=None, repr=False)
     separate_reasoning: bool = False
     chat_template: str | None = None
+    tool_call_parser: str = "auto"
+    request_timeout_s: float | None = None
+    return_top_p_token_ids: bool = False
+    scale_prompt_logprobs: bool = False
 
     def __post_init__(self) -> None:
+        if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):
+            raise ValueError(f"the request timeout must be a positive number of seconds, got {self.request_timeout_s}")
         for name in ("token", "admin_token"):
             token = getattr(self, name)
             if token is not None and (not token.strip() or not token.isascii()):

@@ -28,8 +28,9 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
 from megatron_rollout.http import control, openai, sglang
-from megatron_rollout.http.calls import Frontend, LeaderClient
+from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, as_answer, error_body
+from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.wire import JSONReply
 
 #: Longer than routers and HTTP clients keep an idle connection (reqwest: 90 s): the side that may send next must not

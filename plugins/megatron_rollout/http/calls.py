@@ -12,166 +12,31 @@ import contextlib
 import hashlib
 import logging
 import os
-import threading
 import time
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import Future
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.distributed.ports import FrontendSettings
-from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.http import errors, tokenization, wire
 from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.inbox import Inbox
+from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.wire import finite
-from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
-
-if TYPE_CHECKING:
-    from megatron_rollout.rank.step_loop import StepLoop
+from megatron_rollout.types import GenerationOutput, GenerationRequest, PromptScoring, SamplingParams, TokenDelta
 
 logger = logging.getLogger(__name__)
 
-#: Outputs kept between two calls of `LeaderClient.capture`; older ones are dropped.
-CAPTURED = 1 << 16
-#: What the wires and the engine call by one name.
+#: Streams are paced so that all of them together take a few percent of the GIL: each streamed sample adds this much to
+#: the pause between two events, and more for each token that an event repeats.
+_PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 4e-3, 1e-5, 10.0
+#: Request fields with these names are passed to the engine as they are.
 _SAMPLING = {field.name for field in fields(SamplingParams)}
-
-
-# -- the engine ----------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class EngineStatus:
-    """One snapshot of a cell, cheap to take.
-
-    reason: why a request that arrives now will not be answered, "" if it will (in a paused cell after the resume).
-    weight_version: None while the weights are of none. outstanding_tokens: what the requests in flight may still put through
-    the engine. generated_tokens, prompt_tokens: totals since the start. adapter: name of the one in the weights.
-    """
-
-    state: str
-    reason: str
-    weight_version: int | None
-    running_requests: int
-    waiting_requests: int
-    outstanding_tokens: int
-    generated_tokens: int
-    prompt_tokens: int
-    used_tokens: int
-    kv_capacity_tokens: int
-    adapter: str = ""
-
-    @property
-    def kv_usage(self) -> float:
-        """Share of the KV cache in use, in [0, 1]."""
-        return self.used_tokens / self.kv_capacity_tokens if self.kv_capacity_tokens else 0.0
-
-
-class LeaderClient:
-    """The step loop and the rank of this process, behind calls that never block, for any thread.
-
-    cell: its index, for the facts.
-    """
-
-    def __init__(self, loop: StepLoop, *, cell: int | None = None) -> None:
-        rollout = loop.rank
-        self.spec, self.architecture = rollout.spec, rollout.architecture
-        self.tokenizer = rollout.engine.tokenizer
-        self.cell = cell
-        self.expected_version = 0  # of the run; a cell with older weights is stale
-        self._loop, self._rollout = loop, rollout
-        self._lock = threading.Lock()
-        self._outstanding_tokens = 0
-        self._prompt_tokens = 0
-        self._captured: collections.deque[GenerationOutput] | None = None
-
-    def submit(
-        self, request: GenerationRequest, on_delta: Callable[[TokenDelta], None] | None = None
-    ) -> Future[GenerationOutput]:
-        """Queue one sample. on_delta is called in the engine's thread after each step in which the sample gained
-        tokens, always before the future resolves; it does not raise and does not block.
-
-        Raises ValueError for a request that this engine can never run (a duplicate request_id included), EngineFailed after
-        a failure. The future resolves with finish_reason "error", or an exception, if the engine fails.
-        """
-        fault_point("generate")
-        [future] = self._loop.submit([request], on_delta)
-        if future.done():
-            future.result()  # it was refused
-        with self._lock:
-            self._outstanding_tokens += request.cost
-        future.add_done_callback(partial(self._finished, request))
-        return future
-
-    def _finished(self, request: GenerationRequest, done: Future[GenerationOutput]) -> None:
-        with self._lock:
-            self._outstanding_tokens -= request.cost
-            self._prompt_tokens += len(request.prompt_ids)
-            if self._captured is not None and done.exception() is None:
-                self._captured.append(done.result())
-
-    def capture(self) -> list[GenerationOutput]:
-        """What was served over HTTP since the last call. The first call begins the recording and gives nothing."""
-        with self._lock:
-            captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
-        return list(captured or ())
-
-    def abort(self, request_id: str | None) -> None:
-        """End one sample, or all (None): its future resolves with "abort" and what was generated so far. An unknown id
-        is ignored (it has finished)."""
-        self._loop.abort(None if request_id is None else [request_id])
-
-    def call(self, name: str, **arguments: Any) -> Future[Any]:
-        """Queue a command (`RolloutRank.do_…`) for every rank of the cell, to be executed between two steps.
-
-        The future has ValueError if the caller got something wrong, EngineFailed after a failure.
-        """
-        answer = self._loop.call(name, **arguments)
-        if name == "pause" and arguments.get("mode") == "abort":
-            self._loop.abort(None)  # commands keep their order: what slipped in before the pause ends, too
-        return answer
-
-    def status(self) -> EngineStatus:
-        """A snapshot. Reads what other threads write, numbers only; the step loop is not asked."""
-        engine, outstanding = self._rollout.engine, self._loop.outstanding()
-        state, reason = self._state()
-        running = capacity = used = 0
-        if engine.built:
-            running = min(outstanding, int(engine.context.total_request_count))
-            blocks, block = engine.context.kv_block_allocator, engine.context.block_size_tokens
-            capacity = (blocks.pool_size - 1) * block
-            used = 0 if engine.suspended else capacity - int(blocks.pool_avail) * block
-        return EngineStatus(
-            state=state,
-            reason=reason,
-            weight_version=engine.version if self._rollout.has_weights else None,
-            running_requests=running,
-            waiting_requests=outstanding - running,
-            outstanding_tokens=self._outstanding_tokens,
-            generated_tokens=engine.tokens_generated,
-            prompt_tokens=self._prompt_tokens,
-            used_tokens=used,
-            kv_capacity_tokens=capacity,
-            adapter=self._rollout.adapter.name,
-        )
-
-    def _state(self) -> tuple[str, str]:
-        """The cell's state, and why it takes no request ("" if it does: those that come while it is paused wait)."""
-        if (error := self._loop.error) is not None:
-            return "failed", str(error)
-        if not self._loop.is_alive():
-            return "stopped", "the step loop has ended"
-        if lacking := self._rollout.updates.lacking:
-            return "waiting for weights", lacking
-        if (version := self._rollout.engine.version) < self.expected_version:
-            return "stale", f"the weights have version {version}, the run is at {self.expected_version}"
-        if self._rollout.engine.suspended:
-            return "asleep", ""
-        return "paused" if self._rollout.paused else "serving", ""
 
 
 # -- samples -------------------------------------------------------------------------------------------------------
@@ -197,6 +62,9 @@ class Sample:
     begun: bool = False
     sent_tokens: int = 0
     sent_characters: int = 0
+    nuclei: list[bytes] = field(default_factory=list)
+    nucleus_logprobs: list[float] = field(default_factory=list)
+    decoded_tokens: int = 0
 
     def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
         """Take in what the engine says. Raises what the sample failed with."""
@@ -209,15 +77,23 @@ class Sample:
             raise RequestError(500, f"{name}: {output.error or 'the engine gave no cause'}")
         self._extend(output, len(self.ids))  # it has the tokens of all deltas, also of those not sent
         self.output = output
-        if self.decoder is not None:
-            self.text += self.decoder.finish(output.matched_stop)
+
+    def decode(self) -> None:
+        """Extend a streamed sample's text by the tokens that were added since the last call."""
+        assert self.decoder is not None
+        self.text += self.decoder.push(self.ids[self.decoded_tokens :])
+        self.decoded_tokens = len(self.ids)
+        if self.output is not None:
+            self.text += self.decoder.finish(self.output.matched_stop)
 
     def _extend(self, news: TokenDelta | GenerationOutput, start: int) -> None:
         self.ids.extend(news.output_ids[start:])
         self.logprobs.extend(map(finite, news.logprobs[start:]))
-        self.tops.extend([(token, finite(logprob)) for token, logprob in top] for top in news.top_logprobs[start:])
-        if self.decoder is not None:
-            self.text += self.decoder.push(news.output_ids[start:])
+        for top in news.top_logprobs[start:]:
+            self.tops.append([(token, finite(logprob)) for token, logprob in top])
+        if news.nucleus:
+            self.nuclei.extend(news.nucleus[start:])
+            self.nucleus_logprobs.extend(news.nucleus_logprobs[start:])
 
 
 def choice_seed(seed: int | None, index: int) -> int | None:
@@ -241,6 +117,7 @@ class Frontend:
     body_timeout_s = 60.0
     max_samples_per_call = 1024
     max_samples_in_flight = 16384  # of all calls
+    max_prompt_logprobs_per_call = 1 << 25  # About 1 GB of JSON.
     request_timeout_s = 3600.0
     control_timeout_s = 600.0  # of a command, weight updates included
     ping_timeout_s = 20.0  # for /health_generate
@@ -253,6 +130,9 @@ class Frontend:
         #: {id that the client gave (`rid`) or that was made here: {id of each of its samples: its output}}
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
         self.samples_in_flight = 0
+        self._streamed_samples = 0
+        if settings.request_timeout_s is not None:
+            self.request_timeout_s = settings.request_timeout_s
         # totals, for /metrics
         self.finished: collections.Counter[str] = collections.Counter()  # samples by finish reason
         self.finished_tokens = 0
@@ -320,6 +200,8 @@ class Frontend:
         top_logprobs: int,
         prompt_logprobs: bool,
         own_seed: bool = False,
+        scoring: PromptScoring | None = None,
+        return_nucleus: bool = False,
     ) -> None:
         """Add the `shown.n` samples of one prompt, which is called `name`, to those of its call.
 
@@ -329,12 +211,19 @@ class Frontend:
         Raises ValueError with all that is wrong with the parameters.
         """
         room = max(self.client.spec.engine.max_sequence_length - len(ids), 1)
+        if limit is None:
+            self.check_serving()  # A cell has no KV cache before its first weights.
+            limit = max(self.client.max_request_tokens - len(ids), 1)
         common = {
             **shown.model_dump(include=_SAMPLING),
-            "max_new_tokens": room if limit is None else min(limit, room),
+            "max_new_tokens": min(limit, room),
             "top_logprobs": top_logprobs,
             "prompt_logprobs": prompt_logprobs,
+            "return_nucleus": return_nucleus,
         }
+        if prompt_logprobs:
+            scaled = self.settings.scale_prompt_logprobs
+            common["prompt_scoring"] = replace(scoring or PromptScoring(), use_temperature=scaled)
         first = 0 if own_seed else len(samples)
         for i in range(shown.n):
             sampling = SamplingParams(**{**common, "seed": choice_seed(shown.seed, first + i)})
@@ -343,12 +232,25 @@ class Frontend:
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
         """`reply` to the samples once all have finished. Raises as `_generate` does."""
+        tables = self._check_prompt_tables(samples)
         async for _ in self._generate(request, call_id, samples):
             pass
         for sample in samples:
             matched = sample.output.matched_stop if sample.output is not None else None
             sample.text = tokenization.response_text(self.tokens, sample.ids, matched, sample.shown)
-        return wire.JSONReply(reply())
+        # Formatting large tables takes seconds, during which health checks must still be answered.
+        return wire.JSONReply(await asyncio.to_thread(reply) if tables else reply())
+
+    def _check_prompt_tables(self, samples: list[Sample]) -> int:
+        """Count the top and chosen-token prompt logprobs of a call. Raises RequestError 400 if they are too many."""
+        count = sum(s.request.sampling.prompt_scoring.table_size(len(s.request.prompt_ids)) for s in samples)
+        if count > (limit := self.max_prompt_logprobs_per_call):
+            raise RequestError(
+                400,
+                f"top_logprobs_num and token_ids_logprob ask for {count} prompt logprobs, more than the {limit} of one "
+                "call; raise logprob_start_len or use token_ids_logprob_positions (Miles: --opd-topk-per-position)",
+            )
+        return count
 
     async def stream(
         self,
@@ -357,16 +259,25 @@ class Frontend:
         samples: list[Sample],
         event: Callable[[Sample], Any],
         end: Callable[[], list[Any]] = list,
+        *,
+        cumulative: bool = False,
     ) -> Response:
         """An event for each sample that has grown (none where `event` gives None), and those of `end` after the last."""
+        self._check_prompt_tables(samples)
         for sample in samples:
             sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
 
+        def pause_s() -> float:
+            repeated = max(len(sample.ids) for sample in samples) if cumulative else 0
+            each = _PAUSE_PER_STREAM_S + _PAUSE_PER_REPEATED_TOKEN_S * repeated
+            return min(self._streamed_samples * each, _MAX_PAUSE_S)
+
         async def make_events() -> AsyncGenerator[list[Any]]:
-            async with contextlib.aclosing(self._generate(request, call_id, samples)) as groups:
+            async with contextlib.aclosing(self._generate(request, call_id, samples, pause_s)) as groups:
                 async for group in groups:
                     made = []
                     for sample in group:
+                        sample.decode()
                         if (one := event(sample)) is not None:
                             made.append(one)
                             sample.begun = True
@@ -377,7 +288,9 @@ class Frontend:
         events = make_events()
         return wire.EventStream(await anext(events), events)  # a call that fails at once still gets its status
 
-    async def _generate(self, request: Request, call_id: str, samples: list[Sample]) -> AsyncGenerator[list[Sample]]:
+    async def _generate(
+        self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None
+    ) -> AsyncGenerator[list[Sample]]:
         """Have the engine generate; yields the samples that have grown since the last look (those without a decoder: that
         have finished), until all have finished.
 
@@ -392,13 +305,13 @@ class Frontend:
             raise bad_field("rid", f"{call_id!r} is in flight already")
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.request_timeout_s
-        news: asyncio.Queue[tuple[Sample, TokenDelta | Future[GenerationOutput]]] = asyncio.Queue()
+        inbox: Inbox[tuple[Sample, TokenDelta | Future[GenerationOutput]]] = Inbox()
 
         def post(sample: Sample, item: TokenDelta | Future[GenerationOutput]) -> None:
-            """From the engine's thread."""
-            with contextlib.suppress(RuntimeError):  # the loop is closed: the server has stopped
-                loop.call_soon_threadsafe(news.put_nowait, (sample, item))
+            inbox.put((sample, item), urgent=isinstance(item, Future))
 
+        streamed, pause = len(samples) if pause_s else 0, 0.0
+        self._streamed_samples += streamed
         call = self.calls[call_id] = {}
         self.samples_in_flight += len(samples)
         watcher = loop.create_task(self._abort_on_disconnect(request, call_id))
@@ -409,20 +322,20 @@ class Frontend:
                 future.add_done_callback(partial(post, sample))
             while any(sample.output is None for sample in samples):
                 async with asyncio.timeout_at(deadline):
-                    grown = [await news.get()]
-                while not news.empty():
-                    grown.append(news.get_nowait())
+                    grown = await inbox.take(pause)
                 for sample, item in grown:
                     sample.add(item)
                 yield list(dict.fromkeys(sample for sample, _ in grown))
+                pause = pause_s() if pause_s else 0.0
         except TimeoutError:
             late, limit_s = len(self._unfinished(call_id)), self.request_timeout_s
             problem = f"{late} of {len(samples)} samples had not finished after {limit_s:g} s and were aborted"
-            raise RequestError(504, problem) from None
+            raise RequestError(504, f"{problem} (--request-timeout)") from None
         finally:
             watcher.cancel()
             self.abort(call_id)
             del self.calls[call_id]
+            self._streamed_samples -= streamed
             self.samples_in_flight -= len(samples)
         for future in call.values():
             self.finished[future.result().finish_reason] += 1

@@ -15,16 +15,19 @@ from itertools import accumulate
 from typing import Any
 
 from jinja2.exceptions import TemplateError
-from pydantic import Field
+from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field, short
+from megatron_rollout.http.logprobs import top_rows
 from megatron_rollout.http.sglang import Asked, Experts, check_experts, meta_info
 from megatron_rollout.http.tokenization import LONG_TEXT, Prompt, TokenText, is_token_ids, split_prompts
-from megatron_rollout.http.tools import MessageReader
+from megatron_rollout.http.tool_arguments import escape_surrogates, parameter_types
+from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.wire import JSONReply, Sampled, WireModel, finite, parse
+from megatron_rollout.types import PromptScoring
 
 #: Alternatives a token.
 MAX_TOP_LOGPROBS = 20
@@ -60,6 +63,8 @@ class CompletionRequest(_Body):
 
 
 class Parameters(WireModel):
+    model_config = ConfigDict(extra="allow")  # Keeps `$defs`.
+
     properties: dict[str, Any] = Field(default_factory=dict)
 
 
@@ -163,7 +168,7 @@ async def _answer(
         scored = add_special_tokens = False
         if body.tools and body.tool_choice != "none":
             functions = [parse(Tool, tool, f"tools.{i}").function for i, tool in enumerate(body.tools)]
-            tools = {function.name: function.parameters.properties for function in functions}
+            tools = {function.name: parameter_types(dict(function.parameters)) for function in functions}
             body.skip_special_tokens = False  # some models write calls with them
     else:
         name, kind = "cmpl", "text_completion"
@@ -177,7 +182,16 @@ async def _answer(
         if isinstance(body, ChatRequest):
             check_experts(frontend, body, len(ids))
         name = f"{call_id}-{position}"
-        frontend.add_samples(samples, name, ids, body, limit, top_logprobs=top_logprobs, prompt_logprobs=scored)
+        frontend.add_samples(
+            samples,
+            name,
+            ids,
+            body,
+            limit,
+            top_logprobs=top_logprobs,
+            prompt_logprobs=scored,
+            scoring=PromptScoring(top_k=top_logprobs),
+        )
 
     readers = [_reader(frontend, body, tools, sample) for sample in samples]
 
@@ -203,11 +217,17 @@ async def _answer(
 
 def _reader(frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], sample: Sample) -> MessageReader | None:
     """What splits a chat answer into its fields; None where all of it is content."""
-    separate = isinstance(body, ChatRequest) and body.separate_reasoning and frontend.settings.separate_reasoning
-    if not (tools or separate):
+    if not isinstance(body, ChatRequest):
         return None
-    begun = frontend.tokens.decode(sample.request.prompt_ids[-8:], skip_special_tokens=False).rstrip()
-    return MessageReader(tools, thinking=begun.endswith("<think>") if separate else None)
+    thinking = None
+    if body.separate_reasoning and frontend.settings.separate_reasoning:
+        continues = body.continue_final_message and body.messages
+        continued = plain_message(body.messages[-1], "messages")["content"] if continues else ""
+        tail = sample.request.prompt_ids[-(len(continued.encode()) + 16) :]  # A token has at least one byte.
+        thinking = ends_in_reasoning(frontend.tokens.decode(tail, skip_special_tokens=False), continued)
+    if not tools and thinking is None:
+        return None
+    return MessageReader(tools, thinking=thinking, parser=frontend.settings.tool_call_parser)
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:
@@ -222,6 +242,8 @@ def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReade
     if body.return_token_ids:
         choice["generation_token_ids"] = sample.ids[sample.sent_tokens :]
         choice["generation_log_probs"] = sample.logprobs[sample.sent_tokens :]
+        if "return_token_ids" in body.model_fields_set:  # SGLang's name for them.
+            choice["token_ids"] = choice["generation_token_ids"]
     if sample.output is not None:
         called = reader is not None and reader.calls and sample.output.finish_reason == "stop"
         choice["finish_reason"] = "tool_calls" if called else sample.output.finish_reason
@@ -238,7 +260,8 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
         return {"token": tokens.text(token), "token_id": token, "logprob": logprob, "bytes": data}
 
     text = sample.text[sample.sent_characters :]
-    message = {"content": text} if reader is None else reader.read(text, end=sample.output is not None)
+    reason = None if sample.output is None else sample.output.finish_reason
+    message = {"content": text} if reader is None else reader.read(text, reason is not None, truncated=reason != "stop")
     if not sample.begun:
         message["role"] = "assistant"
     choice: dict[str, Any] = {"delta" if body.stream else "message": message}
@@ -251,7 +274,10 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
         choice["logprobs"] = {"content": content, "refusal": None}
     if (body.return_meta_info or body.return_routed_experts) and sample.output is not None:
         asked = Asked(
-            return_logprob=True, return_text_in_logprobs=True, **body.model_dump(include=set(Experts.model_fields))
+            return_logprob=True,
+            return_text_in_logprobs=True,
+            top_logprobs_num=body.top_logprobs,
+            **body.model_dump(include=set(Experts.model_fields)),
         )
         choice["meta_info"] = meta_info(frontend, sample, asked)
     return choice
@@ -268,10 +294,9 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
     if body.echo and sample.output is not None:  # not streamed: one table for both
         ids = [*prompt_ids, *ids]
         logprobs = [*map(finite, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
-        tops = [*([()] * len(prompt_ids)), *tops] if body.logprobs else []
+        tops = [(), *top_rows(sample.output, body.logprobs), *tops] if body.logprobs else []
     texts = [tokens.text(token) for token in ids]
     tables = [
-        # a token without alternatives (of an echoed prompt) has itself only
         None if logprob is None else {**{tokens.text(other): value for other, value in top}, text: logprob}
         for text, logprob, top in zip(texts, logprobs, tops, strict=False)
     ]
@@ -347,7 +372,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
 
     try:
         long = sum(len(message["content"]) for message in plain) > LONG_TEXT
-        return await asyncio.to_thread(render) if long else render()
+        return escape_surrogates(await asyncio.to_thread(render) if long else render())
     except (TemplateError, ValueError, TypeError, KeyError) as error:
         raise bad_field("messages", f"the chat template refused them: {error}") from error
 

@@ -15,9 +15,29 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.logprobs import (
+    LogprobFields,
+    entries,
+    prompt_fields,
+    prompt_scoring,
+    sampling_mask_fields,
+    top_p_fields,
+)
 from megatron_rollout.http.tokenization import Prompt, split_prompts
-from megatron_rollout.http.wire import Sampled, WireModel, finite, parse
-from megatron_rollout.types import GenerationOutput
+from megatron_rollout.http.wire import Sampled, WireModel, parse
+from megatron_rollout.types import GREEDY_BELOW, GenerationOutput
+
+#: How deeply one prompt's value of these fields is nested in lists. A batch adds one level.
+_LIST_DEPTH = {"token_ids_logprob": 1, "token_ids_logprob_positions": 2}
+
+
+class CustomParams(WireModel):
+    """`sampling_params.custom_params`, by which slime asks for each token's nucleus."""
+
+    model_config = ConfigDict(extra="forbid")
+    asks_for_output = True
+
+    return_top_p_token_ids: bool | None = None
 
 
 class SGLangSampling(Sampled):
@@ -32,6 +52,7 @@ class SGLangSampling(Sampled):
     seed: int | None = Field(None, alias="sampling_seed")
     spaces_between_special_tokens: bool = True
     stream_interval: int = Field(1, ge=1)
+    custom_params: CustomParams = Field(default_factory=CustomParams)
 
 
 class Experts(WireModel):
@@ -42,17 +63,16 @@ class Experts(WireModel):
     routed_experts_start_len: int = 0
 
 
-class Asked(Experts):
+class Asked(Experts, LogprobFields):
     """What `/generate` is asked for one prompt; in a batch each field has one value for all prompts or a list of them.
 
     logprob_start_len: first prompt position to report in input_token_logprobs, -1 for none of the prompt.
     """
 
+    asks_for_output = True
+
     sampling_params: SGLangSampling = Field(default_factory=lambda: SGLangSampling.model_validate({}))
-    return_logprob: bool = False
-    logprob_start_len: int = -1
-    top_logprobs_num: int = 0
-    return_text_in_logprobs: bool = False
+    return_prompt_token_ids: bool = False
 
 
 class GenerateRequest(WireModel):
@@ -82,10 +102,8 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
         ids = await frontend.prompt_ids(prompts[i], where)
         check_experts(frontend, one, len(ids))
-        if one.top_logprobs_num > (vocabulary := frontend.client.architecture.vocab_size):
-            raise bad_field("top_logprobs_num", f"{one.top_logprobs_num} is more than the vocabulary of {vocabulary}")
-        if not -1 <= one.logprob_start_len <= len(ids):
-            raise bad_field("logprob_start_len", f"{one.logprob_start_len} is outside the prompt of {len(ids)} tokens")
+        vocab_size = frontend.client.architecture.vocab_size
+        scoring = prompt_scoring(one, len(ids), vocab_size, one.sampling_params.max_new_tokens)
         frontend.add_samples(
             samples,
             names[i],
@@ -93,7 +111,9 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             one.sampling_params,
             one.sampling_params.max_new_tokens,
             top_logprobs=one.top_logprobs_num if one.return_logprob else 0,
-            prompt_logprobs=one.return_logprob and 0 <= one.logprob_start_len < len(ids),
+            prompt_logprobs=scoring is not None,
+            scoring=scoring,
+            return_nucleus=_needs_nucleus(frontend, one),
             own_seed=own_seeds,
         )
         asked += [one] * one.sampling_params.n
@@ -112,8 +132,30 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         return {**reply, "index": sample.index} if batch else reply
 
     if call.stream:
-        return await frontend.stream(request, call_id, samples, event)
+        return await frontend.stream(request, call_id, samples, event, cumulative=True)
     return await frontend.answer(request, call_id, samples, whole)
+
+
+def _wants_top_p_ids(frontend: Frontend, asked: Asked) -> bool:
+    """Return whether to answer in slime's top-p format. sglang-router drops `custom_params`, hence the server option."""
+    params = asked.sampling_params
+    if params.custom_params.return_top_p_token_ids is not None:
+        return params.custom_params.return_top_p_token_ids
+    return frontend.settings.return_top_p_token_ids and asked.return_logprob and params.top_p < 1
+
+
+def _needs_nucleus(frontend: Frontend, asked: Asked) -> bool:
+    """Return whether the engine must record nuclei. Raises RequestError 400 if each would be the whole vocabulary."""
+    params = asked.sampling_params
+    wanted = {
+        "return_top_p_token_ids": _wants_top_p_ids(frontend, asked),
+        "return_sampling_mask": asked.return_sampling_mask,
+        "sampling_logprobs_mode": asked.sampling_logprobs_mode,
+    }
+    field = next((name for name, value in wanted.items() if value), None)
+    if field and not (params.top_p < 1 or params.top_k > 0 or params.temperature < GREEDY_BELOW):
+        raise bad_field(field, "is not supported without top_p < 1 or top_k: the nucleus would be the whole vocabulary")
+    return field is not None
 
 
 def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
@@ -138,9 +180,14 @@ def _request_ids(rid: str | list[str] | None, count: int) -> tuple[str, list[str
     return base, [base] if count == 1 else [f"{base}_{position}" for position in range(count)]
 
 
+def _is_batched(value: Any, depth: int) -> bool:
+    """Return whether `value` is nested in more than `depth` levels of lists."""
+    return isinstance(value, list) and (depth == 0 or any(_is_batched(item, depth - 1) for item in value))
+
+
 def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
     """The body as each prompt would have it alone."""
-    lists = {name: body[name] for name in Asked.model_fields if isinstance(body.get(name), list)}
+    lists = {name: body[name] for name in Asked.model_fields if _is_batched(body.get(name), _LIST_DEPTH.get(name, 0))}
     for name, values in lists.items():
         if len(values) != count:
             raise bad_field(name, f"{len(values)} values for {count} prompts")
@@ -152,7 +199,8 @@ def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
 
 
 def _reply(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
-    return {"text": sample.text, "output_ids": sample.ids, "meta_info": meta_info(frontend, sample, asked)}
+    reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": meta_info(frontend, sample, asked)}
+    return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
 def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
@@ -164,11 +212,6 @@ def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any
     routed_experts: int32 [prompt + output - 1 - routed_experts_start_len, layers, k] in base64, zeros for dense layers.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
-
-    def entries(pairs: Iterable[tuple[int, float | None]]) -> list[list[Any]]:
-        texts = frontend.tokens if asked.return_text_in_logprobs else None
-        return [[logprob, token, None if texts is None else texts.text(token)] for token, logprob in pairs]
-
     meta: dict[str, Any] = {
         "id": sample.request.request_id,
         "finish_reason": None if output is None else _finish_reason(output),
@@ -185,20 +228,31 @@ def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:
         row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = b64encode(output.routed_experts[asked.routed_experts_start_len * row :]).decode()
+        if asked.routed_experts_start_len:
+            meta["routed_experts_start_len"] = asked.routed_experts_start_len
+    return meta | _logprob_fields(frontend, sample, asked)
+
+
+def _logprob_fields(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    logprobs: Iterable[float | None] = sample.logprobs
+    if _wants_top_p_ids(frontend, asked):
+        fields |= top_p_fields(sample.nuclei)
+        logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
+    if asked.return_sampling_mask:
+        fields |= sampling_mask_fields(sample.nuclei)
+    if asked.return_sampling_mask or asked.sampling_logprobs_mode:
+        fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
     if not asked.return_logprob:
-        return meta
-    meta["output_token_logprobs"] = entries(zip(sample.ids, sample.logprobs, strict=False))
-    meta["output_token_logprobs_length"] = len(sample.ids)
+        return fields
+    texts = frontend.tokens if asked.return_text_in_logprobs else None
+    fields["output_token_logprobs"] = entries(zip(sample.ids, logprobs, strict=True), texts)
+    fields["output_token_logprobs_length"] = len(sample.ids)
     if asked.top_logprobs_num:
-        meta["output_top_logprobs"] = [entries(top) for top in sample.tops]
-    if output is not None:
-        start = asked.logprob_start_len
-        shown = prompt_ids[start:] if start >= 0 else ()
-        scores = output.prompt_logprobs or [None] * len(prompt_ids)
-        meta["input_token_logprobs"] = entries(zip(shown, [None, *map(finite, scores[start + 1 :])], strict=False))
-        if asked.top_logprobs_num:
-            meta["input_top_logprobs"] = [None] * len(shown)
-    return meta
+        fields["output_top_logprobs"] = [entries(top, texts) for top in sample.tops]
+    if sample.output is not None:
+        fields |= prompt_fields(sample.output, sample.request.sampling.prompt_scoring, asked, texts)
+    return fields
 
 
 def check_experts(frontend: Frontend, asked: Experts, prompt_length: int) -> None:

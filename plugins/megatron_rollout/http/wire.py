@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncGenerator
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import orjson
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
@@ -20,14 +20,15 @@ logger = logging.getLogger(__name__)
 
 #: Seconds that a client may leave what was streamed to it unread.
 SEND_TIMEOUT_S = 120.0
-#: What clients of either wire may ask for and the engine does not do. What is zero, false or empty asks for nothing.
+#: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
 _NOT_SUPPORTED = {
     "min_p", "logit_bias", "allowed_token_ids", "bad_words",
     "use_beam_search", "stop_regex", "suffix", "truncate_prompt_tokens", "custom_params",
     "custom_logit_processor", "json_schema", "regex", "ebnf", "structural_tag", "structured_outputs", "guided_json",
     "guided_regex", "guided_choice", "guided_grammar", "functions", "function_call", "input_embeds", "image_data",
-    "video_data", "audio_data", "session_params", "token_ids_logprob", "return_hidden_states",
-    "return_indexer_topk", "return_sampling_mask",
+    "video_data", "audio_data", "session_params", "token_ids_logprob", "token_ids_logprob_positions",
+    "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode", "positional_embed_overrides", "lora_id",
+    "max_thinking_tokens", "multi_item_delimiter_indices",
 }  # fmt: skip
 
 
@@ -74,16 +75,17 @@ class WireModel(BaseModel):
     otherwise (routers and clients add their own), but for those that ask for what the engine does not do."""
 
     model_config = ConfigDict(strict=True, extra="ignore", protected_namespaces=())
+    #: Whether this model has all the fields by which its JSON object can ask for output.
+    asks_for_output: ClassVar[bool] = False
 
     @model_validator(mode="before")
     @classmethod
-    def _drop_what_asks_for_nothing(cls, data: Any) -> Any:
+    def _reject_unsupported(cls, data: Any) -> Any:
         if not isinstance(data, dict):
             return data
         present = {name: value for name, value in data.items() if value is not None}
-        for name in sorted(_NOT_SUPPORTED & present.keys()):
-            value = present.pop(name)
-            if value:
+        for name in sorted(present.keys() - cls.model_fields.keys()) if cls.asks_for_output else ():
+            if (name in _NOT_SUPPORTED or name.startswith("return_")) and (value := present.pop(name)):
                 raise ValueError(f"{name} is not supported by the Megatron engine (got {short(value)})")
         return present
 
@@ -119,6 +121,8 @@ class Sampled(WireModel):
 
     skip_special_tokens, no_stop_trim (keep what ended the response): of the text only.
     """
+
+    asks_for_output = True
 
     n: int = Field(1, ge=1)
     temperature: float = 1.0

@@ -85,7 +85,27 @@ def parser() -> argparse.ArgumentParser:
         help="return each token's MoE experts, for routing replay",
     )
     add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
-    add("--tool-call-parser", choices=("auto", *TOOL_CALL_PARSERS), help="optional; the format is detected")
+    add(
+        "--tool-call-parser",
+        choices=("auto", *TOOL_CALL_PARSERS),
+        help="Parse only this tool call format (default: detect it from each response).",
+    )
+    add(
+        "--request-timeout",
+        "--rollout-request-timeout",
+        type=float,
+        help="Seconds after which a generation call is aborted with status 504 (default: 3600).",
+    )
+    add(
+        "--enable-return-top-p-token-ids",
+        action="store_true",
+        help="Answer /generate requests that have top_p < 1 with each token's nucleus, as slime expects.",
+    )
+    add(
+        "--scale-prompt-logprobs",
+        action="store_true",
+        help="Apply the sampling temperature to prompt logprobs too. SGLang does not.",
+    )
     add("--reasoning-parser", choices=REASONING_PARSERS, help="return reasoning separately, in `reasoning_content`")
     add(
         "--random-seed",
@@ -254,6 +274,10 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         host=args.host,
         token=args.api_key or None,
         admin_token=args.admin_api_key,
+        tool_call_parser=args.tool_call_parser or "auto",
+        request_timeout_s=args.request_timeout,
+        return_top_p_token_ids=args.enable_return_top_p_token_ids,
+        scale_prompt_logprobs=args.scale_prompt_logprobs,
         separate_reasoning=args.reasoning_parser is not None,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )

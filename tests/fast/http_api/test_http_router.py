@@ -174,3 +174,20 @@ def test_streams_through_the_router(router):
             lines = [line[6:] for line in response.iter_lines() if line.startswith("data: ")]
         assert lines[-1] == "[DONE]"
         assert json.loads(lines[-2])["text"] == whole["text"]
+
+
+def test_nuclei_and_chosen_token_logprobs_pass_the_router(router):
+    with served(FakeEngine(TOKENIZER), settings={"return_top_p_token_ids": True}) as handle:
+        router.add(handle.url)
+        router.until(healthy(handle.url))
+
+        def meta(sampling, **fields):
+            body = {"input_ids": [5, 6], "return_logprob": True, "sampling_params": sampling, **fields}
+            return router.client.post("/generate", json=body).raise_for_status().json()["meta_info"]
+
+        assert "top_p_token_ids" in meta({"top_p": 0.9, "custom_params": {"return_top_p_token_ids": True}})
+        scored = meta({"max_new_tokens": 0}, logprob_start_len=0, token_ids_logprob=[7], top_logprobs_num=1)
+        assert scored["input_token_ids_logprobs"] == [None, [[-8, 7, None]]]
+        assert scored["input_top_logprobs"] == [None, [[-1, 0, None]]]
+        dropped = meta({"max_new_tokens": 0}, logprob_start_len=0, token_ids_logprob_positions=[[], [7]])
+        assert "input_token_ids_logprobs" not in dropped, "the router now forwards this field; update the docs"

@@ -20,7 +20,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket, is_loopback
 from megatron_rollout.http import wire
 from megatron_rollout.http.app import build_app, serve
-from megatron_rollout.http.calls import LeaderClient, choice_seed
+from megatron_rollout.http.calls import choice_seed
+from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.types import EngineFailed
 
 pytestmark = pytest.mark.timeout(180)

@@ -250,7 +250,7 @@ BAD = [
     ({"text": "x", "sampling_params": {"min_p": 0.1}}, "min_p is not supported by the Megatron engine (got 0.1)"),
     (
         {"text": "x", "sampling_params": {"custom_params": {"return_top_p_token_ids": True}}},
-        "custom_params is not supported",
+        "return_top_p_token_ids: is not supported without top_p < 1",
     ),
     ({"text": "x", "sampling_params": {"stop": ["a" * 1025]}}, "stop.0: string should have at most 1024 characters"),
     ({"text": "x", "sampling_params": 5}, "sampling_params"),

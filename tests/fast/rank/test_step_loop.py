@@ -120,7 +120,7 @@ def _pause_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
 
     from megatron_ranks import build_rank, end, start_loop
 
-    from megatron_rollout.http.calls import LeaderClient
+    from megatron_rollout.http.leader import LeaderClient
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     rollout = build_rank(checkpoint)

@@ -27,7 +27,8 @@ from transformers import PreTrainedTokenizerFast
 
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket
 from megatron_rollout.http.app import ServerHandle, build_app, serve
-from megatron_rollout.http.calls import EngineStatus, Frontend
+from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.leader import EngineStatus
 from megatron_rollout.types import GenerationOutput, GenerationRequest, RolloutSpec, TokenDelta
 
 CHAT_TEMPLATE = (
@@ -106,6 +107,7 @@ class FakeEngine:
         return_routed_experts: bool = False,
     ) -> None:
         self.cell = 0
+        self.max_request_tokens = 1 << 30
         self.tokenizer = tokenizer or byte_level_tokenizer()
         self.vocab = len(self.tokenizer)
         self.eos_token_ids = (self.tokenizer.eos_token_id,)
@@ -268,7 +270,11 @@ class FakeEngine:
             run.spans.append((len(run.ids) - len(new), version))
         if new and run.on_delta:
             logprobs = self._logprobs(run)[-len(new) :]
-            run.on_delta(TokenDelta(run.request.request_id, tuple(new), logprobs, self._tops(run)[-len(new) :]))
+            run.on_delta(
+                TokenDelta(
+                    run.request.request_id, tuple(new), logprobs, self._tops(run)[-len(new) :], **self._nuclei(run, new)
+                )
+            )
         if finish:
             self._finish(run, finish, matched)
 
@@ -294,6 +300,24 @@ class FakeEngine:
             for token, logprob in zip(run.ids, self._logprobs(run), strict=True)
         )
 
+    def _nuclei(self, run, tokens):
+        """A token's nucleus is itself and the first `token % 3` ids."""
+        if not run.request.sampling.return_nucleus:
+            return {}
+        nucleus = tuple(array("i", [token, *range(token % 3)]).tobytes() for token in tokens)
+        return {"nucleus": nucleus, "nucleus_logprobs": tuple(-(token % 3) / 2 for token in tokens)}
+
+    def _prompt_tables(self, request):
+        """Token t has the logprob -(p + t) at position p."""
+        scoring = request.sampling.prompt_scoring
+        positions, top = range(scoring.start, len(request.prompt_ids)), range(scoring.top_k)
+        chosen = [-p - t for p in positions for t in scoring.token_ids_at(p)]
+        return {
+            "prompt_top_ids": array("i", [t for _ in positions for t in top]).tobytes(),
+            "prompt_top_logprobs": array("f", [-p - t for p in positions for t in top]).tobytes(),
+            "prompt_chosen_logprobs": array("f", chosen).tobytes(),
+        }
+
     def _finish(self, run: _Run, reason: str, matched: str | int | None) -> None:
         del self._runs[run.request.request_id]
         prompt = run.request.prompt_ids
@@ -302,7 +326,8 @@ class FakeEngine:
         experts = array("i", range(tokens * 2 * 3)).tobytes() if self.return_routed_experts else None
         output = GenerationOutput(
             run.request.request_id, prompt, tuple(run.ids), self._logprobs(run), reason, matched, tuple(run.spans),
-            self._tops(run), scores, cached_tokens=1, routed_experts=experts,
+            self._tops(run), scores, cached_tokens=1, routed_experts=experts, **self._nuclei(run, run.ids),
+            **self._prompt_tables(run.request),
         )  # fmt: skip
         run.future.set_result(output)
 

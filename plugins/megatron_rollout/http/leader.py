@@ -1,0 +1,155 @@
+"""A cell's step loop as its HTTP server sees it: non-blocking calls and a status snapshot."""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
+
+if TYPE_CHECKING:
+    from megatron_rollout.rank.step_loop import StepLoop
+
+#: Outputs kept between two calls of `LeaderClient.capture`; older ones are dropped.
+CAPTURED = 1 << 16
+
+
+@dataclass(frozen=True)
+class EngineStatus:
+    """One snapshot of a cell, cheap to take.
+
+    reason: why a request that arrives now will not be answered, "" if it will (in a paused cell after the resume).
+    weight_version: None while the weights are of none. outstanding_tokens: what the requests in flight may still put through
+    the engine. generated_tokens, prompt_tokens: totals since the start. adapter: name of the one in the weights.
+    """
+
+    state: str
+    reason: str
+    weight_version: int | None
+    running_requests: int
+    waiting_requests: int
+    outstanding_tokens: int
+    generated_tokens: int
+    prompt_tokens: int
+    used_tokens: int
+    kv_capacity_tokens: int
+    adapter: str = ""
+
+    @property
+    def kv_usage(self) -> float:
+        """Share of the KV cache in use, in [0, 1]."""
+        return self.used_tokens / self.kv_capacity_tokens if self.kv_capacity_tokens else 0.0
+
+
+class LeaderClient:
+    """The step loop and the rank of this process, behind calls that never block, for any thread.
+
+    cell: its index, for the facts.
+    """
+
+    def __init__(self, loop: StepLoop, *, cell: int | None = None) -> None:
+        rollout = loop.rank
+        self.spec, self.architecture = rollout.spec, rollout.architecture
+        self.tokenizer = rollout.engine.tokenizer
+        self.cell = cell
+        self.expected_version = 0  # of the run; a cell with older weights is stale
+        self._loop, self._rollout = loop, rollout
+        self._lock = threading.Lock()
+        self._outstanding_tokens = 0
+        self._prompt_tokens = 0
+        self._captured: collections.deque[GenerationOutput] | None = None
+
+    @property
+    def max_request_tokens(self) -> int:
+        """The most tokens of prompt plus response that fit in the KV cache."""
+        return self.status().kv_capacity_tokens
+
+    def submit(
+        self, request: GenerationRequest, on_delta: Callable[[TokenDelta], None] | None = None
+    ) -> Future[GenerationOutput]:
+        """Queue one sample. on_delta is called in the engine's thread after each step in which the sample gained
+        tokens, always before the future resolves; it does not raise and does not block.
+
+        Raises ValueError for a request that this engine can never run (a duplicate request_id included), EngineFailed after
+        a failure. The future resolves with finish_reason "error", or an exception, if the engine fails.
+        """
+        fault_point("generate")
+        [future] = self._loop.submit([request], on_delta)
+        if future.done():
+            future.result()  # it was refused
+        with self._lock:
+            self._outstanding_tokens += request.cost
+        future.add_done_callback(partial(self._finished, request))
+        return future
+
+    def _finished(self, request: GenerationRequest, done: Future[GenerationOutput]) -> None:
+        with self._lock:
+            self._outstanding_tokens -= request.cost
+            self._prompt_tokens += len(request.prompt_ids)
+            if self._captured is not None and done.exception() is None:
+                self._captured.append(done.result())
+
+    def capture(self) -> list[GenerationOutput]:
+        """What was served over HTTP since the last call. The first call begins the recording and gives nothing."""
+        with self._lock:
+            captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
+        return list(captured or ())
+
+    def abort(self, request_id: str | None) -> None:
+        """End one sample, or all (None): its future resolves with "abort" and what was generated so far. An unknown id
+        is ignored (it has finished)."""
+        self._loop.abort(None if request_id is None else [request_id])
+
+    def call(self, name: str, **arguments: Any) -> Future[Any]:
+        """Queue a command (`RolloutRank.do_…`) for every rank of the cell, to be executed between two steps.
+
+        The future has ValueError if the caller got something wrong, EngineFailed after a failure.
+        """
+        answer = self._loop.call(name, **arguments)
+        if name == "pause" and arguments.get("mode") == "abort":
+            self._loop.abort(None)  # commands keep their order: what slipped in before the pause ends, too
+        return answer
+
+    def status(self) -> EngineStatus:
+        """A snapshot. Reads what other threads write, numbers only; the step loop is not asked."""
+        engine, outstanding = self._rollout.engine, self._loop.outstanding()
+        state, reason = self._state()
+        running = capacity = used = 0
+        if engine.built:
+            running = min(outstanding, int(engine.context.total_request_count))
+            blocks, block = engine.context.kv_block_allocator, engine.context.block_size_tokens
+            capacity = (blocks.pool_size - 1) * block
+            used = 0 if engine.suspended else capacity - int(blocks.pool_avail) * block
+        return EngineStatus(
+            state=state,
+            reason=reason,
+            weight_version=engine.version if self._rollout.has_weights else None,
+            running_requests=running,
+            waiting_requests=outstanding - running,
+            outstanding_tokens=self._outstanding_tokens,
+            generated_tokens=engine.tokens_generated,
+            prompt_tokens=self._prompt_tokens,
+            used_tokens=used,
+            kv_capacity_tokens=capacity,
+            adapter=self._rollout.adapter.name,
+        )
+
+    def _state(self) -> tuple[str, str]:
+        """The cell's state, and why it takes no request ("" if it does: those that come while it is paused wait)."""
+        if (error := self._loop.error) is not None:
+            return "failed", str(error)
+        if not self._loop.is_alive():
+            return "stopped", "the step loop has ended"
+        if lacking := self._rollout.updates.lacking:
+            return "waiting for weights", lacking
+        if (version := self._rollout.engine.version) < self.expected_version:
+            return "stale", f"the weights have version {version}, the run is at {self.expected_version}"
+        if self._rollout.engine.suspended:
+            return "asleep", ""
+        return "paused" if self._rollout.paused else "serving", ""
