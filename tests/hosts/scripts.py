@@ -1,9 +1,9 @@
-"""Which of a host's example scripts run with Megatron rollouts: writes docs/scripts_HOST.md.
+"""Check which example scripts of an RL framework work with Megatron rollouts, and write docs/scripts_FRAMEWORK.md.
 
-    DIR/bin/python tests/hosts/scripts.py CHECKOUT      with DIR from make_env.sh
+    DIR/bin/python tests/hosts/scripts.py CHECKOUT      (DIR is an environment from make_env.sh)
 
-Every script really runs, but what it calls does nothing, and `ray job submit` writes down what it would start (scripts.sh).
-The host's own parser reads those options then, behind our launcher and with the model's config.json.
+Each script runs with its commands stubbed out, and `ray job submit` only records its arguments (see scripts.sh). The
+framework's own parser then reads those arguments through our launcher.
 """
 
 from __future__ import annotations
@@ -18,9 +18,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +32,8 @@ HERE = Path(__file__).parent
 if __name__ == "__main__":
     sys.path[:0] = [str(HERE), str(HERE.parents[1] / "plugins"), str(HERE.parents[1]), sys.argv[1]]
 
+from script_tables import Example, estimate_memory, render  # noqa: E402
+
 from megatron_rollout.config import ConfigError  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module  # noqa: E402
@@ -41,7 +41,7 @@ from trainer_hooks.hosts.launch import install, launch  # noqa: E402
 
 LIMIT_S = 60
 LAUNCHER = importlib.import_module(f"trainer_hooks.{HOST}")
-#: What some scripts have to be told: the end of a path, and its words.
+#: Arguments that some scripts require, by the end of their path.
 WORDS = {
     "run-glm5-disagg-profile.sh": "GLM-5 broadcast 0 10.0.0.1",
     "-profile.sh": "broadcast 0 10.0.0.1",
@@ -78,7 +78,7 @@ MODEL_TYPES = {
 }
 #: Those whose config.json has the language model's part in `text_config`.
 MULTIMODAL = ("qwen3_vl", "qwen3_5", "qwen3_5_moe", "kimi_k25", "gemma4")
-#: What a training option never says of gated delta layers.
+#: Gated DeltaNet sizes, which no training option specifies.
 DELTA = dict(
     linear_num_key_heads=16,
     linear_num_value_heads=32,
@@ -111,19 +111,10 @@ INT4 = {
     "ignore": ["re:.*lm_head.*", "re:.*norm.*", "re:.*embed.*", "re:.*self_attn.*"],
 }
 #: `quantization_config` of checkpoints with such names.
-QUANTISED = {
+QUANTIZED = {
     "(?i)fp8|DeepSeek-(R1|V3)$|Kimi-K2-Instruct$": {"quant_method": "fp8"},
     r"(?i)int4|Kimi-K2-Thinking$|Kimi-K2\.5": INT4,
 }
-
-
-@dataclass(frozen=True)
-class Example:
-    """script: path in the host's checkout. problems: what is in the way of it, [] if nothing is."""
-
-    script: str
-    model_type: str
-    problems: list[str]
 
 
 def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
@@ -139,12 +130,12 @@ def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
 def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> list[str]:
     """The command of the training run that a script submits. Raises RuntimeError if it submits none.
 
-    Leaves this process as the script has left it.
+    The script modifies this process, so call this through `alone`.
     """
     found = directory / "submitted"
     os.environ |= {name: str(directory) for name in ("HOME", "OUTPUT_DIR", "MILES_LOG_DIR")}
     os.environ |= {"BASH_ENV": str(HERE / "scripts.sh"), "SUBMITTED": str(found), "CHECKOUT": str(checkout)}
-    # some Python starters kill, through a shell, whatever has a certain word in its command line: it finds no tool for that
+    # Some Python launch scripts kill processes by name. A PATH that contains only bash prevents that.
     (directory / "bash").symlink_to("/bin/bash")
     os.environ["PATH"] = str(directory)
     os.environ |= {"HOST_PYTHON": sys.executable, "BASE_DIR": "/root", "BASE_FOLDER": "/root", "NUM_GPUS": "8"}
@@ -160,9 +151,9 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         backend = host_module("utils.external_utils.command_utils.ray_backend.backend")
         backend.exec_command_all_ray_nodes = lambda *_, **__: []
     exists, there = os.path.exists, (str(directory), str(checkout))
-    os.path.exists = lambda path: exists(path) or not str(path).startswith(there)  # data of who wrote the script
+    os.path.exists = lambda path: exists(path) or not str(path).startswith(there)  # Pretend that the data exists.
     os.chdir(directory)
-    why: object = "it ended without a word"
+    why: object = "no message"
     if path.suffix == ".sh":
         why = subprocess.run(["bash", path, *words], capture_output=True, text=True, timeout=LIMIT_S).stderr[-300:]
     else:
@@ -171,7 +162,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
         except SystemExit as end:
             why = end
     if not found.exists():
-        raise RuntimeError(f"it submits no run: {why}")
+        raise RuntimeError(f"no job was submitted; the script ended with: {why}")
     job = found.read_text().split("\0")[:-1]
     environment = next((word.partition("=")[2] for word in job if word.startswith("--runtime-env-json=")), "{}")
     variables = json.loads(environment or "{}").get("env_vars", {})
@@ -180,7 +171,7 @@ def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> 
 
 
 def config(words: list[str], checkout: Path) -> dict[str, Any]:
-    """config.json of the model that these options train. What it says beyond them is in the tables above."""
+    """Reconstruct the model's config.json from the training options and the tables above."""
     if "--hf-checkpoint" not in words:
         raise ValueError("it names no --hf-checkpoint")
     name = Path(words[words.index("--hf-checkpoint") + 1]).name
@@ -195,7 +186,7 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
         return json.loads(text) if re.fullmatch(r"[\d.]+(e-\d+)?", text) else text
 
     kind = next((kind for start, kind in MODEL_TYPES.items() if re.match(f"(?i){start}", name)), name)
-    quantised = next((config for names, config in QUANTISED.items() if re.search(names, name)), None)
+    quantized = next((config for names, config in QUANTIZED.items() if re.search(names, name)), None)
     heads, shared = given("--num-attention-heads"), given("--moe-shared-expert-intermediate-size")
     yarn = {"type": "yarn", "factor": given("--rotary-scaling-factor"), "original_max_position_embeddings": 4096}
     yarn |= {"mscale": given("--mscale"), "mscale_all_dim": given("--mscale-all-dim")}
@@ -231,6 +222,8 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
         "tie_word_embeddings": "--untie-embeddings-and-output-weights" not in words,
         "max_position_embeddings": 131072,
     }
+    if dense := re.match(r"\(?\[(?:0\]\s*\*\s*(\d+)|((?:0,\s*)+))", str(given("--moe-layer-freq"))):
+        found["first_k_dense_replace"] = int(dense[1] or dense[2].count("0"))
     if kind.startswith(("qwen3_next", "qwen3_5")):
         found |= DELTA
     if kind in MULTIMODAL:
@@ -239,11 +232,11 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
             "text_config": found | {"model_type": {"kimi_k25": "deepseek_v3"}.get(kind, f"{kind}_text")},
             "vision_config": {"depth": 2},
         }
-    return found | ({"quantization_config": quantised} if quantised else {})
+    return found | ({"quantization_config": quantized} if quantized else {})
 
 
-def problems(words: list[str], model: dict[str, Any], directory: Path) -> list[str]:
-    """What our launcher says to these options. Raises what the host says."""
+def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.Namespace:
+    """Parse options through our launcher. Unsupported ones raise ConfigError."""
     (directory / "model").mkdir()
     (directory / "model/config.json").write_text(json.dumps(model))
     if model["model_type"] not in CONFIG_MAPPING:  # a model that brings its own code
@@ -253,11 +246,7 @@ def problems(words: list[str], model: dict[str, Any], directory: Path) -> list[s
     at = words.index("--hf-checkpoint") + 1
     sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], "--rollout-backend", "megatron"]
     install(LAUNCHER.HOST)
-    try:
-        host_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)
-    except ConfigError as error:
-        return [_short(line, str(directory)) for line in error.problems]
-    return []
+    return host_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)
 
 
 def _short(problem: str, directory: str) -> str:
@@ -267,12 +256,12 @@ def _short(problem: str, directory: str) -> str:
 
 
 def examine(path: Path, words: list[str], checkout: Path) -> Example:
-    """Leaves this process as the script has left it."""
-    model = {"model_type": ""}
+    """The script modifies this process, so call this through `alone`."""
+    script, model = str(path.relative_to(checkout)), {"model_type": ""}
     with tempfile.TemporaryDirectory() as directory, open(os.devnull, "w") as nothing:
         for stream in (1, 2):
             os.dup2(nothing.fileno(), stream)
-        argparse.ArgumentParser.error = _refuse
+        argparse.ArgumentParser.error = _raise_error
         torch.cuda.get_device_properties = lambda *_: SimpleNamespace(major=9, minor=0, total_memory=80 << 30)
         torch.cuda.get_device_capability = lambda *_: (9, 0)
         try:
@@ -280,18 +269,21 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             options = command[next(i for i, word in enumerate(command) if word.endswith(".py")) + 1 :]
             model = config(options, checkout)
             os.chdir(checkout)
-            found = problems(options, model, Path(directory))
-        except (Exception, SystemExit) as error:  # whatever the host raises is its answer
+            args = parse(options, model, Path(directory))
+        except ConfigError as error:
+            return Example(script, model["model_type"], [_short(line, directory) for line in error.problems])
+        except (Exception, SystemExit) as error:  # Scripts and the framework's parser may raise anything.
             ours = model_problems(f"{directory}/model", 1, 1, None) if model["model_type"] else []
-            found = [_short(line, directory) for line in ours] or [f"{HOST}: {_said(error)}"]
-    return Example(str(path.relative_to(checkout)), model["model_type"], found)
+            problems = [_short(line, directory) for line in ours]
+            return Example(script, model["model_type"], problems, "" if problems else _describe(error))
+        return Example(script, model["model_type"], [], memory=estimate_memory(args))
 
 
-def _refuse(_: argparse.ArgumentParser, message: str) -> None:
+def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
     raise ValueError(message)
 
 
-def _said(error: BaseException) -> str:
+def _describe(error: BaseException) -> str:
     if isinstance(error, FileNotFoundError) and error.filename:  # wherever its author keeps it
         return f"FileNotFoundError: {'/'.join(Path(error.filename).parts[-2:])}"
     return f"{type(error).__name__}: {error}"
@@ -307,48 +299,13 @@ def examples(checkout: Path) -> Iterator[Example]:
 
 
 def alone[T](function: Callable[..., T], *arguments: Any) -> T:
-    """`function` in a process of its own, which has what this one has imported."""
+    """Run `function` in a forked process."""
     with multiprocessing.get_context("fork").Pool(1) as pool:
         return pool.apply_async(function, arguments).get(4 * LIMIT_S)
 
 
 def page(found: list[Example]) -> str:
-    """docs/scripts_HOST.md."""
-    whose = {"miles": "Miles'", "slime": "slime's"}[HOST]
-    fine = [one for one in found if not one.problems]
-    models = sorted({one.model_type for one in found if one.model_type})
-    reasons = Counter(line.partition(";")[0] for one in found for line in one.problems)
-    lines = [
-        f"# {whose} example scripts with Megatron rollouts",
-        "",
-        f"The options of every example that starts a training run, read by {whose} own parser behind",
-        f"`python -m trainer_hooks.{HOST}`, with `--rollout-backend megatron` and nothing else changed. Nothing",
-        f"was trained. `tests/hosts/scripts.py` has made this page from {whose} commit `{LAUNCHER.TESTED}`.",
-        "",
-        f"**{len(fine)} of {len(found)}** are accepted as they are. The models' `config.json` are made up from the scripts,",
-        "and GPU memory is not looked at: [quantised models](generation.md#models) need more of it than in SGLang.",
-        "",
-        "| model_type | examples | accepted |",
-        "| --- | --- | --- |",
-        *(f"| {kind} | {_count(found, kind)} | {_count(fine, kind) or ''} |" for kind in models),
-        "",
-        "| refused because of | examples |",
-        "| --- | --- |",
-        *(f"| {_cell(reason)} | {count} |" for reason, count in reasons.most_common()),
-        "",
-        "| example | model_type | refused because of |",
-        "| --- | --- | --- |",
-        *(f"| {one.script} | {one.model_type} | {_cell('; '.join(one.problems))} |" for one in found),
-    ]
-    return "\n".join(lines) + "\n"
-
-
-def _count(some: Iterable[Example], kind: str) -> int:
-    return sum(one.model_type == kind for one in some)
-
-
-def _cell(text: str) -> str:
-    return " ".join(text.split()).replace("|", "\\|")
+    return render(found, {"miles": "Miles", "slime": "slime"}[HOST], LAUNCHER.TESTED)
 
 
 if __name__ == "__main__":
