@@ -1,6 +1,6 @@
-"""`--rollout-backend` and its options, for any argparse parser: the built-in trainer's, slime's, Miles'.
+"""Command-line options that the built-in trainer, slime and Miles share.
 
-An option that the parser has already keeps its definition; its `--rollout-backend`, if there is one, gets our choices added.
+An option that the parser already has keeps its definition. An existing `--rollout-backend` gains our choices.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ BACKENDS = ("megatron", "sglang")
 
 
 class Number:
-    """For an option's `type`: a number and its range, which is looked at by `out_of_range`, because a parser would stop at
-    the first one. rule: the range in words."""
+    """An argparse `type` for a number with a valid range, which `rule` describes.
+
+    `out_of_range` checks the range after parsing, so that all invalid values are reported at once.
+    """
 
     def __init__(self, kind: type[int] | type[float], rule: str, holds: Callable[[float], bool]) -> None:
         self.kind, self.rule, self.holds = kind, rule, holds
-        self.__name__ = kind.__name__  # argparse says so where a text is none
+        self.__name__ = kind.__name__  # argparse uses this name in its error message.
 
     def __call__(self, text: str) -> float:
         return self.kind(text)
@@ -34,7 +36,7 @@ port = Number(int, "in [0, 65535]", lambda n: 0 <= n < 2**16)
 
 
 def out_of_range(parser: argparse.ArgumentParser, args: Any) -> list[str]:
-    """The numbers of `args` that are not what the options of `parser` allow, one line each."""
+    """Return one message for each number in `args` that is outside its option's range."""
     return [
         f"{action.option_strings[0]} must be {action.type.rule}, got {value}"
         for action in parser._actions
@@ -49,10 +51,10 @@ _METAVARS = {int: "N", float: "X", str: "TEXT"}
 
 
 def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., None]:
-    """A group of options in the help of `parser`; returns the function that adds one, unless the parser has it.
+    """Create an argument group, and return a function that adds an option unless the parser already has it.
 
-    kind: what makes the value of its text, a tuple of the words that are allowed, or None for a switch. text: the help, to
-    which the default is added. needs: the option, or "option value", without which this one changes nothing.
+    That function's `kind` is an argparse type, a tuple of choices, or None for a switch. Its `needs` names the
+    option, or "option value", without which the new option has no effect.
     """
     group = parser.add_argument_group(title)
 
@@ -74,41 +76,58 @@ def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., N
 
 
 def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add `--rollout-backend` and the options of one rollout cell's engine."""
+    """Add `--rollout-backend` and the options of a rollout cell's engine."""
     if (existing := parser._option_string_actions.get("--rollout-backend")) is not None:
         existing.choices = list(dict.fromkeys([*(existing.choices or ()), *BACKENDS]))
     ours = "--rollout-backend megatron"
     add = option_group(parser, "Megatron rollouts")
-    add("--rollout-backend", BACKENDS, "engine that generates", "sglang")
-    add("--rollout-tensor-model-parallel-size", count, "TP of a rollout cell (default: the trainer's)", needs=ours)
-    add("--rollout-pipeline-model-parallel-size", count, "PP of a rollout cell (default: the trainer's)", needs=ours)
-    add("--rollout-max-requests", count, "samples that one engine decodes at once", needs=ours)
-    add("--rollout-kv-cache-gb", positive, "KV cache of one rollout rank, in GB", needs=ours)
-    add("--deterministic", None, "exact repetition: fixed assignment of samples, repeatable kernels")
+    add("--rollout-backend", BACKENDS, "Inference engine for rollouts", "sglang")
+    add("--rollout-tensor-model-parallel-size", count, "TP size of a rollout cell (default: the trainer's)", needs=ours)
+    add(
+        "--rollout-pipeline-model-parallel-size",
+        count,
+        "PP size of a rollout cell (default: the trainer's)",
+        needs=ours,
+    )
+    add("--rollout-max-requests", count, "Maximum concurrent requests per engine", needs=ours)
+    add("--rollout-kv-cache-gb", positive, "KV cache size per rollout rank, in GB", needs=ours)
+    add("--deterministic", None, "Make runs reproducible with fixed sample assignment and deterministic kernels")
     add = option_group(parser, "Advanced: Megatron rollouts")
-    fate = "what becomes of the KV cache while weights change or training runs"
+    fate = "What to do with the KV cache during weight updates and training"
     add("--rollout-kv-mode", ("persist", "offload", "recompute"), fate, "recompute", needs=ours)
-    add("--rollout-prefix-cache", None, "share KV blocks of equal prompts; dropped at each refit", needs=ours)
+    add("--rollout-prefix-cache", None, "Enable the prefix cache, which every refit clears", needs=ours)
     kernels = ("auto", "flash", "triton", "torch")
-    add("--rollout-attention-backend", kernels, "kernel of the paged attention", "auto", needs=ours)
+    add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
 
 
 def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add what concerns trainer cells, whoever trains in them."""
+    """Add the options of trainer cells."""
     add = option_group(parser, "Independent trainer cells")
-    add("--num-trainer-cells", count, "independent trainer cells (default: from the GPUs, or 1 without any)")
-    add("--on-cell-failure", ("continue", "wait"), "redo the step with survivors, or wait for all", "continue")
-    add("--control-port", port, "serve the control page and API here (0: any free port; default: no server)")
-    add("--control-host", str, "address of the control server", "127.0.0.1", needs="--control-port")
+    add("--num-trainer-cells", count, "Number of trainer cells (default: off in slime and Miles, else from the GPUs)")
+    add(
+        "--on-cell-failure",
+        ("continue", "wait"),
+        "Retry a step with the surviving cells, or wait for the replacement",
+        "continue",
+    )
+    add("--control-port", port, "Port of the dashboard and control API; 0 picks a free one (default: off)")
+    add("--control-host", str, "Address of the dashboard and control API", "127.0.0.1", needs="--control-port")
     add = option_group(parser, "Advanced: trainer cells")
-    restarts = "restarts of one cell within a window before it is given up"
+    restarts = "Restarts of one cell within 100 rollouts before its GPUs are excluded"
     add("--max-cell-restarts", natural, restarts, 5, needs="--use-fault-tolerance")
-    slowest = "seconds that a trainer cell waits for slower ones (dead ones are found by heartbeats)"
-    add("--cross-cell-timeout", positive, slowest, 120.0)
-    add("--heartbeat-interval", positive, "seconds between two heartbeats of a cell", 0.5)
-    add("--heartbeat-misses", count, "missed heartbeats in a row that are a death", 10)
-    checksums = "checksum every cell at every version, for the audit"
+    stall = "Seconds that a cross-cell all-reduce may stall after all cells have entered it"
+    add("--cross-cell-timeout", positive, stall, 120.0)
+    add("--heartbeat-interval", positive, "Seconds between heartbeats", 0.5)
+    add("--heartbeat-misses", count, "Consecutive missed heartbeats after which a silent cell is replaced", 120)
+    checksums = "Log a checksum of every cell's weights at every version, for the audit"
     add("--check-weights", None, checksums, needs="--rollout-backend megatron")
-    add("--enable-fault-injection", None, "let tests and the control server break things")
+    add("--enable-fault-injection", None, "Allow --inject-fault and fault injection through the control API")
     form = {"action": "append", "metavar": "MOMENT:HOW:SIDE:CELL@ROLLOUT"}
-    add("--inject-fault", str, "break a cell at a named moment", [], needs="--enable-fault-injection", **form)
+    add(
+        "--inject-fault",
+        str,
+        "Inject a fault at a named point; repeatable",
+        [],
+        needs="--enable-fault-injection",
+        **form,
+    )

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import signal
 import socket
+import subprocess
 
 from megatron_rollout.fault_injection import arm_fault
 from megatron_rollout.tracing import Span, take_spans
@@ -20,6 +22,22 @@ def end_with_parent(how: int = signal.SIGKILL) -> None:
     _libc.prctl(_PR_SET_PDEATHSIG, how)
 
 
+@functools.cache
+def kill_group_on_exit() -> None:
+    """Kill this process's descendants, such as checkpoint writers, when it exits, even if by SIGKILL.
+
+    A detached shell waits for a pipe to close and then kills the process group. Only a group leader does this.
+    """
+    if os.getpgrp() != os.getpid():
+        return
+    read_end, write_end = os.pipe()
+    pipe = os.fdopen(write_end, "wb", buffering=0)
+    os.register_at_fork(after_in_child=pipe.close)  # This reference also keeps the pipe open.
+    script = "exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -KILL 0) &"
+    subprocess.run(["/bin/sh", "-c", script], stdin=read_end, env={}, check=True)
+    os.close(read_end)
+
+
 class CellProcess:
     """Base class of the Ray actors that run the ranks of a cell."""
 
@@ -31,6 +49,7 @@ class CellProcess:
         with open(f"/proc/{os.getppid()}/comm") as parent:
             if parent.read().strip() == "raylet":
                 end_with_parent()
+                kill_group_on_exit()
 
     def identity(self) -> tuple[str, int]:
         """Return (hostname, pid), so that a driver on the same machine can watch the process directly."""

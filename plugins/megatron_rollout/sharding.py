@@ -49,7 +49,9 @@ _DIFFERENCING_MAX = 128
 _SHOWN = 8
 
 
-def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) -> list[dict[str, Any]]:
+def split_train_data_by_dp(
+    args: Any, data: Mapping[str, Any], *, dp_size: int, weights: Sequence[float] | None = None
+) -> list[dict[str, Any]]:
     """Split a batch into `dp_size` shards, one per cell.
 
     If a step has at least `dp_size` samples, every shard gets some. Samples that `plan_steps` drops are in no shard.
@@ -60,6 +62,7 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
             balances the sample counts. See `plan_steps` for the step options.
         data: The batch. It is not modified.
         dp_size: Number of shards.
+        weights: Relative token count of each shard, for cells of unequal speed. It overrides the balance options.
 
     Returns:
         The shards. Each has every input column, even if it has no rows, and also:
@@ -73,6 +76,8 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
         ValueError: The options or the batch are invalid, or the batch is already a shard.
     """
     num_shards = _at_least_one(dp_size, "dp_size")
+    if weights is not None and (len(weights) != num_shards or not all(0 < w < math.inf for w in weights)):
+        raise ValueError(f"weights must be {num_shards} finite positive numbers, got {list(weights)}")
     for name in (PARTITION, STEP_ROWS, "global_batch_sizes"):
         if name in data:
             raise ValueError(f"column '{name}' is reserved: the batch is a shard already")
@@ -93,7 +98,11 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
     step_rows: list[list[list[int]]] = [[] for _ in range(num_shards)]
     dealt = 0
     for step in steps:
-        for number, samples in enumerate(_split_step(args, step, lengths, num_shards)):
+        if weights is None:
+            parts = _split_step(args, step, lengths, num_shards)
+        else:
+            parts, dealt = _split_by_weight(step, lengths or [1] * num_samples, weights), 0
+        for number, samples in enumerate(parts):
             shard = (dealt + number) % num_shards  # Continue the round-robin from the previous step.
             start = len(partitions[shard])
             step_rows[shard].append(list(range(start, start + len(samples))))
@@ -103,6 +112,21 @@ def split_train_data_by_dp(args: Any, data: Mapping[str, Any], *, dp_size: int) 
         {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide
         for partition, rows in zip(partitions, step_rows, strict=True)
     ]
+
+
+def _split_by_weight(step: Sequence[int], lengths: Sequence[int], weights: Sequence[float]) -> list[list[int]]:
+    """Give each shard one of the shortest samples, then each other sample to the shard that would finish it first."""
+    order = sorted(step, key=lambda i: lengths[i])
+    speeds, loads = np.asarray(weights, dtype=float), np.zeros(len(weights))
+    parts: list[list[int]] = [[] for _ in weights]
+    for shard, i in zip(np.argsort(-speeds, kind="stable"), reversed(order[: len(parts)]), strict=False):
+        parts[shard].append(i)
+        loads[shard] += lengths[i]
+    for i in reversed(order[len(parts) :]):
+        shard = int(np.argmin((loads + lengths[i]) / speeds))
+        parts[shard].append(i)
+        loads[shard] += lengths[i]
+    return [sorted(part) for part in parts]
 
 
 def _split_step(args: Any, step: Sequence[int], lengths: Sequence[int], num_shards: int) -> list[list[int]]:

@@ -1,12 +1,11 @@
-"""One model of a cell, of either side: what it is in, and how it is started, watched, ended and replaced.
+"""The life cycle of trainer and rollout cells: starting, monitoring, killing and replacing them.
 
     starting --> empty <--> ready
                    |          |
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
-A cell is *empty* while it lacks the run's state. Only a heal (trainer) or a refit (rollout) makes it *ready*: that it
-answers proves nothing. Every incarnation is a `Cell` of its own, so that what is said of an old one changes nothing.
-Deaths come from any thread; one lock guards the states, and nothing else is called while it is held.
+A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
+`Cell` object, so a late report about an old one has no effect. Any thread may report a death.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ from typing import Any
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells.hardware import Hardware
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
 from trainer_hooks.log import EventLog
 
@@ -54,13 +54,13 @@ class RestartPolicy:
     backoff_max_s: float = 60.0
 
     def delay_s(self, failures: int) -> float:
-        """Seconds before the next restart, after so many without useful work in between."""
+        """Return the backoff after `failures` consecutive restarts without useful work."""
         return min(self.backoff_s * 2.0 ** min(failures - 1, 64), self.backoff_max_s) if failures else 0.0
 
 
 @dataclass
 class Restarts:
-    """Of one cell: at which steps, and how many since it last did useful work."""
+    """The rollouts at which a cell was restarted, and the number of restarts since its last useful work."""
 
     at_steps: list[int] = field(default_factory=list)
     failures: int = 0
@@ -68,9 +68,16 @@ class Restarts:
 
 @dataclass(eq=False)
 class Cell:
-    """One incarnation: an actor a rank. start_seconds: what it took to come up. ending: its processes are being ended.
-    misses: heals or refits in a row that did not bring it the run's state; retry_at: when it is due for
-    another refit or, once its processes are gone, for another incarnation."""
+    """One incarnation of a cell, with one Ray actor per rank.
+
+    Attributes:
+        start_seconds: How long it took to start.
+        ending: Whether its processes are being killed.
+        misses: Consecutive failed heals or refits.
+        retry_at: When the next refit or, for a dead cell, the next incarnation is due.
+        ready_at: When it received the run's state.
+        faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
+    """
 
     index: int
     incarnation: int = 1
@@ -83,6 +90,8 @@ class Cell:
     ending: bool = False
     misses: int = 0
     retry_at: float = 0.0
+    ready_at: float = 0.0
+    faulty_ranks: Sequence[int] = ()
 
     @property
     def alive(self) -> bool:
@@ -96,15 +105,19 @@ class Cell:
 
     @property
     def pids(self) -> list[int]:
-        """Of the ranks on this host."""
+        """The process IDs of the ranks on this machine."""
         return ray_utils.local_pids(self.identities)
 
 
 class Fleet:
-    """All cells of one side, or of one `role` of it.
+    """All cells of one side ("trainer" or "rollout") and role.
 
-    make_actors(cell): new actors of the cell, one a rank. restarts: how dead cells are replaced; None: not at all.
-    step(): the present rollout, for the restart budget. clock: seconds, monotonic.
+    Args:
+        make_actors: Creates the actors of a cell, given its index.
+        step: Returns the current rollout, for the restart budget.
+        restarts: How dead cells are replaced. None disables replacement.
+        clock: A monotonic clock in seconds.
+        hardware: Reports lost nodes and finds spares.
     """
 
     def __init__(
@@ -119,6 +132,7 @@ class Fleet:
         role: str = "",
         restarts: RestartPolicy | None = None,
         clock: Callable[[], float] = time.monotonic,
+        hardware: Hardware | None = None,
     ) -> None:
         self.side = side
         self.role = role
@@ -133,60 +147,83 @@ class Fleet:
         self._policy = restarts or RestartPolicy(max_restarts=0)
         self._step = step
         self._clock = clock
+        self.hardware = hardware or Hardware()
         self._lingering: list[Cell] = []
+        self._blocked_since: dict[int, float] = {}
+        self._awaiting_spare: set[int] = set()
+        self._unproven_spare: set[int] = set()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
         self._watcher.start()
 
-    # -- what a side does when its cells come and go ---------------------------------------------------------------
-
     def build(self, cell: Cell) -> None:
-        """Its actors are there: let them build what they hold. When this returns, they wait for the run's state."""
+        """Hook: build the model in the cell's new actors."""
 
     def leaving(self, cell: Cell, why: str) -> None:
-        """Its processes are about to be ended: nobody needs to wait for them."""
+        """Hook: the cell is about to be killed, so unblock everything that waits for it."""
 
     def gone(self, index: int) -> None:
-        """The cell will not come back by itself."""
+        """Hook: the cell was suspended or given up."""
 
     def needed_for(self, index: int) -> str:
-        """What no other cell does, "" if the run can do without this one."""
+        """Return why the run cannot continue without this cell, or "" if it can."""
         return ""
 
-    def up(self, cell: Cell) -> None:
-        """A replacement is there, empty."""
+    def irreplaceable(self) -> Sequence[Cell]:
+        """Return the cells whose state no responsive cell could restore. They get the longer `last_cell_s` timeout."""
+        return ()
 
-    # -- what is ---------------------------------------------------------------------------------------------------
+    def up(self, cell: Cell) -> None:
+        """Hook: a replacement has started and is empty."""
 
     def those(self, *states: State) -> list[Cell]:
         """Cells in one of `states`, by index."""
         with self.changed:
             return [cell for _, cell in sorted(self.cells.items()) if cell.state in states]
 
-    def coming(self) -> list[Cell]:
-        """Cells that will be up again without anybody's help."""
-        return self.those(State.DEAD, State.STARTING) if self.replaces else []
+    def coming(self, *, soon: bool = False) -> list[Cell]:
+        """Return the cells that are being replaced and are worth waiting for.
+
+        A cell that has no hardware, or whose old processes survive SIGKILL, is included for `start_s` seconds at most.
+        With `soon`, it is not included at all.
+        """
+        cells = self.those(State.DEAD, State.STARTING) if self.replaces else []
+        return [cell for cell in cells if not (self._blocked(cell) if soon else self._overdue(cell))]
+
+    def _blocked(self, cell: Cell) -> bool:
+        return cell in self._lingering or not self.hardware.available(cell.index)
+
+    def _overdue(self, cell: Cell) -> bool:
+        return self._clock() - self._blocked_since.get(cell.index, math.inf) > self.timeouts.start_s
+
+    def describe(self, cell: Cell, ranks: Sequence[int] = ()) -> str:
+        """Name the hardware of some ranks of a cell (default: all) for an operator."""
+        if named := self.hardware.describe(cell.index, ranks):
+            return named
+        hosts = sorted({host for rank, (host, _) in enumerate(cell.identities) if not ranks or rank in ranks})
+        owner = f"rank {', '.join(map(str, ranks))}" if ranks else "all ranks"
+        return f"the devices of {owner}" + (f" on {', '.join(hosts)}" if hosts else "")
 
     def settle(self) -> None:
-        """Wait until deaths that are known are dealt with: nobody goes on beside a process that is being ended."""
+        """Wait until the processes of all dead cells have been killed."""
         with self.changed:
             self.changed.wait_for(lambda: not any(cell.ending for cell in self.cells.values()), self.timeouts.kill_s)
 
-    # -- what happens ------------------------------------------------------------------------------------------------
-
     def set_ready(self, cell: Cell) -> bool:
-        """The cell holds the run's state. False if it died meanwhile."""
+        """Record that the cell holds the run's state. Return False if it has died in the meantime."""
         with self.changed:
             if cell.alive:
+                cell.ready_at = self._clock()
                 self._set(cell, State.READY)
             return cell.alive
 
     def was_useful(self, cell: Cell) -> None:
-        """Its restarts so far were worth it: the next one does not wait."""
+        """Reset the restart backoff after the cell has done useful work."""
         self.restarts[cell.index].failures = 0
+        self._unproven_spare.discard(cell.index)
 
     def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
-        """End a cell's processes and have it replaced. From any thread; said a second time it changes nothing."""
+        """Kill a cell and schedule its replacement. Thread-safe and idempotent."""
         with self.changed:
             if not cell.alive:
                 return
@@ -196,14 +233,14 @@ class Fleet:
         self._end(cell, str(cause))
 
     def suspend(self, index: int) -> None:
-        """Take a cell out until `resume`, from any thread. Raises KeyError; ValueError: it is out, or cannot be spared."""
+        """Take a cell out of the run until `resume`. Raises KeyError, or ValueError if it is out or indispensable."""
         with self.changed:
             cell = self.cells[index]
             if cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is out already")
             if why := self.needed_for(index):
                 raise ValueError(f"{self._name} cell {index} is the last {why}")
-            up = cell.alive  # one that starts is ended by its start, a dead one is being ended
+            up = cell.alive  # A starting cell is killed when its start finishes.
             cell.ending = cell.ending or up
             self._set(cell, State.SUSPENDED)
         self._note("cell_suspended", cell)
@@ -213,14 +250,18 @@ class Fleet:
             self.gone(index)
 
     def resume(self, index: int) -> None:
-        """Put a suspended or given-up cell back, with a fresh budget. Raises KeyError; ValueError: it is neither, or this
-        run replaces nobody."""
+        """Restart a suspended or given-up cell with a fresh restart budget.
+
+        Raises KeyError, or ValueError if the cell is in another state or replacement is disabled.
+        """
         with self.changed:
             cell = self.cells[index]
             if not self.replaces:
                 raise ValueError("this run does not replace cells (--use-fault-tolerance)")
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
+            self._awaiting_spare.discard(index)
+            self.hardware.readmit(index)
             self.restarts[index] = Restarts()
             self._set(cell, State.DEAD)
             cell.retry_at = self._clock()
@@ -244,16 +285,17 @@ class Fleet:
             self._lingering.append(cell)
 
     def _kill(self, cell: Cell, timeout_s: float) -> bool:
-        """False: its processes are still there, and the kernel has yet to end them."""
+        """Kill the cell's processes and return whether they are gone."""
         try:
             ray_utils.kill_actors(cell.actors, cell.pids, timeout_s)
         except TimeoutError as error:
-            logger.warning("%s cell %d: %s", self._name, cell.index, error)
+            if cell not in self._lingering:
+                logger.warning("%s cell %d: %s", self._name, cell.index, error)
             return False
         return True
 
     def _decide(self, cell: Cell) -> None:
-        """Its processes are gone for certain: another incarnation, or none."""
+        """Schedule the next incarnation of a killed cell, or give it up."""
         index, step = cell.index, self._step()
         with self.changed:
             if self.cells[index] is not cell:
@@ -261,7 +303,7 @@ class Fleet:
             if cell.state is State.DEAD:
                 restarts = self.restarts[index]
                 restarts.at_steps = [at for at in restarts.at_steps if at > step - self._policy.window_steps]
-                if len(restarts.at_steps) < self._policy.max_restarts:
+                if len(restarts.at_steps) < self._policy.max_restarts and not cell.faulty_ranks:
                     cell.retry_at = self._clock() + self._policy.delay_s(restarts.failures)
                     restarts.at_steps.append(step)
                     restarts.failures += 1
@@ -271,18 +313,30 @@ class Fleet:
             logger.warning("%s cell %d is given up: %s", self._name, index, cell.cause)
             self._note("cell_given_up", cell, cause=str(cell.cause))
         self.gone(index)
+        if cell.state is State.GIVEN_UP and (self.replaces or cell.faulty_ranks):
+            self._exclude(cell)
 
-    # -- starting ----------------------------------------------------------------------------------------------------
+    def _exclude(self, cell: Cell) -> None:
+        """Name the GPUs of a cell that was given up, and request spare ones."""
+        gpus = self.describe(cell, cell.faulty_ranks)
+        logger.warning("%s cell %d no longer uses %s. Check this hardware.", self._name, cell.index, gpus)
+        self._note("gpus_excluded", cell, gpus=gpus, cause=str(cell.cause))
+        with self.changed:
+            # A cell that never worked on its spare either has a software problem, and would use up all spares.
+            if cell.state is not State.GIVEN_UP or cell.index in self._unproven_spare:
+                return
+            if self.hardware.exclude(cell.index) and self.replaces:
+                self._awaiting_spare.add(cell.index)
 
     def start_all(self) -> None:
-        """The first start, side by side. Raises the first failure, after all have ended."""
+        """Start all cells in parallel. Raises the first failure after all starts have ended."""
         with Threads(len(self.cells)) as pool:
             list(pool.map(self._bring_up, self.cells.values()))
 
     def _replace(self, cell: Cell) -> None:
         try:
             self._bring_up(cell)
-        except Exception as error:  # its processes are gone; the policy decides what comes next
+        except Exception as error:  # The restart policy decides whether to try again.
             with self.changed:
                 if self._closed.is_set() or cell.state is not State.STARTING:
                     return
@@ -308,33 +362,42 @@ class Fleet:
                 self._set(cell, State.EMPTY)
         if wanted:
             self.up(cell)
-        else:  # suspended meanwhile, or the run ends
+        else:  # The cell was suspended in the meantime, or the run is ending.
             self._kill(cell, self.timeouts.kill_s)
-
-    # -- watching ----------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
         while not self._closed.wait(self.timeouts.heartbeat_s):
             try:
+                last = self.irreplaceable()
                 for cell in self.those(State.EMPTY, State.READY):
-                    cause = cell.heartbeat.check() if cell.heartbeat is not None else None
+                    cause = cell.heartbeat.check(last=cell in last) if cell.heartbeat is not None else None
                     if cause is not None and not self._closed.is_set():
                         self.mark_dead(cell, cause)
+                        last = self.irreplaceable()
+                self.hardware.refresh()
                 self.launch_due()
-            except Exception:  # the watch must go on; what went wrong is in the log
+            except Exception:  # Monitoring must continue.
                 if not self._closed.is_set():
-                    logger.exception("a turn of the watch over %s cells failed", self._name)
+                    logger.exception("Monitoring the %s cells failed and will be retried", self._name)
 
     def launch_due(self) -> None:
-        """With each heartbeat: end what would not die, and start the replacements whose time has come."""
+        """Retry failed kills, and start the replacements that are due and have hardware."""
         for cell in list(self._lingering):
-            if self._kill(cell, 0.0):
+            if self._overdue(cell):  # A process that survives SIGKILL is usually stuck in the GPU driver.
+                cell.faulty_ranks = range(len(cell.actors))
+            if self._overdue(cell) or self._kill(cell, 0.0):
                 self._lingering.remove(cell)
                 self._decide(cell)
+        for index in list(self._awaiting_spare):
+            if self.hardware.available(index):
+                self._unproven_spare.add(index)
+                self.resume(index)
         with self.changed:
             if self._closed.is_set():
                 return
-            dead = [cell for cell in self.those(State.DEAD) if not cell.ending and cell not in self._lingering]
+            blocked = [cell.index for cell in self.those(State.DEAD, State.STARTING) if self._blocked(cell)]
+            self._blocked_since = {index: self._blocked_since.get(index, self._clock()) for index in blocked}
+            dead = [cell for cell in self.those(State.DEAD) if not cell.ending and cell.index not in blocked]
             launched = [Cell(one.index, one.incarnation + 1) for one in dead if one.retry_at <= self._clock()]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
@@ -344,7 +407,7 @@ class Fleet:
             threading.Thread(target=self._replace, args=(cell,), name=name, daemon=True).start()
 
     def close(self) -> None:
-        """No cell is watched or replaced any more."""
+        """Stop monitoring and replacing cells."""
         with self.changed:
             self._closed.set()
             self.changed.notify_all()
@@ -352,13 +415,11 @@ class Fleet:
             self._watcher.join(10.0)
 
     def shutdown(self) -> None:
-        """End every cell, too."""
+        """Stop monitoring and kill all cells."""
         self.close()
         for cell in self.those(State.EMPTY, State.READY):
             self._kill(cell, self.timeouts.kill_s)
             self._set(cell, State.DEAD)
-
-    # -- inside ------------------------------------------------------------------------------------------------------
 
     def _set(self, cell: Cell, state: State) -> None:
         with self.changed:

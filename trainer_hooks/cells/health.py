@@ -1,4 +1,4 @@
-"""How a dead cell is found, and why it is dead: every deadline, the causes, one cell's heartbeat."""
+"""Failure detection for cells: timeouts, causes of death, heartbeats and the progress watchdog."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from megatron_rollout.ray_utils import get, process_stat
 
-#: Seconds in which an answer that is there can be fetched, and a heartbeat's.
+#: Timeouts in seconds for fetching a finished result and a finished heartbeat.
 _FETCH_S, _BEAT_S = 60.0, 1.0
 #: (host name, process id)
 Identity = tuple[str, int]
@@ -19,19 +19,22 @@ Identity = tuple[str, int]
 
 @dataclass(frozen=True)
 class CellTimeouts:
-    """Deadlines in seconds. None of them is how a dead process is found: that is `heartbeat_s` * `heartbeat_misses`
-    (and the kernel, which closes a dead process's connections at once).
+    """Timeouts in seconds. A process that exits is detected at once, without any of them.
 
-    start_s: a new process until it has built what it holds (imports, model construction).
-    heartbeat_s, heartbeat_misses: one beat is expected each `heartbeat_s`; so many missed ones in a row are a death.
-    progress_s: a cell that says it is working must move its progress counter within this time.
-    configure_s: forming a cross-cell group, its members starting at different moments included.
-    collective_s: one bucket of a cross-cell all-reduce, waiting for slower cells included.
-    attempt_s: from the opening of an attempt until every vote must be in, for the answer to a vote, and for other work
-        on a whole batch. Not how a hang is found: that is `progress_s`.
-    heal_s: transfer of a cell's whole state. transfer_stall_s: longest silence of the peer within it.
-    refit_s: one pair's refit. checkpoint_s: writing one checkpoint.
-    kill_s: SIGKILL until the process is reaped.
+    Attributes:
+        start_s: Starting a process and building its model.
+        heartbeat_s: The interval between heartbeats.
+        heartbeat_misses: Consecutive missed heartbeats after which a cell is declared dead.
+        progress_s: How long a working cell's progress counter may stand still.
+        configure_s: Forming a cross-cell process group, including the wait for late members.
+        collective_s: One bucket of a cross-cell all-reduce that all cells have entered.
+        attempt_s: A whole step, or other work on a whole batch. Hangs are caught earlier, by `progress_s`.
+        heal_s: Transferring a cell's whole state.
+        transfer_stall_s: The longest silence of the peer during that transfer.
+        refit_s: Refitting the rollout cells of one trainer cell.
+        checkpoint_s: Writing one checkpoint.
+        kill_s: From SIGKILL until the process is gone.
+        last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
     """
 
     start_s: float = 300.0
@@ -46,6 +49,7 @@ class CellTimeouts:
     refit_s: float = 120.0
     checkpoint_s: float = 600.0
     kill_s: float = 20.0
+    last_cell_s: float = 600.0
 
     @property
     def detection_s(self) -> float:
@@ -63,6 +67,8 @@ class DeathKind(Enum):
     NODE_LOST = "node_lost"
     FAILED_HEAL = "failed_heal"
     FAILED_COMMIT = "failed_commit"
+    DIVERGED = "diverged"
+    NON_FINITE = "non_finite_gradients"
 
 
 @dataclass(frozen=True)
@@ -76,14 +82,13 @@ class DeathCause:
 
 
 def death_of(error: BaseException) -> DeathCause | None:
-    """Why the process is dead, None if `error` is no death: the process raised it and lives. A call that was not
-    answered in time counts as a hang."""
+    """Return the cause of death that `error` indicates, or None if a live process raised it. A timeout is a hang."""
     import ray
 
     text = first_line(error)
     exited = isinstance(error, ray.exceptions.RayActorError)
     why = str(error).lower() if exited else ""
-    # its memory monitor's words; others only suggest the possibility
+    # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
     if isinstance(error, ray.exceptions.NodeDiedError) or ("node where" in why and ("died" in why or "dead" in why)):
@@ -94,7 +99,7 @@ def death_of(error: BaseException) -> DeathCause | None:
 
 
 def first_line(error: BaseException) -> str:
-    """The error in one line. Of what a remote call raised: the error there, without Ray's traceback around it."""
+    """Format an error as one line, without the traceback that Ray wraps around remote errors."""
     error = getattr(error, "cause", None) or error
     lines = str(error).strip().splitlines()
     return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
@@ -107,18 +112,24 @@ def answers_of[K: Hashable](
     *,
     grace_s: float,
     objection: Callable[[Any], str] = lambda answer: "",
+    strands_peers: Callable[[Any], bool] = lambda answer: True,
 ) -> dict[K, Any]:
-    """Remote calls that wait for each other: {key: what the call returned, or the exception it raised}.
+    """Collect the result or exception of remote calls that depend on each other.
 
-    deadline: on the monotonic clock. objection(answer): why it counts as a failure, too, "" if it does not. At the
-    first failure, or at the deadline, `failed(key, cause)` is called, once, to free the others; whoever has not
-    answered `grace_s` seconds after it gets a TimeoutError.
+    Args:
+        calls: Object references by key.
+        deadline: A time on the monotonic clock.
+        failed: Called once with (key, cause), at the first failure or at the deadline, to unblock the other calls.
+        grace_s: Seconds after such a failure at which unanswered calls get a TimeoutError.
+        objection: Returns why a result counts as a failure, or "".
+        strands_peers: Returns whether a failed result or exception can leave the other calls blocked. If not, the
+            grace period does not start.
     """
     import ray
 
     answers: dict[K, Any] = {}
     waiting = {reference: key for key, reference in calls.items()}
-    until, told = deadline, False
+    until, told, in_grace = deadline, False, False
     while waiting:
         done, _ = ray.wait(list(waiting), num_returns=1, timeout=max(0.0, until - time.monotonic()))
         if done:
@@ -126,65 +137,80 @@ def answers_of[K: Hashable](
             answer: Any
             try:
                 (answer,) = get(done, _FETCH_S)
-            except Exception as error:  # raised there, or a death: judged by the caller
+            except Exception as error:  # The caller distinguishes remote errors from deaths.
                 answer = error
             answers[key] = answer
             cause = first_line(answer) if isinstance(answer, Exception) else objection(answer)
-        elif told:
+            stranded = bool(cause) and strands_peers(answer)
+        elif in_grace:
             return answers | {key: TimeoutError("it did not answer") for key in waiting.values()}
         else:
-            key, cause = next(iter(waiting.values())), "it had not answered at the deadline"
+            key, cause, stranded = next(iter(waiting.values())), "it had not answered at the deadline", True
+        if stranded and not in_grace:
+            in_grace, until = True, time.monotonic() + grace_s
         if cause and not told:
-            told, until = True, time.monotonic() + grace_s
+            told = True
             failed(key, cause)
     return answers
 
 
-#: What a rank answers: a counter that moves with every piece of work done (micro-batch, bucket, chunk); "idle",
-#: "working", or "waiting" for other cells; what it does, for messages and for deadlines of its own.
+#: A heartbeat is (progress counter, activity, phase). The counter grows with every micro-batch or bucket.
+#: The activity is "idle", "working" or "waiting" for other cells. Some phases have their own timeout.
 Beat = tuple[int, str, str]
 
 
 class Pulse:
-    """Judges one cell by its beats. Pure.
+    """Decides from a cell's heartbeats whether it is dead.
 
-    Two things are watched, because neither is enough: *liveness* (a stopped process sends no beat) and *progress* (a
-    cell that beats but stands still while it says that it works hangs: one of its ranks may have been stopped, or its
-    collective may never end). A cell that waits for others is not blamed for standing still: the one it waits for is.
+    It checks liveness, because a stopped process sends no heartbeat, and progress, because a cell that hangs in a
+    collective still sends them. A cell that waits for other cells does not have to make progress.
     """
 
     def __init__(self, timeouts: CellTimeouts) -> None:
         self._timeouts = timeouts
-        refit_s = timeouts.refit_s + timeouts.progress_s  # it has a deadline of its own, which says more
+        refit_s = timeouts.refit_s + timeouts.progress_s  # The refit's own timeout gives a better error.
         self._limits = {"start": timeouts.start_s, "checkpoint": timeouts.checkpoint_s, "refit": refit_s}
         self._last: Beat = (0, "idle", "")
         self._misses = 0
+        self.silent_s = 0.0
         self._still_s = 0.0
 
-    def judge(self, beat: Beat | None, elapsed_s: float) -> DeathCause | None:
-        """Why the cell is dead, None if it is not. beat: None if none came since the last call, `elapsed_s` ago. Of a
-        longer pause, which is the watcher's own, two beats' time counts."""
+    def judge(self, beat: Beat | None, elapsed_s: float, *, last: bool = False) -> DeathCause | None:
+        """Return why the cell is dead, or None if it is alive.
+
+        Args:
+            beat: The heartbeat that arrived since the previous call, if any.
+            elapsed_s: Seconds since that call. It is capped at two intervals, because a longer gap is the driver's
+                own pause.
+            last: No responsive cell could take over from this one, so `last_cell_s` applies.
+        """
+        elapsed_s = min(elapsed_s, 2 * self._timeouts.heartbeat_s)
         if beat is None:
-            self._misses += 1
+            # Cells often pause together. The first one to wake up must not turn the others' pause into a death.
+            self._misses += not last
+            self.silent_s += elapsed_s
         else:
-            self._misses = 0
+            self._misses, self.silent_s = 0, 0.0
             if beat != self._last or beat[1] != "working":
                 self._still_s = 0.0
             self._last = beat
         counter, activity, phase = self._last
         if activity == "working":
-            self._still_s += min(elapsed_s, 2 * self._timeouts.heartbeat_s)
+            self._still_s += elapsed_s
             limit = self._limits.get(phase, self._timeouts.progress_s)
+            if last:
+                limit = max(limit, self._timeouts.last_cell_s)
             if self._still_s > limit:
                 return DeathCause(DeathKind.HANG, f"no progress in phase {phase!r} beyond {counter} within {limit:g} s")
         if self._misses >= self._timeouts.heartbeat_misses:
             return DeathCause(DeathKind.NO_HEARTBEAT, f"{self._misses} heartbeats in a row were missed")
+        if last and self.silent_s > max(self._timeouts.last_cell_s, self._timeouts.detection_s):
+            return DeathCause(DeathKind.NO_HEARTBEAT, f"it was silent for {self.silent_s:.0f} s")
         return None
 
 
 class Heartbeat:
-    """Of one cell, whose processes have answered before: from now on silence is silence, not a slow start. Its ranks are
-    asked in turn: a beat is a call a cell, however large that is."""
+    """Polls the ranks of a started cell in turn, so that the cost per interval does not depend on the cell's size."""
 
     def __init__(self, actors: Sequence[Any], identities: Sequence[Identity], timeouts: CellTimeouts) -> None:
         self._actors = actors
@@ -195,35 +221,42 @@ class Heartbeat:
         self._asked = actors[0].beat.remote()
         self._checked = time.monotonic()
 
-    def check(self) -> DeathCause | None:
-        """Each `heartbeat_s`: take a rank's answer and ask the next. Returns why the cell is dead, None if it is not. A
-        process of this host that is gone is seen at once, whatever Ray knows by then."""
+    @property
+    def responsive(self) -> bool:
+        """Whether the cell answered the latest heartbeat."""
+        return not self._pulse.silent_s
+
+    def check(self, *, last: bool = False) -> DeathCause | None:
+        """Read one rank's heartbeat and request the next. Return why the cell is dead, or None.
+
+        Call this every `heartbeat_s`. See `Pulse.judge` for `last`.
+        """
         import ray
 
         here = socket.gethostname()
         gone = [rank for rank, (host, pid) in enumerate(self._identities) if host == here and process_stat(pid) is None]
-        if gone:  # Ray may know why: its memory monitor kills, too
+        if gone:  # Ask Ray for the cause, which may be its memory monitor.
             self._asked = self._actors[gone[0]].beat.remote()
         done, _ = ray.wait([self._asked], timeout=0.2 if gone else 0)
         try:
             beat: Beat | None = ray.get(done[0], timeout=_BEAT_S) if done else None
         except ray.exceptions.GetTimeoutError:
             beat = None
-        except Exception as error:  # whatever it is, this cell cannot be watched any more
+        except Exception as error:  # The cell can no longer be monitored.
             return death_of(error) or DeathCause(DeathKind.EXCEPTION, first_line(error))
         if gone:
             return DeathCause(DeathKind.EXIT, f"process {self._identities[gone[0]][1]} is gone")
         elapsed_s, self._checked = time.monotonic() - self._checked, time.monotonic()
         if beat is None:
-            return self._pulse.judge(None, elapsed_s)
+            return self._pulse.judge(None, elapsed_s, last=last)
         self._beats[self._turn] = beat
         self._turn = (self._turn + 1) % len(self._actors)
         self._asked = self._actors[self._turn].beat.remote()
-        return self._pulse.judge(_of_cell(self._beats), elapsed_s)
+        return self._pulse.judge(_of_cell(self._beats), elapsed_s, last=last)
 
 
 def _of_cell(beats: Sequence[Beat]) -> Beat:
-    """It works if a rank works, and it has moved if a rank has."""
+    """Combine the ranks' heartbeats. A cell is working, or has made progress, if any of its ranks has."""
     activities = {activity for _, activity, _ in beats}
     activity = next((a for a in ("working", "waiting") if a in activities), "idle")
     return sum(counter for counter, _, _ in beats), activity, beats[0][2]

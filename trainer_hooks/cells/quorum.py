@@ -1,8 +1,8 @@
-"""Whether a step counts: what its ranks vote, and the decision. Pure.
+"""The commit protocol for optimizer steps: the ranks' votes and the driver's decision.
 
-A rank that has the step's gradient votes and waits (`Ballot.vote`). The driver asks each rank for its next vote
-(`Ballot.next`), decides (`Arbiter.decide`) and hands the decision over with its next question. So a vote is the answer
-to a call: none can be late, doubled or a stranger's, and a death is an answer, too.
+A rank that holds a step's gradient votes and waits (`Ballot.vote`). The driver requests each rank's vote
+(`Ballot.next`), decides (`Arbiter.decide`) and sends the decision with its next request. Because every vote is the
+reply to a call, none can be stale or duplicated, and a dead rank shows up as a failed call.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from trainer_hooks.log import EventLog
 
 
 class NoLiveCells(RuntimeError):
-    """No cell is left to form a quorum: restart from a checkpoint."""
+    """No cell holds the training state, so the run must restart from a checkpoint."""
 
 
 class StepAlreadyApplied(RuntimeError):
-    """That optimizer step counts already; taking it again would count its gradient twice."""
+    """The optimizer step is already committed. Repeating it would apply its gradient twice."""
 
 
 #: (rollout_id, step_index) of an optimizer step.
@@ -65,16 +65,22 @@ class Attempt:
 
 
 class Discarded(RuntimeError):
-    """The step does not count: its gradient is void, nothing of it was applied."""
+    """The step was not committed, and none of its gradient was applied."""
 
 
 @dataclass(frozen=True)
 class Vote:
-    """What a rank answers. position: of the step whose gradient it holds; None: its work has ended.
+    """A rank's reply to the driver.
 
-    cause: why the step must not count, or what the work failed with; "" if nothing is wrong. applied: the last step
-    that this rank's weights contain. gradient: its `faults.sketch`, where one is wanted. result: what the driver wants
-    of the work even if this rank does not live to its end.
+    Attributes:
+        position: The step whose gradient the rank holds, or None if its work has ended.
+        cause: Why the step must be discarded or why the work failed. Empty if nothing is wrong.
+        applied: The last step that this rank's weights include.
+        gradient: A sketch of the gradient (`faults.sketch`), if requested.
+        result: Output that the driver needs even if the rank dies later, such as a critic's values.
+        fingerprint: A hash of the rank's weights before the step. It is equal for the same rank of all cells.
+        nonfinite: Whether the rank's own gradients were non-finite before the cross-cell all-reduce.
+        compute_s: Seconds spent on this step, excluding waits for other cells.
     """
 
     position: Position | None
@@ -82,17 +88,20 @@ class Vote:
     applied: Position | None = None
     gradient: Sequence[float] | None = None
     result: Any = None
+    fingerprint: int | None = None
+    nonfinite: bool = False
+    compute_s: float = 0.0
 
 
 class Ballot:
-    """One piece of work on one rank: its thread votes, other threads bring the driver's questions."""
+    """Passes votes and decisions between a rank's training thread and the threads that serve the driver."""
 
     def __init__(self) -> None:
         self._votes: queue.Queue[Vote] = queue.Queue()
         self._decisions: queue.Queue[bool] = queue.Queue()
 
     def vote(self, vote: Vote, timeout_s: float) -> bool:
-        """Whether the step counts. Raises TimeoutError: the driver has not said so."""
+        """Cast a vote and return whether the step is committed. Raises TimeoutError if no decision arrives."""
         self._votes.put(vote)
         try:
             return self._decisions.get(timeout=timeout_s)
@@ -100,12 +109,14 @@ class Ballot:
             raise TimeoutError(f"no decision on step {vote.position} within {timeout_s:g} s") from None
 
     def end(self, vote: Vote) -> None:
-        """The work is over, one way or the other."""
+        """Cast the closing vote after the work has finished or failed."""
         self._votes.put(vote)
 
     def next(self, commit: bool | None, timeout_s: float) -> Vote:
-        """Hand over the decision on the vote before (None: there was none) and wait for the next one, which is the last
-        one again when the work has ended. Raises TimeoutError."""
+        """Deliver the decision on the previous vote, if any, and wait for the next vote.
+
+        Once the work has ended, every call returns the closing vote. Raises TimeoutError if no vote arrives.
+        """
         if commit is not None:
             self._decisions.put(commit)
         try:
@@ -118,9 +129,11 @@ class Ballot:
 
 
 class Arbiter:
-    """Decides for all train groups of a run. log: where decisions are written; its `recovered` events are the history.
+    """Commits or discards the steps of all train groups, and recovers earlier decisions from the event log.
 
-    committed: the last step of each role that counts. quorum_ids: the newest of each role.
+    Attributes:
+        committed: The last committed step of each role.
+        quorum_ids: The last quorum ID of each role in the recovered log.
     """
 
     def __init__(self, log: EventLog) -> None:
@@ -150,9 +163,9 @@ class Arbiter:
         return attempt
 
     def decide(self, attempt: Attempt, causes: Mapping[int, str]) -> str:
-        """Why the step does not count, "" if it does: nobody objects. The decision is on disk when this returns.
+        """Log the decision durably. Return why the step is discarded, or "" if it is committed.
 
-        causes: {member: why the step must not count, "" if it may}, of all members, the first to object first.
+        `causes` maps every member to its objection or to "", with the earliest objection first.
         """
         cause = next((f"cell {cell}: {why}" for cell, why in causes.items() if why), "")
         votes = [[cell, why] for cell, why in causes.items()]
@@ -168,10 +181,10 @@ class Arbiter:
         version: int,
         lost_rollouts: Sequence[int] = (),
     ) -> None:
-        """All trainer state went back to `checkpoint`, whose last step of each role is in `steps` (None: none was
-        taken). Later steps are void and may be committed again.
+        """Record a rollback to `checkpoint`. Later steps are void and may be committed again.
 
-        Raises ValueError: a role with commits is missing in `steps`.
+        `steps` holds each role's last step in the checkpoint, or None if the role had taken none. Raises ValueError
+        if it lacks a role that has commits.
         """
         missing = sorted(set(self.committed) - set(steps))
         if missing:

@@ -1,12 +1,11 @@
-"""All trainer cells of one role, as the driver drives them: healed from each other, joined in a quorum, at work.
+"""The driver of all trainer cells of one role: heals, quorums and optimizer steps.
 
-An attempt at some optimizer steps (`TrainGroup.train`):
-    1. The live cells form a quorum, the batch is split for them, and every rank begins to work on its shard.
-    2. With the gradient of a step, summed over cells, a rank votes and waits (`CellRank.commit`).
-    3. The driver has asked each rank for its vote. If nobody objects or dies, the step counts. The decision is on disk
-       before the driver hands it over, with its question for the next vote.
-    4. The next vote says what a rank has applied. A cell that has not applied a step that counts is killed and heals.
-    5. A step that does not count is begun again at 1, and so are those after it, never those before it.
+One attempt of `TrainGroup.train` works as follows:
+    1. The live cells form a quorum, the batch is split among them, and every rank starts on its shard.
+    2. After the cross-cell all-reduce of a step's gradient, each rank votes and waits (`CellRank.commit`).
+    3. If no rank objects or dies, the driver commits the step. It logs the decision before sending it.
+    4. The next vote reports what each rank has applied. A cell that missed a committed step is killed and healed.
+    5. After a discarded step, a new attempt starts from that step.
 """
 
 from __future__ import annotations
@@ -23,18 +22,20 @@ from typing import Any
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.fleet import Cell, Fleet, State
 from trainer_hooks.cells.health import DeathCause, DeathKind, answers_of, death_of, first_line
+from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
+from trainer_hooks.cells.stragglers import Stragglers
 
 logger = logging.getLogger(__name__)
 
 
-#: Attempts at one step.
+#: The maximum number of attempts at one step.
 _ATTEMPTS = 30
-#: Attempts that fail alike, by the same processes, after which another one is not worth it.
+#: Identical failures of the same quorum after which a step is not retried.
 _SAME_CAUSE = 3
-#: Formings of one quorum, and heals of one cell, that may fail although nobody died.
+#: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
-#: Seconds in which the ranks of a cell follow one that failed, before they are taken to wait for it.
+#: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
 _GRACE_S = 10.0
 
 
@@ -44,33 +45,48 @@ class StepFailed(RuntimeError):
 
 @dataclass(frozen=True)
 class Share:
-    """What one cell gets of a batch. data: columns by name. samples: ids of the samples that it trains, a list a
-    step."""
+    """One cell's part of a batch.
+
+    Attributes:
+        data: What the cell's ranks receive.
+        samples: The IDs of the samples that it trains, one list per step.
+        tokens: The total number of tokens, for straggler detection. 0 if unknown.
+    """
 
     data: Any
     samples: Sequence[Sequence[Any]]
+    tokens: int = 0
 
 
-#: (actor of a rank, reference to the cell's data, number of the attempt) → the remote call that works on it
+#: Starts the training call, given (actor, reference to the cell's data, attempt number).
 Work = Callable[[Any, Any, int], Any]
-#: (cell, actor of one of its ranks) → a remote call
+#: Starts a remote call, given (cell, actor of one of its ranks).
 Call = Callable[[Cell, Any], Any]
-#: hears of the first failure in a cell, and its cause
+#: Receives the first failure in a cell and its cause.
 Failed = Callable[[Cell, str], None]
 
 
 class TrainGroup(Fleet):
-    """make_actors(cell): new `CellRank`s. split(data, cells): a `Share` for each of that many cells.
-    arbiter: decides on the steps. store: "host:port" of a store outside every cell. wait: `gather` waits until every
-    cell that can come back is back in its position.
+    """Trains one model in several cells, any of which may fail.
 
-    Hooks, to be set: on_split(), before each attempt at a step; on_heal(cell, source), before each transfer;
-    on_up(cell), on_down(cell, why), on_gone(index), when a replacement holds the run's state, when a cell's processes
-    are about to be ended, and when it will not come back by itself (a colocated cell also generates).
+    Args:
+        make_actors: Creates the `CellRank` actors of a cell.
+        split: `split(data, cells)` returns one `Share` per cell.
+        store: The "host:port" of a rendezvous store outside all cells.
+        wait: Wait for replacements instead of training with the surviving cells.
+        rebalance: Give stragglers smaller shares. `split` then gets the relative sizes as a third argument.
+        **fleet: See `Fleet`.
 
-    version: of the weights. members: the quorum, whose cells train the present attempt. quorum_id: grows iff they are others
-    (the replacement of one is another), also across restarts of the driver. results: what the ranks gave with their first
-    votes in the last attempt, {cell: by rank}; it is complete, whoever died after that.
+    Attributes:
+        version: The weight version.
+        members: The cells of the current quorum.
+        quorum_id: Grows whenever the membership changes, also across restarts of the driver.
+        results: `Vote.result` of the last attempt's first votes, by cell and rank.
+        on_split: Called before each attempt.
+        on_heal: Called with (cell, source) before each state transfer.
+        on_up: Called when a cell has received the run's state.
+        on_down: Called with (cell, reason) before a cell is killed.
+        on_gone: Called with the index of a cell that was suspended or given up.
     """
 
     def __init__(
@@ -79,10 +95,11 @@ class TrainGroup(Fleet):
         make_actors: Callable[[int], Sequence[Any]],
         *,
         num_cells: int,
-        split: Callable[[Any, int], Sequence[Share]],
+        split: Callable[..., Sequence[Share]],
         arbiter: Arbiter,
         store: str,
         wait: bool = False,
+        rebalance: bool = False,
         **fleet: Any,
     ) -> None:
         self.store = store
@@ -98,8 +115,12 @@ class TrainGroup(Fleet):
         self.quorum_id = arbiter.quorum_ids.get(role, 0)
         self.members: list[Cell] = []
         self._split = split
+        self._rebalance = rebalance
+        self._stragglers: Stragglers[Cell] = Stragglers()
+        self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
+        self._rotation = 0
         self._attempts = 0
-        self._link = 0  # number of the cross-cell group that the members formed last
+        self._link = 0  # The number of the latest cross-cell process group.
         self._linked = False
         self._heals = itertools.count(1)
         self._served: Counter[int] = Counter()
@@ -119,15 +140,13 @@ class TrainGroup(Fleet):
         for cell in self.those(State.EMPTY):
             self.holds_state(cell)
 
-    # -- who holds the run's state -----------------------------------------------------------------------------------
-
     @property
     def live(self) -> list[Cell]:
         """Cells that hold the run's state, by index."""
         return self.those(State.READY)
 
     def leaving(self, cell: Cell, why: str) -> None:
-        if cell in self.members:  # nobody waits for who was no member yet
+        if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
 
@@ -137,22 +156,27 @@ class TrainGroup(Fleet):
     def needed_for(self, index: int) -> str:
         return "that holds the run's state" if [cell.index for cell in self.live] == [index] else ""
 
+    def irreplaceable(self) -> Sequence[Cell]:
+        live = self.live
+        responsive = [cell for cell in live if cell.heartbeat is not None and cell.heartbeat.responsive]
+        return () if len(responsive) > 1 else responsive or live
+
     def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
-        """The cell is one of those that train from now on. source: which it has healed from."""
+        """Admit a cell to the next quorum. `source` is the cell that it healed from, if any."""
         if self.set_ready(cell):
             giver = None if source is None else source.index
             self._note("heal", cell, source=giver, version=self.version, start_seconds=cell.start_seconds, **transfer)
             self.on_up(cell)
 
     def heal_replacements(self) -> None:
-        """Between two pieces of work: heal the replacements that wait for it, each from a live cell of its own."""
+        """Heal all empty cells in parallel, each from a different live cell. Call this only between steps."""
         while (waiting := self.those(State.EMPTY)) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
             with Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
 
     def _heal(self, cell: Cell, source: Cell) -> None:
-        """In a group of two, so that a failure breaks no quorum."""
+        """Transfer the state in a process group of two, so that a failure does not break the quorum."""
         number, began = next(self._heals), time.monotonic()
         self._served[source.index] += 1
         self.on_heal(cell, source)
@@ -182,36 +206,41 @@ class TrainGroup(Fleet):
         if cell.misses >= _TRIES:
             self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))
 
-    def gather(self, *, wait: bool | None = None) -> None:
-        """Heal who waits for it; with `wait` (default: the group's), wait for everybody who can come back. Every start
-        has its own deadline and budget, so this ends. Raises NoLiveCells: nobody is left who holds the run's state."""
+    def gather(self, *, wait: bool | None = None, soon: bool = False) -> None:
+        """Heal the replacements that have started.
+
+        Args:
+            wait: Also wait for replacements that are still starting. Defaults to the group's setting.
+            soon: Do not wait for cells that have no hardware.
+
+        Raises:
+            NoLiveCells: No cell holds the run's state.
+        """
         while True:
             self.heal_replacements()
             self.settle()
             if not self.live:
                 raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
             with self.changed:
-                missing = self.coming() or self.those(State.EMPTY)  # one may have come up since the heals
+                missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
                 if not (missing and (self.wait if wait is None else wait)):
                     return
                 self.changed.wait(0.5)
 
-    # -- the quorum --------------------------------------------------------------------------------------------------
-
     @property
     def quorum(self) -> dict[str, Any]:
-        """As events and the control server name it."""
+        """The current quorum in the format of the event log and the control API."""
         return {"quorum_id": self.quorum_id, "members": [[cell.index, cell.incarnation] for cell in self.members]}
 
     def form_quorum(self) -> None:
-        """Of the cells alive now, linked by their cross-cell groups. Raises NoLiveCells."""
+        """Connect the live cells in cross-cell process groups. Raises NoLiveCells."""
         failures = 0
         while True:
             self.gather()
             with self.changed:
                 live = self.live
                 if not live or any(cell.ending for cell in self.cells.values()):
-                    continue  # another death, which comes first
+                    continue  # Handle the new death first.
                 changed = live != self.members
                 if self._linked and not changed:
                     return
@@ -224,12 +253,12 @@ class TrainGroup(Fleet):
             if not failed:
                 return
             failures += 1
-            first, cause = failed[0]  # the others only followed it
+            first, cause = failed[0]  # The later failures are consequences of the first.
             if failures >= _TRIES and all(cell.alive for cell, _ in failed):
                 self.mark_dead(first, DeathCause(DeathKind.EXCEPTION, f"forming a quorum: {cause}"))
 
     def _form_link(self) -> list[tuple[Cell, str]]:
-        """Let the members join a new cross-cell group: (cell, cause) of those that failed, the first first."""
+        """Form new cross-cell process groups. Return (cell, cause) of each failure, earliest first."""
         failed = []
         rank = {cell: rank for rank, cell in enumerate(self.members)}
         place = self.store, self._link
@@ -247,11 +276,11 @@ class TrainGroup(Fleet):
         return failed
 
     def disconnect(self) -> None:
-        """The cells have left their cross-cell groups: the next quorum forms them anew, whoever is in it."""
+        """Make the next quorum form new process groups even if its members are unchanged."""
         self._linked = False
 
     def _abort(self, reason: str) -> None:
-        """A member is dead or gave up: the others need not wait for it in a collective. Once is enough for a link."""
+        """Abort the current cross-cell process groups once, so that no rank waits for a failed member."""
         with self.changed:
             if not self._linked:
                 return
@@ -260,8 +289,6 @@ class TrainGroup(Fleet):
         for cell in members:
             for actor in cell.actors if cell.alive else ():
                 actor.abort_cross_cell.remote(reason, number)
-
-    # -- calls -------------------------------------------------------------------------------------------------------
 
     def _call(
         self,
@@ -272,11 +299,10 @@ class TrainGroup(Fleet):
         failed: Failed,
         objection: Callable[[Any], str] = lambda answer: "",
     ) -> dict[Cell, list[Any]]:
-        """Let all ranks of `cells` do something at once: what each answered, or the exception it raised.
+        """Run a call on all ranks of `cells` in parallel, and return each rank's result or exception.
 
-        If one fails, the other ranks of its cell get a short time to come back; a
-        cell of which a rank is dead, or waits for the one that failed, is declared dead. failed(cell, cause): hears of
-        the first failure in each cell, at once.
+        A cell is declared dead if one of its ranks died or stays blocked after another one failed. `failed` is
+        called as soon as the first rank of a cell fails.
         """
         deadline = time.monotonic() + timeout_s
 
@@ -288,7 +314,9 @@ class TrainGroup(Fleet):
                 causes.append(f"rank {rank}: {cause}" if len(cell.actors) > 1 else cause)
                 failed(cell, causes[0])
 
-            found = answers_of(calls, deadline, first, grace_s=_GRACE_S, objection=objection)
+            found = answers_of(
+                calls, deadline, first, grace_s=_GRACE_S, objection=objection, strands_peers=_strands_peers
+            )
             answers = [found[rank] for rank in sorted(found)]
             deaths = [death for a in answers if isinstance(a, Exception) and (death := death_of(a))]
             if deaths:
@@ -303,7 +331,7 @@ class TrainGroup(Fleet):
     def by_cell(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """As `_call`: ({cell: answers by rank}, {cell: the first error})."""
+        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error})."""
         results, errors = {}, {}
         for cell, answers in self._call(cells, call, timeout_s, failed=failed).items():
             if raised := [answer for answer in answers if isinstance(answer, Exception)]:
@@ -313,58 +341,60 @@ class TrainGroup(Fleet):
         return results, errors
 
     def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]:
-        """As `by_cell`: {cell: answers by rank} of those that did not die of it. Raises what is no death: it would
-        happen again on every cell."""
+        """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
+
+        An error that is not a death is raised, because it would recur on every cell.
+        """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
             if cell.index not in failed:
                 continue
             error = failed[cell.index]
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
-                raise error  # the cell died of ranks that waited for the one with the error
-            # where one rank of a cell dies, another may have complained while that one had answered already
+                raise error  # The cell was killed because its other ranks waited for this one.
+            # The error may be the consequence of another rank dying after it had replied.
             if cell.alive and (len(cell.actors) == 1 or not self.died(cell)):
                 raise error
         return results
 
     def died(self, cell: Cell) -> bool:
-        """Whether the cell is dead, after a call of it failed: its heartbeats know within `detection_s` and a turn of all
-        its ranks."""
-        limit = self.timeouts.detection_s + self.timeouts.heartbeat_s * len(cell.actors)
-        with self.changed:
-            self.changed.wait_for(lambda: not cell.alive, limit)
+        """Ping every rank after a failed call, and return whether the cell is dead."""
+        self.by_cell([cell], lambda _, actor: actor.beat.remote(), self.timeouts.attempt_s)
         self.settle()
         return not cell.alive
 
     def on_all(self, call: Callable[[Any], Any], timeout_s: float) -> dict[int, list[Any]]:
-        """Let every live cell do something: {cell: answers by rank} of those that did not die of it, whose replacements
-        heal from them. call(actor) → a remote call."""
+        """Run `call(actor)` on every live cell, and return the survivors' results by cell and rank."""
         return self.work(self.live, lambda _, actor: call(actor), timeout_s)
 
     def on_one(self, call: Callable[[Any], Any], timeout_s: float) -> tuple[Cell, list[Any]]:
-        """Let one live cell do it (all hold the same state); if it dies, another: (cell, answers by rank).
+        """Run `call(actor)` on one live cell, or on the next if it dies. Return (cell, results by rank).
 
-        Raises NoLiveCells.
+        Raises NoLiveCells if none is left.
         """
         while live := self.live:
             if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
                 return live[0], found[live[0].index]
         raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
 
-    # -- a step ------------------------------------------------------------------------------------------------------
-
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
-        """Shares of `data` for the quorum's cells: {cell: (share, its data in the object store)}. The reference travels
-        in a list: so a rank fetches the data itself, and a failure to do so is its vote."""
+        """Split `data` among the quorum and return {cell: (share, [object reference])}.
+
+        The list keeps Ray from resolving the reference, so that a rank can report a failed fetch in its vote.
+        """
         import ray
 
-        shares = self._split(data, len(self.members))
+        count = len(self.members)
+        weights = self._stragglers.weights(self.members) if self._rebalance else None
+        shares = list(self._split(data, count) if weights is None else self._split(data, count, weights))
+        shares = shares[self._rotation % count :] + shares[: self._rotation % count]
         return {cell.index: (share, [ray.put(share.data)]) for cell, share in zip(self.members, shares, strict=True)}
 
     def on_shares(self, data: Any, call: Callable[[Any, Any], Any]) -> list[tuple[Share, list[Any]]]:
-        """Let the quorum's cells compute something of their shares of `data`: (share, answers by rank) of each.
-        call(actor, reference to its data) → a remote call. Split and done again if a cell dies meanwhile. Raises
-        NoLiveCells."""
+        """Run `call(actor, shard)` on each member's share, and return (share, results by rank) per cell.
+
+        If a cell dies, the data is split again among the survivors. Raises NoLiveCells.
+        """
         self.form_quorum()
         shares = self.split(data)
         results = self.work(
@@ -375,13 +405,14 @@ class TrainGroup(Fleet):
         return [(share, results[cell]) for cell, (share, _) in shares.items()]
 
     def train(self, steps: Sequence[Step], data: Any, work: Work) -> dict[int, list[Any]]:
-        """Take the optimizer steps `steps` on `data`, by whoever is alive; returns what `work` returned, {cell: by
-        rank}.
+        """Take the optimizer steps `steps` on `data`, and return the results of `work` by cell and rank.
 
-        `work` runs in `CellRank.attempt` and comes to `CellRank.commit` once a step. Where a step is discarded,
-        everything is split and begun again for the cells that are left; ranks skip the steps that they have applied.
+        `work` runs inside `CellRank.attempt` and calls `CellRank.commit` once per step. After a discarded step, the
+        batch is split again and the ranks skip the steps that they have applied.
 
-        Raises StepFailed: discarded too often, or for the same cause again and again although nobody died; NoLiveCells.
+        Raises:
+            StepFailed: A step was discarded too often, or repeatedly for the same cause without any death.
+            NoLiveCells: No cell holds the run's state.
         """
         left = list(steps)
         seen: Counter[tuple[int, str]] = Counter()
@@ -392,10 +423,14 @@ class TrainGroup(Fleet):
             self.on_split()
             taken, answers, cause = self._attempt(left, shares, work, first=steps[0].step_index)
             del left[:taken]
+            if taken:
+                seen.clear()
             if not left:
+                self._rotation = 0
                 return answers
-            self.disconnect()  # whatever failed
-            kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # but for the attempt's number
+            self._rotation += self._nonfinite.rotate_shares
+            self.disconnect()
+            kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
             seen[kind] += 1
             if seen[kind] >= _SAME_CAUSE:
                 raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}")
@@ -404,7 +439,7 @@ class TrainGroup(Fleet):
     def _attempt(
         self, steps: Sequence[Step], shares: Mapping[int, tuple[Share, Any]], work: Work, *, first: int
     ) -> tuple[int, dict[int, list[Any]], str]:
-        """(how many of `steps` count now, the answers of the cells that took them all, why the next one does not)."""
+        """Run one attempt. Return (number of committed steps, results if all were committed, cause of the discard)."""
         self._attempts += 1
         members = self.members
         quorum = self.quorum_id, [cell.index for cell in members]
@@ -413,8 +448,12 @@ class TrainGroup(Fleet):
         votes, causes = self._ask(members, None, steps[0])
         self.results = {cell.index: [vote.result for vote in found] for cell, found in votes.items()}
         finished = members
+        seconds = dict.fromkeys(members, 0.0)
         for taken, step in enumerate(steps):
             samples = {c.index: list(shares[c.index][0].samples[step.step_index - first]) for c in members}
+            causes = self._check_integrity(step, votes, causes)
+            for member, cast in votes.items():
+                seconds[member] += max((vote.compute_s for vote in cast), default=0.0)
             for cell, trained in samples.items():
                 if not causes[cell]:
                     self.log.append("trained", **attempt.to_dict(), cell=cell, samples=trained)
@@ -432,13 +471,45 @@ class TrainGroup(Fleet):
         answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s)
         if not answers:
             raise NoLiveCells(f"{attempt} was committed, and then every cell died")
+        if steps[0].step_index == first:  # Otherwise the times cover only part of the shares.
+            self._report_stragglers({cell: shares[cell.index][0].tokens for cell in members}, seconds)
         return len(steps), answers, ""
+
+    def _check_integrity(self, step: Step, votes: Mapping[Cell, list[Vote]], causes: dict[int, str]) -> dict[int, str]:
+        """Kill cells with diverged weights or faulty GPUs, and return `causes` with the resulting objections."""
+        if any([vote.position for vote in cast] != [step.position] * len(cell.actors) for cell, cast in votes.items()):
+            return causes  # The step is discarded anyway, and the next attempt is checked.
+        oldest_first = sorted(votes, key=lambda cell: cell.ready_at)
+        wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in oldest_first})
+        deaths = dict.fromkeys(wrong, DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}"))
+        flagged = [cell for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
+        for cell in () if wrong else self._nonfinite.observe(flagged, votes):
+            ranks = [rank for rank, vote in enumerate(votes[cell]) if vote.nonfinite]
+            cell.faulty_ranks = ranks or range(len(cell.actors))
+            deaths[cell] = DeathCause(DeathKind.NON_FINITE, "other cells computed finite ones from the same samples")
+        for cell, death in deaths.items():
+            self.mark_dead(cell, death)
+        suspects = [cell for cell in flagged if self._nonfinite.rotate_shares and not causes[cell.index]]
+        retry = {cell.index: "a gradient is not finite" for cell in suspects}
+        return causes | retry | {cell.index: str(death) for cell, death in deaths.items()}
+
+    def _report_stragglers(self, tokens: Mapping[Cell, int], seconds: Mapping[Cell, float]) -> None:
+        for cell in self._stragglers.observe(tokens, seconds):
+            speed, gpus = self._stragglers.speeds[cell], self.describe(cell)
+            action = "It gets a smaller share of each batch" if self._rebalance else "The other cells wait for it"
+            logger.warning(
+                "%s cell %d (%s) is a straggler at %.0f %% of the median throughput. %s.",
+                self.role, cell.index, gpus, 100 * speed, action,
+            )  # fmt: skip
+            self._note("straggler", cell, gpus=gpus, speed=speed)
 
     def _ask(
         self, members: Sequence[Cell], commit: bool | None, step: Step | None
     ) -> tuple[dict[Cell, list[Vote]], dict[int, str]]:
-        """Hand over the last decision and collect the next votes, on `step` (None: the work ends): ({cell: votes of its
-        ranks that live}, {cell: why the step must not count, "" if it may}, the first to object first)."""
+        """Send the previous decision and collect the votes on `step`, or the closing votes if it is None.
+
+        Return the votes of the live ranks by cell, and each cell's objection or "", earliest objection first.
+        """
         position = None if step is None else step.position
         causes: dict[int, str] = {}
 
@@ -462,10 +533,9 @@ class TrainGroup(Fleet):
     def _applied(
         self, attempt: Attempt, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str], *, last: bool
     ) -> list[Cell]:
-        """The cells that have applied a committed step. One that has not is out of step for good: it is killed, and
-        heals.
+        """Return the cells that applied a committed step, and kill the others. Raises NoLiveCells.
 
-        last: the work is over, so that whatever it failed with is a failure to finish. Raises NoLiveCells.
+        After the `last` step, a cell whose work ended with an error is killed as well.
         """
         finished = []
         for cell, found in votes.items():
@@ -481,3 +551,14 @@ class TrainGroup(Fleet):
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
+
+
+def _strands_peers(answer: Any) -> bool:
+    """Return whether a rank's failure can leave the other ranks of its cell blocked in a collective.
+
+    A rank that votes on a step has passed all collectives of its cell, and a `GroupError` concerns only other cells.
+    Its peers may then be arbitrarily late, as pipeline stages are.
+    """
+    if isinstance(answer, Vote):
+        return answer.position is None
+    return not any(kind.__name__ == "GroupError" for kind in type(answer).__mro__)  # Importing it would load torch.

@@ -1,4 +1,4 @@
-"""The training loop: generate, convert, freeze, train, refit. One rollout an iteration."""
+"""The built-in training loop: generate, compute logprobs and advantages, train and refit, once per rollout."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from trainer_hooks.trainer.setup import Job
 
 
 def run(job: Job) -> int:
-    """Run the job to its end; the exit status."""
+    """Run the job and return the exit status."""
     args = job.args
     report = Report(args.output_dir, args.num_rollout)
     with job.open, report.bar:
@@ -36,7 +36,7 @@ def run(job: Job) -> int:
         try:
             with ExitStack() as started:
                 train(job, Runtime(args, started), report)
-        except Exception as error:  # the run is over whatever it was; the whole story goes to a file
+        except Exception as error:  # Print one line and keep the traceback in a file.
             log = Path(args.output_dir) / "error.log"
             with suppress(OSError):  # the disk may be what is full
                 log.write_text("".join(traceback.format_exception(error)))
@@ -86,7 +86,7 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
 
 
 def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report, rollout_id: int) -> None:
-    """One iteration. Raises NoLiveCells: the trainer's state is lost."""
+    """Run one iteration. Raises NoLiveCells if the training state is lost."""
     args = job.args
     runtime.begin(rollout_id)
     report.begin(rollout_id, live_cells=(len(runtime.group.live), len(runtime.generation.live_cells)))
@@ -117,7 +117,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
 
 
 def refit(runtime: Runtime, report: Report) -> None:
-    """Bring the current weights into every pair's rollout cells; at least one must hold them afterwards."""
+    """Send the current weights to the rollout cells. Raises RuntimeError if none has them and none can recover."""
     results = runtime.refit()
     seconds = max((r.seconds for r in results), default=0.0)
     report.add({"refit/seconds": seconds, "refit/failed": float(sum(not r.ok for r in results))})
@@ -127,7 +127,7 @@ def refit(runtime: Runtime, report: Report) -> None:
 
 
 def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
-    """`--warmup-steps` optimizer steps of cross entropy on the answers, through the same cells, votes and optimizer."""
+    """Take `--warmup-steps` supervised steps with a cross-entropy loss on the answers."""
     args, tokenizer = job.args, job.tokenizer
     examples = [
         (prompt_ids(tokenizer, prompt.prompt), [*prompt_ids(tokenizer, str(prompt.label)), tokenizer.eos_token_id])
@@ -152,7 +152,7 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
     report.note(f"supervised warm-up done: cross entropy {metrics['loss']:.3f}")
     runtime.group.use_optimizer(rl)
     critic = runtime.groups.get("critic")
-    if critic is not None and args.critic_load is None:  # it begins as the policy is now, but for the head
+    if critic is not None and args.critic_load is None:  # Initialize its backbone from the policy.
         with TemporaryDirectory(prefix="warmed-up-", dir=args.output_dir) as files:
             runtime.group.save_hf(files)
             critic.load_hf(files)

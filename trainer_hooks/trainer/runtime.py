@@ -1,4 +1,4 @@
-"""Everything a run starts and ends: Ray, the store outside all cells, trainer cells, rollout cells, the event log."""
+"""The processes and services of a built-in trainer run: Ray, the rendezvous store, all cells and the event log."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from megatron_rollout.refit.checksums import combined
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.group import StoreServer
+from trainer_hooks.cells.hardware import Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.rank import CONCURRENCY
@@ -46,9 +47,8 @@ _OBJECT_STORE_BYTES = 256 * 2**20
 _NOTICE_S = 60.0
 
 
-def _place_cells(args: argparse.Namespace) -> Callable[[str, int], list[Any]]:
-    """Reserve the places of all ranks; returns what starts the actors of (role, cell). A cell that is replaced starts in the
-    place of the dead one."""
+def _place_cells(args: argparse.Namespace) -> tuple[Callable[[str, int], list[Any]], dict[str, SlotTable]]:
+    """Reserve resources for all ranks. Return a function that starts a cell's actors, and each role's hardware."""
     span = args.tensor_model_parallel_size * args.context_parallel_size
     cells = {"actor": Cells(args.num_trainer_cells, args.trainer_cell_size, span)}
     if args.use_critic:
@@ -56,7 +56,10 @@ def _place_cells(args: argparse.Namespace) -> Callable[[str, int], list[Any]]:
     if not args.colocate and args.rollout_backend != "sglang":
         cells["rollout"] = Cells(args.num_rollout_cells, rollout_ranks(args), args.rollout_tensor_model_parallel_size)
     gpus = args.num_gpus_per_actor if on_gpu() else 0
-    places = place_cells(cells, gpus=gpus)
+    hardware = {}
+    for role, places in place_cells(cells, gpus=gpus).items():
+        slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in places for rank in cell]
+        hardware[role] = SlotTable(slots, cells[role].ranks)
     remote = ray.remote(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
     worker = remote(TrainerWorker)
     environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
@@ -64,14 +67,15 @@ def _place_cells(args: argparse.Namespace) -> Callable[[str, int], list[Any]]:
     def make_actors(role: str, cell: int) -> list[Any]:
         if role == "rollout" and args.rollout_backend == "sglang":
             return [external_engine(args.rollout_external_engine_addrs[cell])]
-        ranks = [worker.options(runtime_env=environment, scheduling_strategy=place) for place in places[role][cell]]
+        places = [slot.strategy for slot in hardware[role].of_cell(cell)]
+        ranks = [worker.options(runtime_env=environment, scheduling_strategy=place) for place in places]
         return [rank.remote(threads=1, deterministic=args.deterministic) for rank in ranks]
 
-    return make_actors
+    return make_actors, hardware
 
 
 class Runtime:
-    """Starts them all. started: gets what ends each part, so that the last one ends first."""
+    """Starts all parts of a run, and registers their shutdown on the exit stack `started`."""
 
     def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
@@ -121,9 +125,10 @@ class Runtime:
             heartbeat_s=args.heartbeat_interval,
             heartbeat_misses=args.heartbeat_misses,
             collective_s=args.cross_cell_timeout,
+            configure_s=max(CellTimeouts.configure_s, args.cross_cell_timeout),
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        make_actors = _place_cells(args)
+        make_actors, hardware = _place_cells(args)
         make_rollouts = partial(make_actors, "rollout")
         arbiter = Arbiter(self.log)
 
@@ -141,6 +146,8 @@ class Runtime:
                 log=self.log,
                 restarts=restarts,
                 wait=args.on_cell_failure == "wait",
+                rebalance=not args.deterministic,
+                hardware=hardware[spec.role],
             )
             started.callback(group.shutdown)
             self.groups[spec.role] = group
@@ -162,12 +169,13 @@ class Runtime:
             restarts=restarts,
             timeouts=timeouts,
             step=lambda: self.rollout_id,
+            hardware=hardware.get("rollout"),
             log=self.log,
         )
         started.callback(self.fleet.close)
 
     def _start_generation(self, make: Callable[[int], list[Any]], started: ExitStack) -> None:
-        """make(cell): its actors; colocated, those of the trainer cell."""
+        """Start the rollout cells on the actors that `make(cell)` returns."""
         args = self.args
         self.generation = Generation(
             rollout_config(args),
@@ -181,11 +189,11 @@ class Runtime:
         started.callback(self.generation.dispatcher.close)
 
     def _owner(self, side: str) -> Fleet:
-        """Colocated, a pair is one failure unit, the trainer cell's."""
+        """Return the fleet that manages a side. A colocated rollout cell is managed through its trainer cell."""
         return self.fleet if side == "rollout" and not self.args.colocate else self.group
 
     def _facts(self) -> dict[str, Any]:
-        """For the control server."""
+        """Return the run's status for the control API."""
         live = [cell.index for cell in self.group.live]
         owners = pairing(self.fleet.cells, live, len(self.group.cells)) if live else {}
         pairs = {cell: trainer for trainer, cells in owners.items() for cell in cells}
@@ -209,7 +217,7 @@ class Runtime:
         return found.actors if found is not None and getattr(found, "alive", True) else []
 
     def _await_replacements(self) -> None:
-        """Faults come one rollout after the other: what was broken before is noticed and replaced first."""
+        """With fault injection, wait until the previous rollout's faults are detected and repaired."""
         self.faults.rollout = self.rollout_id
         if not self.faults.faults:
             return
@@ -222,10 +230,8 @@ class Runtime:
                 return
             time.sleep(0.1)
 
-    # -- during the run -----------------------------------------------------------------------------------------
-
     def begin(self, rollout_id: int) -> None:
-        """A rollout begins. Raises NoLiveCells."""
+        """Prepare for a rollout. Raises NoLiveCells."""
         self.rollout_id = rollout_id
         self.profile.reached(rollout_id, self.groups, self.generation.cells)
         self._await_replacements()
@@ -234,8 +240,7 @@ class Runtime:
         self.faults.arm()
 
     def maintain(self, *, wait: bool = False) -> None:
-        """Between two pieces of work, and while the loop waits for samples: heal what was restarted (with `wait` also what
-        still starts), and bring it up to date. Raises NoLiveCells."""
+        """Heal and refit restarted cells. With `wait`, also wait for those that are starting. Raises NoLiveCells."""
         if not self.args.use_fault_tolerance:
             return
         for group in self.groups.values():
@@ -245,7 +250,7 @@ class Runtime:
             self.fleet.tried(behind)
 
     def accept(self, rollout_id: int, samples: Sequence[Sample]) -> None:
-        """The samples enter the batch of this rollout: each will be trained once."""
+        """Log the samples that this rollout must train exactly once."""
         by_cell = attrgetter("cell")
         for cell, made in groupby(sorted(samples, key=by_cell), by_cell):
             self.log.append("generated", rollout_id=rollout_id, cell=cell, samples=[sample.index for sample in made])
@@ -259,9 +264,9 @@ class Runtime:
         ]
 
     def train_step(self, rollout_id: int, step_index: int, data: Batch) -> dict[str, Any]:
-        """One optimizer step on `data` of every model that the rollout trains, side by side; their metrics.
+        """Take one optimizer step of the actor and the critic in parallel, and return their metrics.
 
-        Raises StepFailed, NoLiveCells.
+        Raises StepFailed or NoLiveCells.
         """
 
         def step(role: str) -> dict[str, Any]:
@@ -277,7 +282,7 @@ class Runtime:
             }
 
     def finish_generation(self) -> None:
-        """Colocated: the engines make room for training until they are woken after the next refit."""
+        """Offload colocated engines until the next refit."""
         if self.args.colocate:
             self.generation.finish_generation()
 
@@ -287,7 +292,7 @@ class Runtime:
         return self._refit(None)
 
     def _refit(self, only: list[int] | None) -> list[PairResult]:
-        """Who misses it, say because its source died, is for `maintain`."""
+        """Refit the cells in `only`, or all. `maintain` retries those that fail."""
         if self.args.colocate:
             self.generation.prepare_for_generation(["weights"])
         results = self.sync.sync(self.group.version, only)
@@ -302,7 +307,7 @@ class Runtime:
         return results
 
     def _report_weights(self, rollout_cells: Sequence[int]) -> None:
-        """Every cell's checksum at this version, for the audit."""
+        """Log every cell's weight checksum for the audit."""
         served = self.generation.call_all("checksum", cells=rollout_cells).items()
         held = [("trainer", role, group.weight_checksums()) for role, group in self.groups.items()]
         held += [("rollout", "actor", {i: combined(found) for i, found in served if not isinstance(found, Exception)})]

@@ -91,12 +91,12 @@ class ModelGroup(TrainGroup):
         self.spec = spec
         self._colocated = colocated
 
-        def split(data: Mapping[str, Any], cells: int) -> list[Share]:
+        def split(data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
             """Without what belongs to the batch as a whole: it would grow with every cell, and no rank reads it."""
             shares = []
-            for shard in split_train_data_by_dp(args, data, dp_size=cells):
+            for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights):
                 own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
-                shares.append(Share(own, [shard.get("sample_indices", ())]))
+                shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
             return shares
 
         super().__init__(spec.role, make_actors, split=split, **cells)

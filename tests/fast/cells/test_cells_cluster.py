@@ -1,0 +1,206 @@
+"""The driver under cluster conditions: pauses, skew, stragglers, faulty GPUs and lost nodes. Ranks are threads."""
+
+import random
+import threading
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from cells_threads import batches, split
+from dist_utils import wait_for
+from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
+
+from megatron_rollout import ray_utils
+from megatron_rollout.sharding import split_train_data_by_dp
+from trainer_hooks.audit import audit
+from trainer_hooks.cells import train_group
+from trainer_hooks.cells.fleet import RestartPolicy, State
+from trainer_hooks.cells.hardware import Hardware
+from trainer_hooks.cells.health import CellTimeouts, DeathKind, Pulse
+from trainer_hooks.cells.integrity import NonFiniteGradients
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.stragglers import Stragglers
+from trainer_hooks.log import read_events
+
+
+class FakeHardware(Hardware):
+    def __init__(self):
+        self.missing = set()
+
+    def available(self, cell):
+        return cell not in self.missing
+
+    def exclude(self, cell):
+        self.missing.add(cell)
+        return True
+
+
+def logged(log, kind, *fields):
+    return [tuple(event[name] for name in fields) for event in read_events(log.path) if event.kind == kind]
+
+
+def amend_votes(worker, fields):
+    """Override fields of the worker's votes with `fields(samples of the step)`."""
+    step, next_vote, samples = worker._step, worker.next_vote, []
+
+    def recording_step(at, given):
+        samples[:] = given
+        step(at, given)
+
+    def amended(*args):
+        vote = next_vote(*args)
+        return vote if vote.position is None else replace(vote, **fields(samples))
+
+    worker._step, worker.next_vote = recording_step, amended
+
+
+def test_cells_that_pause_together_survive_and_the_last_cell_has_its_own_timeout(tmp_path):
+    with group_of(2, tmp_path / "log", timeouts=replace(QUICK, last_cell_s=1.5)) as (group, log):
+        for cell in group.live:
+            cell.actors[0].worker.stopped = True
+        wait_for(lambda: group.cells[0].heartbeat._pulse.silent_s > 2 * QUICK.detection_s or len(group.live) < 2)
+        assert len(group.live) == 2
+        wait_for(lambda: not group.live)
+        with pytest.raises(NoLiveCells):
+            group.gather()
+        assert all("silent for" in detail for (detail,) in logged(log, "cell_dead", "detail"))
+
+
+def test_missed_heartbeats_count_only_while_another_cell_responds():
+    pulse = Pulse(CellTimeouts(heartbeat_s=1, heartbeat_misses=3))
+    assert not any(pulse.judge(None, 1.0, last=True) for _ in range(500))
+    assert [pulse.judge(None, 1.0) is None for _ in range(3)] == [True, True, False]
+
+
+def test_a_death_does_not_kill_a_cell_whose_ranks_are_skewed(tmp_path, monkeypatch):
+    monkeypatch.setattr(train_group, "_GRACE_S", 0.05)
+    with group_of(2, tmp_path / "log", ranks=2, timeouts=PATIENT) as (group, log):
+        late, data = group.cells[0].actors[1].worker, batches(1, 5)
+        step = late._step
+        late._step = lambda *args: (time.sleep(0.4), step(*args))
+        group.cells[1].actors[0].worker.arm("backward", "SIGKILL")
+        train(group, log, 0, data)
+        assert weights(group)[0] == after(data)
+        assert logged(log, "cell_dead", "cell") == [(1,)]
+
+
+@pytest.mark.parametrize("rebalance", [True, False])
+def test_a_straggler_is_named_and_gets_a_smaller_share(rebalance, tmp_path):
+    requested = []
+
+    def recording_split(data, cells, shares=None):
+        requested.append(shares)
+        return [replace(share, tokens=100) for share in split(data, cells)]
+
+    with group_of(3, tmp_path / "log", timeouts=PATIENT, split=recording_split, rebalance=rebalance) as (group, log):
+        for cell, seconds in zip(group.live, (10.0, 40.0, 10.0), strict=True):
+            amend_votes(cell.actors[0].worker, lambda _, seconds=seconds: {"compute_s": seconds})
+        for rollout, samples in enumerate(batches(3, 6)):
+            train(group, log, rollout, [samples])
+        assert logged(log, "straggler", "cell", "speed") == [(1, 0.25)]
+    assert requested == [None, None, [1.0, 0.25, 1.0] if rebalance else None]
+
+
+def test_shares_follow_a_stragglers_speed_until_it_recovers():
+    rng, stragglers = random.Random(0), Stragglers()
+
+    def batch(speeds):
+        data = {"tokens": [range(rng.randint(100, 4000)) for _ in range(256)]}
+        args = SimpleNamespace(balance_data=True, global_batch_size=128)
+        shards = split_train_data_by_dp(args, data, dp_size=3, weights=stragglers.weights(range(3)))
+        assert sorted(row for shard in shards for row in shard["partition"]) == list(range(256))
+        tokens = {cell: sum(map(len, shard["tokens"])) for cell, shard in enumerate(shards)}
+        seconds = {cell: 5 + tokens[cell] / (2000 * speed) for cell, speed in enumerate(speeds)}
+        stragglers.observe(tokens, seconds)
+        return max(seconds.values()) / min(seconds.values())
+
+    batch([1, 0.1, 1]), batch([1, 1, 1])
+    assert not stragglers.speeds, "one slow batch is only a pause"
+    imbalance = [batch([1, 0.3, 1]) for _ in range(4)]
+    assert imbalance[0] > 3 and imbalance[-1] < 1.05
+    batch([1, 1, 1]), batch([1, 1, 1])
+    assert stragglers.weights(range(3)) is None
+
+
+@pytest.mark.parametrize(("cells", "wrong"), [(3, 0), (2, 1)])
+def test_a_cell_with_diverged_weights_is_healed_before_the_step(cells, wrong, tmp_path):
+    with group_of(cells, tmp_path / "log", timeouts=PATIENT) as (group, log):
+        worker, data = group.cells[wrong].actors[0].worker, batches(1, 5)
+        worker.weights = 99
+        amend_votes(worker, lambda _: {"fingerprint": 99})
+        train(group, log, 0, data)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(cells), after(data))
+        assert logged(log, "cell_dead", "cell", "cause") == [(wrong, "diverged")]
+
+
+def test_a_gpu_that_alone_produces_nan_is_excluded_and_its_cell_moves_to_a_spare(tmp_path):
+    hardware, data = FakeHardware(), batches(1, 6)
+    with group_of(2, tmp_path / "log", ranks=2, timeouts=PATIENT, hardware=hardware) as (group, log):
+        amend_votes(group.cells[1].actors[1].worker, lambda _: {"nonfinite": True, "cause": "not finite"})
+        train(group, log, 0, data)
+        assert weights(group) == {0: after(data)}
+        assert (group.cells[1].state, group.cells[1].cause.kind) == (State.GIVEN_UP, DeathKind.NON_FINITE)
+        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "the devices of rank 1 on elsewhere")]
+        hardware.missing.remove(1)
+        wait_for(lambda: group.cells[1].alive)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+    assert audit(read_events(log.path), unfinished=True).problems == []
+
+
+@pytest.mark.parametrize("cells", [2, 3])
+def test_a_sample_that_produces_nan_excludes_no_gpu(cells, tmp_path):
+    with group_of(cells, tmp_path / "log", timeouts=PATIENT) as (group, log):
+        for cell in group.live:
+            amend_votes(cell.actors[0].worker, lambda samples: {"nonfinite": 0 in samples, "cause": "not finite"})
+        with pytest.raises(train_group.StepFailed, match="not finite"):
+            train(group, log, 0, batches(1, 6))
+        assert len(group.live) == cells
+
+
+def test_sporadic_nan_excludes_a_gpu_the_third_time():
+    check = NonFiniteGradients()
+    assert [check.observe(flagged, "ab") for flagged in ("a", "") * 3] == [set()] * 5 + [{"a"}]
+
+
+def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tmp_path):
+    hardware, data = FakeHardware(), batches(1, 6)
+    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, start_s=0.5), hardware=hardware) as (group, log):
+        hardware.missing.add(1)
+        group.cells[1].actors[0].worker.die()
+        train(group, log, 0, data)
+        assert group.coming(soon=True) == []
+        whole(group)  # Even the policy "wait" gives up after start_s.
+        assert logged(log, "cell_restarted") == []
+        hardware.missing.clear()
+        wait_for(lambda: group.cells[1].alive)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+
+
+def test_a_cell_that_also_fails_on_its_spare_takes_no_second_one(tmp_path):
+    hardware, restarts = FakeHardware(), RestartPolicy(max_restarts=1, backoff_s=0.0)
+    with group_of(2, tmp_path / "log", timeouts=PATIENT, hardware=hardware, restarts=restarts) as (group, log):
+        group.build = lambda cell: 1 / 0
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: hardware.missing)
+        hardware.missing.clear()
+        wait_for(lambda: len(logged(log, "gpus_excluded")) == 2)
+    assert not hardware.missing and group.cells[1].state is State.GIVEN_UP
+
+
+def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkeypatch):
+    stuck = threading.Event()
+
+    def fail(*_):
+        stuck.set()
+        raise TimeoutError("processes [7] are still there")
+
+    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, start_s=0.5)) as (group, log):
+        monkeypatch.setattr(ray_utils, "kill_actors", fail)
+        group.cells[1].actors[0].worker.die()
+        assert stuck.wait(20)
+        whole(group)
+        wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])

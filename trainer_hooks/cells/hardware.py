@@ -1,0 +1,213 @@
+"""Track the nodes and GPUs under cells: lost nodes, excluded GPUs and spares.
+
+When a node dies, Ray moves its placement group bundles to another node as soon as one has room, possibly never. An
+excluded GPU stays reserved, so that Ray cannot hand it out again, and its cell asks for a new placement group.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+#: Minimum seconds between two routine queries of Ray's node table.
+_REFRESH_S = 2.0
+
+
+class Hardware:
+    """What a fleet needs to know about its hardware. This base class stands for hardware that never changes."""
+
+    def refresh(self) -> None:
+        """Update the view of the cluster. Called with every heartbeat, so it must not block."""
+
+    def available(self, cell: int) -> bool:
+        """Return whether the cell has hardware to start on."""
+        return True
+
+    def describe(self, cell: int, ranks: Sequence[int]) -> str:
+        """Name the GPUs of these ranks (all if empty), or return "" if they are unknown."""
+        return ""
+
+    def exclude(self, cell: int) -> bool:
+        """Stop using the cell's GPUs. Return True if a spare was requested; `available` then reports its arrival."""
+        return False
+
+    def readmit(self, cell: int) -> None:
+        """Undo `exclude` unless the cell has moved to a spare."""
+
+
+@dataclass(frozen=True)
+class Slot:
+    """The place of one rank.
+
+    Attributes:
+        group: Ray's placement group.
+        bundle: The bundle's index in that group.
+        node: Ray's node ID, or "" while the bundle has no node.
+        address: The node's IP address.
+        gpu: The GPU's index on the node. None unless the bundle holds exactly one GPU.
+    """
+
+    group: Any
+    bundle: int
+    node: str = ""
+    address: str = ""
+    gpu: int | None = None
+
+    @property
+    def strategy(self) -> Any:
+        """Ray's scheduling strategy for this place."""
+        from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+        return PlacementGroupSchedulingStrategy(self.group, self.bundle)
+
+
+class SlotTable(Hardware):
+    """The current place of every rank, kept in step with Ray. Thread-safe.
+
+    Args:
+        slots: The places at the start of the run. Cell i owns `cell_size` consecutive slots from `i * cell_size`.
+            Further slots may follow, for example those of rollout engines.
+        cell_size: Ranks per cell.
+    """
+
+    def __init__(self, slots: Sequence[Slot], cell_size: int) -> None:
+        self._cell_size = cell_size
+        self._lock = threading.RLock()
+        self._refreshed = time.monotonic()
+        self._slots = _locate(slots, live_nodes())
+        self._excluded: dict[int, list[Slot]] = {}
+        self._probes: dict[tuple[Any, int, str], Any] = {}
+
+    def get(self, first: int, count: int) -> list[Slot] | None:
+        """Return `count` consecutive slots, or None if one of them has no hardware."""
+        slots = self._slots[first : first + count]
+        return slots if all(slot.node for slot in slots) else None
+
+    def of_cell(self, cell: int) -> list[Slot]:
+        """Return the cell's slots by rank, whether or not they have hardware."""
+        return self._slots[self._span(cell)]
+
+    def available(self, cell: int) -> bool:
+        return all(slot.node for slot in self.of_cell(cell))
+
+    def describe(self, cell: int, ranks: Sequence[int]) -> str:
+        slots = self.of_cell(cell)
+        return describe_gpus([slots[rank] for rank in ranks] or slots)
+
+    def exclude(self, cell: int) -> bool:
+        import ray
+
+        with self._lock:
+            if not self.available(cell):  # Ray is already looking for another node.
+                return True
+            self._excluded[cell] = old = self.of_cell(cell)
+            bundles = list(dict.fromkeys(slot.bundle for slot in old))
+            strategy = "STRICT_PACK" if len({slot.node for slot in old}) == 1 else "PACK"
+            spare = ray.util.placement_group([old[0].group.bundle_specs[bundle] for bundle in bundles], strategy)
+            self._slots[self._span(cell)] = [Slot(spare, bundles.index(slot.bundle), gpu=slot.gpu) for slot in old]
+        return True
+
+    def readmit(self, cell: int) -> None:
+        import ray
+
+        with self._lock:
+            old = self._excluded.pop(cell, None)
+            if old is not None and not self.available(cell):
+                ray.util.remove_placement_group(self.of_cell(cell)[0].group)
+                self._slots[self._span(cell)] = old
+
+    def refresh(self, *, force: bool = False) -> None:
+        import ray
+
+        with self._lock:
+            # After Ray has shut down, a query would start a new cluster.
+            if not ray.is_initialized() or (not force and time.monotonic() < self._refreshed + _REFRESH_S):
+                return
+            self._refreshed = time.monotonic()
+            nodes = live_nodes()
+            for address in {slot.address for slot in self._slots if slot.node and slot.node not in nodes}:
+                logger.warning("Node %s is lost. The run continues without it until Ray has another node.", address)
+            vacant = defaultdict(list)
+            for index, slot in enumerate(self._slots):
+                if slot.node not in nodes:
+                    self._slots[index] = replace(slot, node="")
+                    vacant[slot.group.id].append(index)
+            for indices in vacant.values():
+                self._fill(indices, nodes)
+
+    def _fill(self, indices: Sequence[int], nodes: dict[str, str]) -> None:
+        """Assign the vacant slots of one placement group once Ray has placed all of their bundles."""
+        slots = _locate([self._slots[index] for index in indices], nodes)
+        if not all(slot.node for slot in slots):
+            return
+        if slots[0].gpu is not None:
+            slots = [replace(slot, gpu=self._probe(slot)) for slot in slots]
+            if any(slot.gpu is None for slot in slots):
+                return
+            # Ray assigns GPUs in any order, but an engine needs consecutive GPUs of one node.
+            slots.sort(key=lambda slot: (slot.node, slot.gpu))
+        for index, slot in zip(indices, slots, strict=True):
+            self._slots[index] = slot
+        logger.warning("The run takes over %s.", describe_gpus(slots) or f"node {slots[0].address}")
+
+    def _probe(self, slot: Slot) -> int | None:
+        """Return the GPU index of a bundle, or None while a task in that bundle is still looking it up."""
+        import ray
+
+        key = slot.group.id, slot.bundle, slot.node
+        if key not in self._probes:
+            task = ray.remote(num_cpus=0, num_gpus=0.01, scheduling_strategy=slot.strategy)(_own_gpu)
+            self._probes[key] = task.remote()
+        if not ray.wait([self._probes[key]], timeout=0)[0]:
+            return None
+        try:
+            return int(ray.get(self._probes[key]))
+        except ray.exceptions.RayError:
+            del self._probes[key]
+            return None
+
+    def _span(self, cell: int) -> slice:
+        return slice(cell * self._cell_size, (cell + 1) * self._cell_size)
+
+
+def live_nodes() -> dict[str, str]:
+    """Return the IP address of each live Ray node, by node ID."""
+    import ray
+
+    return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+
+
+def describe_gpus(slots: Iterable[Slot]) -> str:
+    """Name GPUs for an operator, for example "GPU 2, 3 of 10.0.0.7". Return "" if their indices are unknown."""
+    by_node = defaultdict(list)
+    for slot in slots:
+        if slot.gpu is not None:
+            by_node[slot.address].append(str(slot.gpu))
+    return " and ".join(f"GPU {', '.join(gpus)} of {address}" for address, gpus in by_node.items())
+
+
+def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:
+    """Fill in the live node that holds each slot's bundle."""
+    import ray
+
+    groups = {slot.group.id: slot.group for slot in slots}
+    placed = {key: ray.util.placement_group_table(group)["bundles_to_node_id"] for key, group in groups.items()}
+    return [
+        replace(slot, node=node, address=nodes[node])
+        if (node := placed[slot.group.id].get(slot.bundle)) in nodes
+        else slot
+        for slot in slots
+    ]
+
+
+def _own_gpu() -> int:
+    import ray
+
+    return int(ray.get_gpu_ids()[0])
