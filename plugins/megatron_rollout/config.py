@@ -32,8 +32,8 @@ _REFUSED_REFIT_BACKENDS = {
 }
 #: Keys that true_on_policy's attention takes at once.
 INVARIANT_TILE = 64
-#: megatron-core's limit of tokens in one engine step.
-DEFAULT_MAX_TOKENS = 16384
+#: The default token budget of an engine step.
+DEFAULT_MAX_TOKENS = 8192
 EXPERTS_OVER_TP = "experts are dealt out over the tensor-parallel ranks; leave it out"
 
 
@@ -96,46 +96,67 @@ class LayoutConfig:
 
 @dataclass(frozen=True)
 class EngineConfig:
-    """One rank's engine. Fields carry megatron-core's names where it has one.
+    """The settings of one rank's engine. Fields have megatron-core's names where it has one.
 
-    max_sequence_length: tokens of prompt and response together. max_requests: requests that decode at once.
-    max_tokens: tokens of one engine step; None: 16,384 or the sequence length, whatever is more (a sample that is
-        resumed or recomputed goes through one step whole).
-    buffer_size_gb: KV cache (GB). block_size_tokens: its block. enable_prefix_caching: share blocks of equal prompts.
-    kv_cache_management_mode: what a suspend does with the KV cache: persist (kept), offload (to host memory),
-        recompute (freed; requests in flight are prefilled again).
-    cuda_graph_impl, num_cuda_graphs: "local" captures so many, where there is a GPU; "none": none.
-    dtype: of weights, activations and KV cache. attention_backend: paged attention; auto takes flash-attn where it is
-        installed, else Triton on a GPU, else torch.
-    logprobs_mode: "processed_logprobs" are those of what was sampled from, log_softmax(logits / temperature);
-        "raw_logprobs" are log_softmax(logits) whatever the temperature.
-    deterministic: admission fixed before the first step and repeatable kernels only.
-    return_routed_experts: outputs say which experts each token went through; no asynchronous scheduling then.
-    true_on_policy: a token's logprob has the same bits in every batch, and the bits of training (`make_invariant`).
+    Attributes:
+        max_sequence_length: The most tokens of prompt and response together.
+        max_requests: The most requests that run at once.
+        max_tokens: The token budget of a step, which bounds activation memory. Longer prompts are prefilled in chunks.
+            The default is 8,192, or `max_requests` if that is more.
+        block_size_tokens: The tokens in a KV block, which is also the unit of the prefix cache.
+        buffer_size_gb: The memory of the KV cache and the recurrent states, in GiB.
+        kv_cache_management_mode: What a suspend does with the KV cache. "persist" keeps it, "offload" moves it to host
+            memory, and "recompute" frees it, so that running requests are prefilled again.
+        enable_prefix_caching: Whether requests share the KV blocks of equal prefixes. By default they do, unless
+            `deterministic` is set.
+        cuda_graph_impl: "local" captures CUDA graphs on a GPU, and "none" does not.
+        num_cuda_graphs: The most graphs for decode steps, and for mixed steps. Fewer start sooner and pad more.
+        dtype: The type of weights, activations and KV cache.
+        attention_backend: "triton" uses Triton kernels, "flash" adds FlashAttention 4 for large prefills, and "torch" is
+            the reference, without CUDA graphs. "auto" takes the fastest that is available.
+        logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).
+        deterministic: Fix the admission before the first step, and use only repeatable kernels.
+        true_on_policy: Use batch-invariant kernels, so that logprobs equal those of training to the bit.
+        return_routed_experts: Report the MoE experts of each token, for routing replay.
+        async_scheduling: Whether the next step is scheduled while the current one runs. By default it is on a GPU.
     """
 
     max_sequence_length: int = 4096
     max_requests: int = 256
     max_tokens: int | None = None
-    block_size_tokens: int = 256
+    block_size_tokens: int = 64
     buffer_size_gb: float = 20.0
     kv_cache_management_mode: str = "persist"
-    enable_prefix_caching: bool = False
+    enable_prefix_caching: bool | None = None
     cuda_graph_impl: str = "local"
-    num_cuda_graphs: int = 16
+    num_cuda_graphs: int | None = None
     dtype: str = "bfloat16"
     attention_backend: str = "auto"
     logprobs_mode: str = "processed_logprobs"
     deterministic: bool = False
     true_on_policy: bool = False
     return_routed_experts: bool = False
+    async_scheduling: bool | None = None
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
         if self.max_tokens is None:
-            # One token more than the longest sequence: a prompt that fills the context still gets a token.
-            object.__setattr__(self, "max_tokens", max(DEFAULT_MAX_TOKENS, self.max_sequence_length + 1))
+            object.__setattr__(self, "max_tokens", max(DEFAULT_MAX_TOKENS, self.max_requests))
         raise_if(self._disagreements())
+
+    @property
+    def prefix_caching(self) -> bool:
+        """Whether the prefix cache is on."""
+        return not self.deterministic if self.enable_prefix_caching is None else self.enable_prefix_caching
+
+    def with_chunk_size(self, tokens: int | None) -> EngineConfig:
+        """Apply SGLang's `--chunked-prefill-size`: None changes nothing, and a value below 1 lets any prompt fit a step.
+
+        Every running request needs a token of the budget, so it is at least `max_requests`.
+        """
+        if tokens is None:
+            return self
+        return replace(self, max_tokens=max(tokens if tokens > 0 else self.max_sequence_length, self.max_requests))
 
     def _wrong_values(self) -> Iterator[str]:
         for name in ("max_sequence_length", "max_requests", "block_size_tokens", "max_tokens", "num_cuda_graphs"):
@@ -148,8 +169,6 @@ class EngineConfig:
         tokens, block, attention = self.max_tokens or 0, self.block_size_tokens, self.attention_backend
         if tokens < self.max_requests:
             yield f"max_tokens {tokens} is below max_requests {self.max_requests}"
-        if tokens < (length := self.max_sequence_length):
-            yield f"max_tokens {tokens} is below max_sequence_length {length}: a resumed sample would not fit into a step"
         if self.true_on_policy and self.logprobs_mode == "raw_logprobs":
             yield "true_on_policy needs processed_logprobs, got raw_logprobs"
         if self.true_on_policy and attention in ("flash", "torch"):

@@ -41,6 +41,16 @@ def synchronize() -> None:
         torch.cuda.synchronize()
 
 
+def to_device(tensor: torch.Tensor, target: torch.device) -> torch.Tensor:
+    """Upload a host tensor without waiting for the work that is queued on the GPU."""
+    return tensor.pin_memory().to(target, non_blocking=True) if target.type == "cuda" else tensor
+
+
+def to_host(tensor: torch.Tensor) -> torch.Tensor:
+    """Start a copy into pinned host memory. It may be read once the current stream has got that far."""
+    return tensor.to("cpu", non_blocking=True)
+
+
 def enter_thread(of: torch.device) -> None:
     """Make `of` the current device of the calling thread, and give the thread its own CUDA stream.
 

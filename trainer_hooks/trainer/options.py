@@ -231,6 +231,8 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     add("--refit-transport", transports, "Weight transport to rollout cells that are not colocated.", "reshard")
     add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs, TP 1).", needs=ours)
     add = option_group(parser, "Advanced: rollout cells")
+    add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
+    add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
     add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)
     add("--max-failed-fraction", fraction, "Fraction of a rollout's samples that may fail before the run stops.", 0.0)
     even = "--balance-data"

@@ -306,7 +306,7 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         "cuda" if on_gpu() else "cpu",
         max_sequence_length=args.rollout_max_context_len,
         kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=args.rollout_prefix_cache,
+        enable_prefix_caching=args.rollout_prefix_cache or (False if args.disable_radix_cache else None),
         attention_backend=args.rollout_attention_backend,
         dtype=_dtype(args),
         deterministic=args.deterministic,
@@ -314,7 +314,7 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         return_routed_experts=args.use_rollout_routing_replay,
         max_requests=args.rollout_max_requests,
         buffer_size_gb=args.rollout_kv_cache_gb,
-    )
+    ).with_chunk_size(args.chunked_prefill_size)
     layout = LayoutConfig(
         tensor_model_parallel_size=args.rollout_tensor_model_parallel_size,
         pipeline_model_parallel_size=args.rollout_pipeline_model_parallel_size,

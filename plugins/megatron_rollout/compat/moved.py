@@ -9,6 +9,7 @@ MODULES = {
     "megatron_rollout.engine.architecture": "megatron_rollout.model.architecture",
     "megatron_rollout.engine.attention": "megatron_rollout.model.layers.attention",
     "megatron_rollout.engine.checkpoint": "megatron_rollout.model.checkpoint",
+    "megatron_rollout.engine.dynamic_engine": "megatron_rollout.compat.dynamic_engine",
     "megatron_rollout.engine.gated_delta": "megatron_rollout.model.layers.gated_delta",
     "megatron_rollout.engine.model": "megatron_rollout.model.build",
     "megatron_rollout.engine.parallel": "megatron_rollout.distributed.parallel",
@@ -47,6 +48,7 @@ NAMES = {
     },
     "megatron_rollout.engine.sampling": {
         "Penalties": "megatron_rollout.engine.penalties",
+        "cut": "megatron_rollout.engine.sampling:apply_top_k_top_p",
         "prompt_logprobs": "megatron_rollout.engine.prompt_logprobs",
     },
     "megatron_rollout.http.calls": {

@@ -1,4 +1,7 @@
-"""Sampling penalties."""
+"""Repetition, frequency and presence penalties, and `min_new_tokens`.
+
+As in SGLang, they act on the logits before the temperature and count generated tokens only. They do not change logprobs.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +10,13 @@ from dataclasses import dataclass
 
 import torch
 
+from megatron_rollout.device import to_device
 from megatron_rollout.types import SamplingParams
-
-# For what a sample has said already, and no end before it is long enough. As SGLang has them: on the logits, before the
-# temperature, for generated tokens only. Logprobs do not see them, as they do not see top-k and top-p.
 
 
 @dataclass
 class _Sample:
-    """counts: [vocab], how often it has generated each token; from its first batch on."""
+    """A penalized sample. From its first batch on, `counts` [vocabulary] says how often it has generated each token."""
 
     params: SamplingParams
     output_ids: Sequence[int]
@@ -24,7 +25,7 @@ class _Sample:
 
 
 class Penalties:
-    """Samples are known by their slots, as in `RequestSampler`; those without a penalty cost nothing."""
+    """The penalties of the running samples, by slot. A sample without any costs nothing."""
 
     def __init__(self, vocab_size: int, device: torch.device) -> None:
         self._vocab_size = vocab_size
@@ -32,38 +33,43 @@ class Penalties:
         self._samples: dict[int, _Sample] = {}
 
     def register(self, slot: int, params: SamplingParams, output_ids: Sequence[int], end_ids: Collection[int]) -> None:
-        """output_ids: what the sample has already. end_ids: the tokens that would end it."""
+        """Give a slot to a sample that has generated `output_ids` and would end at one of `end_ids`."""
+        self.forget(slot)
         if params.penalised:
-            self._samples[slot] = _Sample(params, output_ids, end_ids)
+            self._samples[slot] = _Sample(params, output_ids, [end for end in end_ids if 0 <= end < self._vocab_size])
+
+    def keep_only(self, slots: Collection[int]) -> None:
+        """Free the counts of all other slots."""
+        for slot in self._samples.keys() - set(slots):
+            self.forget(slot)
 
     def forget(self, slot: int) -> None:
         self._samples.pop(slot, None)
 
     def enter(self, slots: Sequence[int]) -> bool:
-        """These are the rows of the batch from now on. Returns whether any of them has a penalty."""
+        """Make `slots` the batch, and return whether any of them has a penalty."""
         found = {i: self._samples[slot] for i, slot in enumerate(slots) if slot in self._samples}
         if not found:
             return False
         self._counts = torch.stack([self._counted(sample) for sample in found.values()])
         for sample, counts in zip(found.values(), self._counts, strict=True):
             sample.counts = counts  # a view, which is kept up to date with the batch
-        self._at = torch.tensor(list(found), device=self._device)
+        self._at = to_device(torch.tensor(list(found)), self._device)
         all_params = [sample.params for sample in found.values()]
-        self._strengths = torch.tensor(
-            [[(p.repetition_penalty, p.frequency_penalty, p.presence_penalty) for p in all_params]], device=self._device
-        ).T
+        strengths = [(p.repetition_penalty, p.frequency_penalty, p.presence_penalty) for p in all_params]
+        self._strengths = to_device(torch.tensor(strengths), self._device).T[..., None]
         ends = [(i, end, sample.params.min_new_tokens) for i, sample in found.items() for end in sample.end_ids]
-        self._ends = torch.tensor(ends, dtype=torch.long, device=self._device).reshape(-1, 3).T
+        self._ends = to_device(torch.tensor(ends, dtype=torch.long), self._device).reshape(-1, 3).T
         return True
 
     def _counted(self, sample: _Sample) -> torch.Tensor:
         if sample.counts is not None:
             return sample.counts
         tokens = torch.tensor(sample.output_ids, dtype=torch.long)
-        return tokens.bincount(minlength=self._vocab_size).to(self._device, torch.int32)
+        return to_device(tokens.bincount(minlength=self._vocab_size).int(), self._device)
 
     def apply(self, logits: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
-        """Logits [n, vocab] of the batch with its penalties, in float32. drawn [n]: how many tokens each sample has."""
+        """Return the penalized logits [n, vocabulary] in float32. `drawn` [n] is the length of each response."""
         logits = logits.float().clone()
         repetition, frequency, presence = self._strengths
         counts, own = self._counts, logits[self._at]
@@ -74,5 +80,5 @@ class Penalties:
         return logits
 
     def count(self, tokens: torch.Tensor) -> None:
-        """Those that the batch has just drawn."""
+        """Count the tokens that the batch has just drawn."""
         self._counts.scatter_add_(1, tokens[self._at, None], torch.ones_like(self._counts[:, :1]))

@@ -1,22 +1,24 @@
-"""A random generator per request, which megatron-core's dynamic engine lacks, as its sampling backend.
+"""Sampling with a random generator per request.
 
-The noise of a token is a hash of (the request's seed, how many tokens the request has drawn): it does not depend on the
-cell, the batch or the order in which requests are scheduled, and it goes on where an aborted or evicted request left
-off. A token is drawn by inverting the cumulative distribution with that one uniform number: in two kernels on CUDA
-(`triton_rows.py`), with torch elsewhere and for rows with top-k or top-p.
+A token's random number is a hash of the request's seed and the token's index in the response. It does not depend on the
+cell, the batch, the chunking of the prefill or a preemption. The token is found by inverting the cumulative distribution,
+with Triton kernels on a GPU and with torch elsewhere.
 
-Logprobs follow one convention: log_softmax(logits / temperature), before top-k and top-p cut the distribution; greedy
-requests (temperature 0) report log_softmax(logits). It is what training recomputes. With raw logprobs every request
-reports log_softmax(logits).
+Logprobs are log_softmax(logits / temperature) before top-k, top-p and penalties, which is what training recomputes. Greedy
+requests, and all requests of an engine with raw logprobs, report log_softmax(logits).
 """
 
 from __future__ import annotations
 
+import functools
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from megatron.core.inference.sampling.base import Sampling
 
+from megatron_rollout.device import to_device, to_host
 from megatron_rollout.engine.penalties import Penalties
 from megatron_rollout.types import SamplingParams
 
@@ -26,12 +28,12 @@ _BELOW_ONE = (1 << 24) - 1.0  # the largest number plus a half would round up to
 
 
 def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
-    """Logical right shift of int64."""
+    """Shift int64 right, filling with zeros."""
     return (x >> bits) & ((1 << (64 - bits)) - 1)
 
 
 def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
-    """The `draw`-th number of each seed's sequence, in (0, 1), float32 [n]. Counter-based (splitmix64), no state."""
+    """Return number `draw` of each seed's sequence as float32 in (0, 1). The generator is splitmix64 and has no state."""
     x = seed + draw * _MIX[0]
     x = (x ^ _shift(x, 30)) * _MIX[1]
     x = (x ^ _shift(x, 27)) * _MIX[2]
@@ -40,13 +42,13 @@ def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
 
 
 def signed_seed(seed: int) -> int:
-    """Any integer as the int64 with the same low 64 bits."""
+    """Return the int64 with the same low 64 bits."""
     seed &= _MASK
     return seed - (1 << 64) if seed >> 63 else seed
 
 
 class _Parameters(NamedTuple):
-    """Of one request; `draw` is how many tokens it has drawn."""
+    """One request's entries in the device tables. `draw` counts the tokens that it has."""
 
     top_k: int
     greedy: bool
@@ -56,12 +58,54 @@ class _Parameters(NamedTuple):
     top_p: float
 
 
-class RequestSampler(Sampling):
-    """Samples each row with the parameters and the generator of its own request.
+@dataclass
+class Draws:
+    """The results of sampling one batch. They may be read once the device has finished the step.
 
-    Requests are known by their slot, which is the integer id that the engine gives them. Tables grow on demand.
-    vocab_size: true size; logits beyond it (padding) are never drawn. raw_logprobs: see the module. invariant: logprobs by
-    the kernel that training uses, too.
+    Attributes:
+        tokens: [n], on the host.
+        logprobs: [n], on the host.
+        top: The ids and the logprobs of the likeliest tokens, [n, most requested], on the host.
+        kept: The rows that return their nucleus, its mask [rows, vocabulary] on the device, and the logprobs of all
+            tokens within their nuclei, [n], on the host.
+    """
+
+    tokens: torch.Tensor
+    logprobs: torch.Tensor
+    top: tuple[torch.Tensor, torch.Tensor] | None = None
+    kept: tuple[list[int], torch.Tensor, torch.Tensor] | None = None
+
+    def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
+        assert self.top is not None
+        ids, logprobs = (part.numpy()[row, :count].tolist() for part in self.top)
+        return tuple(zip(ids, logprobs, strict=True))
+
+    @functools.cached_property
+    def nuclei(self) -> dict[int, tuple[bytes, float]]:
+        """For each row that asked, the int32 ids that top-k and top-p kept, and its token's logprob among them."""
+        assert self.kept is not None
+        rows, mask, logprobs = self.kept
+        with torch.cuda.stream(_side_stream()):  # the engine's stream is busy with the next step
+            index, ids = mask.nonzero().int().cpu().numpy().T
+        parts = np.split(ids, index.searchsorted(np.arange(1, len(rows))))
+        return {row: (part.tobytes(), p) for row, part, p in zip(rows, parts, logprobs[rows].tolist(), strict=True)}
+
+
+@functools.cache
+def _side_stream() -> torch.cuda.Stream:
+    return torch.cuda.Stream()
+
+
+class RequestSampler(Sampling):
+    """Samples each row with the parameters and the generator of its request, which is known by its slot.
+
+    It also implements megatron-core's `Sampling` interface, where a request's id is its slot.
+
+    Args:
+        vocab_size: The true size. Logits beyond it are padding and are never drawn.
+        device: Where the logits are.
+        raw_logprobs: Report logprobs at temperature 1.
+        invariant: Compute logprobs with the batch-invariant kernel that training uses too.
     """
 
     def __init__(
@@ -73,20 +117,21 @@ class RequestSampler(Sampling):
         self.device = device
         self.fused = device.type == "cuda"
         types = (torch.long, torch.bool, torch.long, torch.long, torch.float, torch.float)
-        #: {parameter: of every slot}
         self._tables = {
             name: torch.zeros(0, dtype=dtype, device=device)
             for name, dtype in zip(_Parameters._fields, types, strict=True)
         }
         self.penalties = Penalties(vocab_size, device)
-        self._penalised = False  # whether any of the batch is
-        self._parameters: dict[int, _Parameters] = {}  # as they were registered
-        self._new: list[int] = []  # slots that the tables do not have yet
-        self._rows: torch.Tensor | None = None  # slots of the batch that the cached tensors below belong to
+        self._requests: dict[int, SamplingParams] = {}
+        self._parameters: dict[int, _Parameters] = {}
+        self._new: list[int] = []  # slots that the device tables do not have yet
+        # The current batch, and what any of its rows needs.
+        self._rows: list[int] | None = None
         self._slots = torch.empty(0, dtype=torch.long, device=device)
-        self._cuts = False
-        self._greedy_only = False
-        self._logprobs: torch.Tensor | None = None  # of the tokens drawn last, where the kernel gave them
+        self._penalized = self._cuts = False
+        self._top = 0
+        self._nucleus_rows: list[int] = []
+        self._logprobs: torch.Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the parameters of a slot; `drawn` tokens of the sample exist already."""
@@ -98,34 +143,113 @@ class RequestSampler(Sampling):
             seed=signed_seed(seed),
             draw=drawn,
         )
+        self._requests[slot] = params
         self._new.append(slot)
         self._rows = None
 
     def _write_tables(self) -> None:
-        """Bring what was registered to the device, all of it in two copies."""
+        """Upload the newly registered slots."""
         slots, self._new = list(dict.fromkeys(self._new)), []
         *whole, temperature, top_p = zip(*(self._parameters[slot] for slot in slots), strict=True)
-        index, *columns = torch.tensor([slots, *whole]).to(self.device)
-        columns.extend(torch.tensor([temperature, top_p]).to(self.device))
+        index, *columns = to_device(torch.tensor([slots, *whole]), self.device)
+        columns.extend(to_device(torch.tensor([temperature, top_p], dtype=torch.float), self.device))
         for (name, table), column in zip(self._tables.items(), columns, strict=True):
             if (missing := max(slots) + 1 - table.numel()) > 0:
                 table = self._tables[name] = torch.cat([table, table.new_zeros(max(missing, table.numel(), 64))])
             table[index] = column.to(table.dtype)
 
-    def _batch(self, context: Any, n: int) -> None:
-        """Slots of the active rows; nothing is copied to the device while the batch stays the same."""
-        rows = context.request_ids[context.paused_request_count : context.paused_request_count + n]
-        if self._rows is not None and torch.equal(rows, self._rows):
+    def _enter(self, slots: list[int]) -> None:
+        """Make `slots` the batch. Nothing is uploaded while it stays the same."""
+        if slots == self._rows:
             return
         if self._new:
             self._write_tables()
-        self._rows = rows.clone()
-        self._slots = rows.long().to(self.device)
-        slots = rows.tolist()
-        self._penalised = self.penalties.enter(slots)
-        batch = [self._parameters[slot] for slot in slots]
-        self._cuts = any((p.top_k > 0 or p.top_p < 1) and not p.greedy for p in batch)
-        self._greedy_only = all(p.greedy for p in batch)
+        self._rows, self._slots = slots, to_device(torch.tensor(slots), self.device)
+        self._penalized = self.penalties.enter(slots)
+        self._cuts = any(
+            (p.top_k > 0 or p.top_p < 1) and not p.greedy for p in map(self._parameters.__getitem__, slots)
+        )
+        self._top = max(self._requests[slot].top_logprobs for slot in slots)
+        self._nucleus_rows = [row for row, slot in enumerate(slots) if self._requests[slot].return_nucleus]
+
+    def _column(self, name: str) -> torch.Tensor:
+        return self._tables[name][self._slots]
+
+    def sample(self, logits: torch.Tensor, slots: list[int]) -> tuple[torch.Tensor, Draws]:
+        """Draw a token for each row of `logits` without waiting for the device.
+
+        Returns:
+            The tokens on the device, and everything that the host needs.
+        """
+        self._enter(slots)
+        allowed = logits = logits[:, : self.vocab_size]
+        if self._penalized:
+            allowed = self.penalties.apply(logits, self._column("draw"))
+        normalizers = None
+        if self._cuts:
+            allowed, normalizers = self._truncate(allowed)
+        if self.fused:
+            tokens = torch.empty(len(slots), dtype=torch.long, device=self.device)
+            within = self._draw_fused(allowed, tokens)
+        else:
+            tokens = self._draw_tokens(allowed)
+            within = _pick((allowed.float() / self._column("temperature")[:, None]).log_softmax(-1), tokens)
+            self._tables["draw"][self._slots] += 1
+        if self._penalized:
+            self.penalties.count(tokens)
+
+        if self.invariant:
+            self._logprobs = self._invariant_logprobs(logits, tokens)
+        elif allowed is logits and not self.raw_logprobs:
+            self._logprobs = within
+        elif normalizers is not None and not self.raw_logprobs:
+            self._logprobs = (_pick(logits, tokens) - normalizers[:, 0]) / self._column("temperature") - normalizers[
+                :, 1
+            ]
+        else:
+            self._logprobs = _pick(self._log_softmax(logits), tokens)
+        draws = Draws(to_host(tokens), to_host(self._logprobs))
+        if self._top:
+            top = self._log_softmax(logits).topk(self._top)
+            draws.top = to_host(top.indices), to_host(top.values)
+        if self._nucleus_rows:
+            greedy, rows = self._column("greedy"), to_device(torch.tensor(self._nucleus_rows), self.device)
+            mask = ((allowed > -torch.inf) & ~greedy[:, None]).scatter_(1, tokens[:, None], True)
+            draws.kept = self._nucleus_rows, mask[rows], to_host(within.masked_fill(greedy, 0))
+        return tokens, draws
+
+    def _truncate(self, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
+        if self.fused and logits.dtype == torch.bfloat16:  # penalized logits are float32
+            from megatron_rollout.kernels.top_k_top_p import truncate
+
+            return truncate(logits, self._slots, *(self._tables[name] for name in ("temperature", "top_k", "top_p")))
+        scaled = logits.float() / self._column("temperature")[:, None]
+        outside = apply_top_k_top_p(scaled, self._column("top_k"), self._column("top_p")).isneginf()
+        return logits.masked_fill(outside, -torch.inf), None
+
+    def _draw_fused(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+        from megatron_rollout.kernels.sampling import sample
+
+        t = self._tables
+        return sample(logits, self._slots, t["temperature"], t["greedy"], t["seed"], t["draw"], tokens, self.vocab_size)
+
+    def _draw_tokens(self, logits: torch.Tensor) -> torch.Tensor:
+        cumulative = (logits.float() / self._column("temperature")[:, None]).softmax(-1).cumsum_(-1)
+        target = uniform(self._column("seed"), self._column("draw")) * cumulative[:, -1]
+        # Take the first token whose cumulative probability passes the target. A token of probability 0 never does.
+        tokens = torch.searchsorted(cumulative, target[:, None], right=True)[:, 0].clamp_(max=logits.shape[1] - 1)
+        return torch.where(self._column("greedy"), logits.argmax(-1), tokens)
+
+    def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+        from megatron_rollout.kernels.logprobs import logprobs
+
+        return logprobs(logits, tokens, self._column("temperature"), self.vocab_size)
+
+    def _log_softmax(self, logits: torch.Tensor, requests: torch.Tensor | slice = slice(None)) -> torch.Tensor:
+        temperature = self._column("temperature")[requests, None]
+        logits = logits[: len(temperature), : self.vocab_size].float()
+        return (logits if self.raw_logprobs else logits / temperature).log_softmax(-1)
 
     def sample_kernel(
         self,
@@ -138,81 +262,47 @@ class RequestSampler(Sampling):
         output: torch.Tensor | None = None,
         **_: Any,
     ) -> torch.Tensor:
-        """See `Sampling.sample_kernel`; row i belongs to active request i."""
+        """Implement `Sampling.sample_kernel`. Row i belongs to active request i of `context`."""
         if token_to_request_index is not None:
-            raise NotImplementedError("speculative decoding draws several tokens a request; the sampler draws one")
-        self._batch(context, n)
-        rows = logits[gather_indices[:n]] if gather_indices is not None else logits[:n]
-        if output is None:
-            output = torch.empty(n, dtype=torch.long, device=self.device)
-        if self.fused and not (self._cuts or self._penalised):
-            self._logprobs = self._draw_fused(rows, output)
-            return output
-        rows = rows[:, : self.vocab_size]
-        if self._penalised:
-            rows = self.penalties.apply(rows, self._tables["draw"][self._slots])
-        output.copy_(rows.argmax(-1) if self._greedy_only else self._draw_tokens(rows))
-        if self._penalised:
-            self.penalties.count(output)
-        self._tables["draw"][self._slots] += 1
-        self._logprobs = None
-        return output
-
-    def _draw_fused(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
-        from megatron_rollout.kernels import (
-            sampling as sampling_kernels,
-        )  # Triton is only needed, and only there, on CUDA
-
-        t = self._tables
-        return sampling_kernels.sample(
-            logits, self._slots, t["temperature"], t["greedy"], t["seed"], t["draw"], tokens, self.vocab_size
+            raise NotImplementedError("megatron-core's speculative decoding needs several tokens per request")
+        tokens, _draws = self.sample(
+            logits[:n] if gather_indices is None else logits[gather_indices[:n]], _active(context)[:n]
         )
-
-    def take_logprobs(self) -> torch.Tensor | None:
-        """Logprobs [n] of the tokens drawn last, once; None where only the logits tell."""
-        logprobs, self._logprobs = self._logprobs, None
-        return None if self.raw_logprobs or self.invariant else logprobs
-
-    def _draw_tokens(self, logits: torch.Tensor) -> torch.Tensor:
-        table = {name: t[self._slots] for name, t in self._tables.items()}
-        scaled = logits.float() / table["temperature"][:, None]
-        if self._cuts:
-            scaled = cut(scaled, table["top_k"], table["top_p"])
-        cumulative = scaled.softmax(-1).cumsum_(-1)
-        u = uniform(table["seed"], table["draw"])
-        target = u * cumulative[:, -1]
-        # the first token whose cumulative probability passes the target; tokens of probability 0 never do
-        tokens = torch.searchsorted(cumulative, target[:, None], right=True)[:, 0].clamp_(max=logits.shape[1] - 1)
-        return torch.where(table["greedy"], logits.argmax(-1), tokens)
-
-    def invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, context: Any) -> torch.Tensor:
-        """Logprobs [n] of `tokens`, one for each active request."""
-        from megatron_rollout.kernels import logprobs as logprobs_kernels
-
-        self._batch(context, tokens.numel())
-        temperature = self._tables["temperature"][self._slots]
-        return logprobs_kernels.logprobs(logits, tokens, temperature, self.vocab_size)
+        return tokens if output is None else output.copy_(tokens)
 
     def log_probs_kernel(
         self, logits: torch.Tensor, context: Any, *, token_to_request_index: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """Log-probabilities [rows, vocab] at each request's temperature (raw ones: at 1)."""
-        return self._scaled(logits, context, token_to_request_index).log_softmax(-1)
+        """Implement `Sampling.log_probs_kernel`: return logprobs [rows, vocabulary] at each request's temperature."""
+        self._enter(_active(context))
+        return self._log_softmax(logits, slice(None) if token_to_request_index is None else token_to_request_index)
 
-    def _scaled(self, logits: torch.Tensor, context: Any, row_to_request: torch.Tensor | None = None) -> torch.Tensor:
-        self._batch(context, context.total_request_count - context.paused_request_count)
-        slots = self._slots if row_to_request is None else self._slots[row_to_request.to(self.device)]
-        scaled = logits[: slots.numel(), : self.vocab_size].float()
-        return scaled if self.raw_logprobs else scaled / self._tables["temperature"][slots][:, None]
+    def take_logprobs(self) -> torch.Tensor | None:
+        """Return the logprobs [n] of the tokens that were drawn last, once."""
+        logprobs, self._logprobs = self._logprobs, None
+        return logprobs
+
+    def invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, context: Any) -> torch.Tensor:
+        """Return the batch-invariant logprobs [n] of one token for each active request of `context`."""
+        self._enter(_active(context))
+        return self._invariant_logprobs(logits, tokens)
 
 
-def cut(logits: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
-    """Logits [n, V] with −inf outside each row's top-k (0 is off) and, within it, its top-p nucleus."""
+def _active(context: Any) -> list[int]:
+    return context.request_ids[context.paused_request_count : context.total_request_count].tolist()
+
+
+def _pick(rows: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+    return rows.gather(1, tokens[:, None])[:, 0]
+
+
+def apply_top_k_top_p(logits: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
+    """Return logits [n, vocabulary] with -inf outside each row's top-k (0 is off) and, within it, its top-p nucleus."""
     ordered, order = logits.sort(dim=-1, descending=True, stable=True)
     rank = torch.arange(logits.shape[-1], device=logits.device)
     outside = (top_k[:, None] > 0) & (rank >= top_k[:, None])
     before = ordered.masked_fill(outside, -torch.inf).softmax(-1)
     before = before.cumsum(-1) - before
-    outside |= before >= top_p[:, None]
+    outside |= (before >= top_p[:, None]) & (top_p[:, None] < 1)
     outside[:, 0] = False
     return torch.full_like(logits, -torch.inf).scatter_(-1, order, ordered.masked_fill(outside, -torch.inf))

@@ -271,3 +271,4 @@ def kvcache(
 
 
 invariant_varlen, invariant_kvcache = partial(varlen, rows=_ROWS), partial(kvcache, invariant=True)
+invariant_attention = partial(_run, rows=_ROWS)

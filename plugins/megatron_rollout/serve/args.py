@@ -18,6 +18,7 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
+from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
@@ -63,11 +64,18 @@ def parser() -> argparse.ArgumentParser:
         help="pipeline-parallel size",
     )
     add("--context-length", "--max-context-length", type=int, help="maximum sequence length (default: the model's)")
-    add("--max-running-requests", "--rollout-max-requests", type=int, help="maximum decode batch size")
+    add(
+        "--max-running-requests",
+        "--rollout-max-requests",
+        type=int,
+        help="batch size limit (default: by memory)",
+    )
     add("--mem-fraction-static", type=float, help="share of a GPU's memory for weights and KV cache")
     add("--rollout-kv-cache-gb", type=float, help="KV cache per rank in GB; overrides --mem-fraction-static")
     add("--rollout-kv-mode", choices=KV_MODES, default="persist", help="what happens to the KV cache during a pause")
-    add("--rollout-prefix-cache", action="store_true", help="share KV blocks of equal prompts")
+    add("--rollout-prefix-cache", action="store_true", help="use the prefix cache (the default unless --deterministic)")
+    add("--disable-radix-cache", action="store_true", help="turn the prefix cache off")
+    add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context length)")
     add("--rollout-attention-backend", default="auto", help="attention kernels: auto, flash, triton or torch")
     add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
@@ -225,13 +233,18 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         "cuda" if device.on_gpu() else "cpu",
         max_sequence_length=args.context_length or architecture.max_positions,
         kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=args.rollout_prefix_cache,
+        enable_prefix_caching=args.rollout_prefix_cache or (False if args.disable_radix_cache else None),
         attention_backend=args.rollout_attention_backend,
         deterministic=args.deterministic,
         return_routed_experts=args.enable_return_routed_experts,
         max_requests=args.max_running_requests,
         buffer_size_gb=kv_cache_gb,
     )
+    if args.max_running_requests is None and device.on_gpu():
+        engine = replace(
+            engine, max_requests=default_max_requests(architecture, engine, tp=args.tp_size, pp=args.pp_size)
+        )
+    engine = engine.with_chunk_size(args.chunked_prefill_size)
     return RolloutSpec(
         hf_checkpoint=args.model_path,
         engine=replace(engine, max_requests=_max_requests(engine, architecture, args.tp_size, args.pp_size)),

@@ -17,14 +17,14 @@ HARMLESS = (
     "mm-attention-backend", "no-enable-decoder-swa-bounded-replay", "nsa-", "prefill-attention-backend",
     "sampling-backend", "triton-attention-",
     # Scheduling and speculative decoding
-    "chunked-prefill-size", "disable-overlap-schedule", "enable-dynamic-chunking", "enable-mixed-chunk",
+    "disable-overlap-schedule", "enable-dynamic-chunking", "enable-mixed-chunk",
     "enable-multi-layer-eagle", "enable-prefill-delayer", "enable-single-batch-overlap", "enable-two-batch-overlap",
     "load-balance-method", "max-prefill-tokens", "max-running-requests-cap", "min-free-slots-delay",
     "num-continuous-decode-steps", "pp-async-batch-depth", "pp-max-micro-batch-size", "prefill-decode-interval",
     "prefill-delayer-", "prefill-max-requests", "retraction-policy", "schedule-", "scheduler-", "speculative-",
     "stream-interval", "tbo-",
     # KV cache and prefix cache
-    "disable-chunked-prefix-cache", "disable-hybrid-swa-memory", "disable-radix-cache", "enable-hicache",
+    "disable-chunked-prefix-cache", "disable-hybrid-swa-memory", "enable-hicache",
     "enable-hierarchical-cache", "enable-page-major-kv-layout", "hicache-", "max-mamba-cache-size", "max-total-tokens",
     "page-size", "radix-", "swa-",
     # Communication, and the sharding of attention and MoE experts

@@ -103,7 +103,6 @@ def test_layout_rules(options: dict[str, Any], message: str) -> None:
         ({"attention_backend": "xformers"}, "attention_backend must be one of"),
         ({"dtype": "float16"}, "dtype must be one of"),
         ({"max_tokens": 100, "max_sequence_length": 50}, "max_tokens 100 is below max_requests 256"),
-        ({"max_tokens": 300, "max_requests": 8}, "max_tokens 300 is below max_sequence_length 4096"),
         ({"cuda_graph_impl": "full"}, "cuda_graph_impl must be one of"),
         ({"true_on_policy": True, "block_size_tokens": 32}, "a block_size_tokens divisible by 64, got 32"),
         ({"deterministic": True, "enable_prefix_caching": True}, "deterministic excludes enable_prefix_caching"),
@@ -118,8 +117,8 @@ def test_engine_defaults_per_device_and_a_step_that_holds_the_longest_sample() -
     gpu, cpu = EngineConfig.for_device("cuda"), EngineConfig.for_device("cpu", max_requests=8)
     assert (gpu.cuda_graph_impl, gpu.dtype) == ("local", "bfloat16")
     assert (cpu.dtype, cpu.max_requests) == ("float32", 8)
-    assert gpu == EngineConfig() and gpu.max_tokens == 16384
-    assert EngineConfig(max_sequence_length=40000).max_tokens == 40001
+    assert gpu == EngineConfig() and gpu.max_tokens == 8192
+    assert EngineConfig(max_sequence_length=40000).max_tokens == 8192
     assert "device must be one of" in problems_of(EngineConfig.for_device, "tpu")[0]
 
 

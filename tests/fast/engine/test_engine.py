@@ -227,15 +227,15 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["long stop string"] = (stopped.output_ids == long[:46], stopped.finish_reason)
     engine.tokenizer = None
 
-    # as under asynchronous scheduling: the next token of what runs comes from a forward with the old weights
+    # under asynchronous scheduling: the next token of what runs comes from a forward with the old weights
+    engine = build_rank(checkpoint, async_scheduling=True).engine
+    engine.set_version(6)
     engine.add(request(0))
-    for _ in range(3):
+    for _ in range(4):
         engine.step()
-    engine.controller._async_sched_logits.set_pending(None)
     engine.set_version(7)
     engine.set_version(8)
     engine.add(request(1))
-    engine.controller._async_sched_logits.clear()
     after = drain(engine)
     result["spans with logits pending"] = after["s0"].weight_versions, after["s1"].weight_versions
 

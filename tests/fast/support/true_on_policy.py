@@ -21,7 +21,7 @@ CUTS: dict[str, dict[str, Any]] = {
 }
 
 
-def _mend_interpreter() -> None:
+def mend_interpreter() -> None:
     """Triton 3.6 converts arrays of one element with int(), which numpy 2.4 refuses, and patches its language anew for each
     launch, which takes longer than these kernels; megatron-core asks for the GPU. A row of numpy's float32 product has other
     bits at another place of the tile on some processors, which no tensor core does: double precision hides it."""
@@ -133,7 +133,7 @@ def main() -> None:
 
     init_world(dist.HashStore(), rank=0, world_size=1)
     use_layout()
-    _mend_interpreter()
+    mend_interpreter()
     checkpoint, part = sys.argv[1:]
     print(json.dumps({"logprobs": logprobs, "gradients": gradients}[part](checkpoint)))
 

@@ -239,7 +239,9 @@ class ValueProjection(RowParallelLinear):
         self.padded, self.size = input_size // config.num_attention_heads, size
 
     def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-        return super().forward(input_.unflatten(-1, (-1, self.padded))[..., : self.size].flatten(-2))
+        if input_.shape[-1] != self.input_size_per_partition:  # generation's values have no padding
+            input_ = input_.unflatten(-1, (-1, self.padded))[..., : self.size].flatten(-2)
+        return super().forward(input_)
 
 
 def layer_spec(*, qk_layernorm: bool) -> ModuleSpec:

@@ -82,10 +82,12 @@ class GatedDelta(MegatronModule):
             prompts, at = slice(decoding, context.active_token_count), slots.batch_indices_prefill[: len(lens)].long()
             out[prompts], inputs[at], states[at] = self._sequences(tokens[prompts], lens)
         if decoding:
-            out[:decoding] = self._next(tokens[:decoding], slots.batch_indices_decode[:decoding].long(), inputs, states)
+            out[:decoding] = self.decode(
+                tokens[:decoding], slots.batch_indices_decode[:decoding].long(), inputs, states
+            )
         return out
 
-    def _next(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
+    def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
         """One more token of each request. slots: where its state is, -1 for padding."""
         # padding does what the first request does, so that nothing is written but what belongs there
         rows = torch.arange(len(slots), device=slots.device).where(slots >= 0, 0)
@@ -100,6 +102,23 @@ class GatedDelta(MegatronModule):
         state = state + key[..., None] * change[..., None, :]
         states[slots] = state
         return self._output((state * query[..., None]).sum(-2), rest)
+
+    def extend(self, tokens: Tensor, carried: tuple[Tensor, Tensor] | None) -> tuple[Tensor, tuple[Tensor, Tensor]]:
+        """Run one chunk of a sequence.
+
+        Args:
+            tokens: The output of the input projection, [tokens, width].
+            carried: The convolution's last inputs and the recurrent state after the previous chunk, if there was one.
+
+        Returns:
+            The input of the output projection, and what to carry into the next chunk.
+        """
+        mixed, rest = self._split(tokens)
+        history, state = carried or (mixed.new_zeros(self.delta.window - 1, mixed.shape[1]), None)
+        inputs = torch.cat([history, mixed])
+        convolved = sum(inputs[i : i + len(mixed)] * tap for i, tap in enumerate(self.conv[:, 0].t()))
+        out, states = delta_rule(*self._heads(F.silu(convolved), rest), [len(tokens)], state)
+        return self._output(out, rest), (inputs[len(mixed) :], states[0])
 
     # -- whole sequences ----------------------------------------------------------------------------------------
 
@@ -158,7 +177,13 @@ def _sharded(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
 
 
 def delta_rule(
-    query: Tensor, key: Tensor, value: Tensor, decay: Tensor, beta: Tensor, lens: list[int]
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    decay: Tensor,
+    beta: Tensor,
+    lens: list[int],
+    initial: Tensor | None = None,
 ) -> tuple[Tensor, Tensor]:
     """The gated delta rule over sequences of these lengths, end to end: what is read [T, heads, value], and the last state
     of each sequence [n, heads, key, value]. Arguments: see `GatedDelta._heads`.
@@ -201,6 +226,8 @@ def delta_rule(
         strict=True,
     )
     state = query.new_zeros(widths[0], *key.shape[1:2], key.shape[-1], value.shape[-1])
+    if initial is not None:
+        state = state + initial
     found, ended = [], []
     for own, known, read, within, keys, kept in steps:
         ended.append(state[len(own) :])

@@ -50,15 +50,22 @@ class LatentAttention(Attention):
         self.kv_layernorm = RMSNorm(config, latent.kv_rank, _LATENT_EPS)
         self.linear_kv_up_proj = of_heads(latent.kv_rank, latent.content + latent.value)
 
+    def project_query(self, hidden_states: torch.Tensor) -> torch.Tensor:
+        """Return the queries [s, b, heads, qk_nope_head_dim + qk_rope_head_dim] before RoPE, in the checkpoint's order."""
+        if self.q_layernorm is not None:
+            hidden_states = self.q_layernorm(self.linear_q_down_proj(hidden_states))
+        return self.linear_q_up_proj(hidden_states)[0].unflatten(-1, (-1, self.latent.key))
+
+    def kv_up_weight(self) -> torch.Tensor:
+        """Return the projection from the latent to keys and values, which generation absorbs into queries and outputs."""
+        return self.linear_kv_up_proj.weight
+
     def get_query_key_value_tensors(
         self, hidden_states: torch.Tensor, *_: Any, **__: Any
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """[s, b, H] → three of [s, b, heads, d]; values are filled up with zeros."""
         latent, tp = self.latent, self.pg_collection.tp
-        compressed = hidden_states
-        if self.q_layernorm is not None:
-            compressed = self.q_layernorm(self.linear_q_down_proj(hidden_states))
-        query = self.linear_q_up_proj(compressed)[0].unflatten(-1, (-1, latent.key))
+        query = self.project_query(hidden_states)
         content, rotated = query.split([latent.content, latent.rotated], -1)
         query = torch.cat([deinterleave(rotated), content], -1)
 

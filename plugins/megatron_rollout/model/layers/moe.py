@@ -135,17 +135,28 @@ class SparseMLP(MegatronModule):
         """megatron-core says it, from 1 on."""
         self.router.replay.layer_number = number
 
-    def forward(self, hidden: Tensor, **_: Any) -> tuple[Tensor, None]:
+    def forward(
+        self,
+        hidden: Tensor,
+        *,
+        routing: Tensor | None = None,
+        run_shared: Callable[[torch.nn.Module, Tensor], Tensor] = lambda mlp, x: mlp(x)[0],
+        **_: Any,
+    ) -> tuple[Tensor, None]:
+        """Apply the layer. The engine passes `routing` [tokens, k] to record the experts, and its fused MLP."""
         tokens = hidden.flatten(0, 1)
         scores, chosen = self.router(tokens)
         enter, leave = mappings.copy_to_tensor_model_parallel_region, mappings.reduce_from_tensor_model_parallel_region
         if self.config.sequence_parallel:
             enter = mappings.gather_from_sequence_parallel_region
             leave = mappings.reduce_scatter_to_sequence_parallel_region
-        out = self._experts(*(enter(x, group=self.tp) for x in (tokens, scores, chosen)))
+        tokens, scores, chosen = (enter(x, group=self.tp) for x in (tokens, scores, chosen))
+        if routing is not None:
+            routing[: len(chosen)] = chosen
+        out = self._experts(tokens, scores, chosen)
         out = leave(out, group=self.tp).view_as(hidden)
         if self.shared is not None:
-            shared, _bias = self.shared(hidden)
+            shared = run_shared(self.shared, hidden)
             out = out + (shared if self.shared_gate is None else shared * F.linear(hidden, self.shared_gate).sigmoid())
         return out, None
 

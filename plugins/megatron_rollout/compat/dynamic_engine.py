@@ -1,10 +1,6 @@
-"""megatron-core's dynamic engine, its context and controller, with what they lack.
+"""The released subclasses of megatron-core's engine, context and controller, for programs that assemble them by hand.
 
-The engine and the controller drop the per-request host work that rollouts never use: decoding small models on a fast GPU
-is bound by the host, and megatron-core's bookkeeping of a step loops over all requests with speculative decoding, stop
-words, text, events and timings in mind. Steps in which none of that happens take the short loops here; every other step
-takes megatron-core's. The context gets lean logprobs, and on CUDA fused rotary embeddings and a KV cache that keeps its
-address while its memory is given back. CUDA graphs are replayed without megatron-core's checks of their arguments.
+`megatron_rollout.engine.engine.Engine` does not use them.
 """
 
 from __future__ import annotations
@@ -54,9 +50,9 @@ def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollectio
         buffer_size_gb=config.buffer_size_gb,
         block_size_tokens=config.block_size_tokens,
         max_requests=config.max_requests,
-        max_tokens=-(-config.max_tokens // 64) * 64,  # megatron-core pads a step to a multiple of 64 tokens
+        max_tokens=-(-max(config.max_tokens, config.max_sequence_length) // 64) * 64,
         kv_cache_management_mode=KVCacheManagementMode(config.kv_cache_management_mode),
-        enable_prefix_caching=config.enable_prefix_caching,
+        enable_prefix_caching=bool(config.enable_prefix_caching),
         prefix_caching_eviction_policy=PrefixCachingEvictionPolicy.LRU,
         materialize_only_last_token_logits=True,
         logprobs_mode="processed_logprobs",
@@ -271,17 +267,9 @@ class Context(DynamicInferenceContext):
             return super().calculate_log_probs_tensors(
                 logits, new_tokens, only_last_token_logits, sampling, row_to_request
             )
-        alternatives = bool((self.active_request_metadata["top_n_logprobs"][:n] > 0).any())
         selected = sampling.take_logprobs()
-        if sampling.invariant:
-            selected = sampling.invariant_logprobs(logits.squeeze(0), new_tokens[:n], self)
-        if selected is not None and not alternatives:
-            return selected, selected
-        scaled = sampling._scaled(logits.squeeze(0), self)
-        normaliser = scaled.logsumexp(-1)
-        if selected is None:
-            selected = scaled.gather(-1, new_tokens[:n, None])[:, 0] - normaliser
-        return selected, scaled - normaliser[:, None] if alternatives else scaled
+        alternatives = bool((self.active_request_metadata["top_n_logprobs"][:n] > 0).any())
+        return selected, sampling.log_probs_kernel(logits.squeeze(0), self) if alternatives else selected
 
 
 def _delta_states(delta: Delta, config: TransformerConfig, engine: InferenceConfig) -> MambaInferenceStateConfig:

@@ -1,0 +1,68 @@
+"""What the scheduler hands to the model runner: the requests and tokens of one step, as NumPy arrays."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+
+@dataclass
+class Batch:
+    """One step. The decoding requests come first, with one token each; then come the prefills.
+
+    The arrays may be views of the scheduler's tables, and are valid until it changes.
+
+    Attributes:
+        decoding: The number of decoding requests.
+        sampling: The number of requests that get a token: all but a last one whose prefill is not complete.
+        slots: [requests], each request's index in the per-request tables on the device.
+        cached: [requests], the tokens that were in the KV cache before this step.
+        counts: [requests], the tokens of this step.
+        table: [requests, blocks], the KV blocks, padded with -1.
+        shared: [decoding], the number of leading blocks that other requests use too.
+        tokens: [tokens], the token ids. Those of decoding requests are undefined, since they are still on the device.
+        positions: [tokens], each token's position in its sequence.
+        places: [tokens], each token's place in the KV cache, block * block size + offset.
+        states: [requests, 4], for Gated DeltaNet: the slot to read (-1 for an empty state), the slot to write, the slot of
+            a snapshot, and the token count after which the snapshot is taken (0 for none).
+    """
+
+    decoding: int
+    sampling: int
+    slots: np.ndarray
+    cached: np.ndarray
+    counts: np.ndarray
+    table: np.ndarray
+    shared: np.ndarray
+    tokens: np.ndarray
+    positions: np.ndarray
+    places: np.ndarray
+    states: np.ndarray
+
+    @property
+    def has_prefill(self) -> bool:
+        return self.decoding < len(self.slots)
+
+    @property
+    def bounds(self) -> np.ndarray:
+        """[requests + 1], where each request's tokens begin, and their total."""
+        return np.concatenate(([0], self.counts.cumsum()))
+
+    @classmethod
+    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool) -> Batch:
+        """Return a batch of one token that writes only to a spare `block` and a spare state `slot`."""
+        zero = np.zeros(1, np.int32)
+        return cls(
+            decoding=int(not prefill),
+            sampling=1,
+            slots=zero + slot,
+            cached=zero,
+            counts=zero + 1,
+            table=np.array([[block]], np.int32),
+            shared=zero[: not prefill],
+            tokens=zero,
+            positions=zero,
+            places=zero + block * block_size,
+            states=np.array([[-1, slot, 0, 0]], np.int32),
+        )

@@ -1,0 +1,207 @@
+"""megatron-core's `DynamicInferenceContext` as the engine's record of which request has which KV blocks.
+
+It works on the host only. The tensors of the cache belong to `kv_cache`, and no token value is needed to advance a
+request, so the next step is scheduled while the GPU still runs the current one.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from megatron.core.inference.config import AsyncScheduleMode, InferenceConfig, PrefixCachingEvictionPolicy
+from megatron.core.inference.contexts import DynamicInferenceContext
+from megatron.core.inference.inference_request import DynamicInferenceRequest
+from megatron.core.process_groups_config import ProcessGroupCollection
+from megatron.core.transformer.transformer_config import TransformerConfig
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache_size import CacheSize
+from megatron_rollout.engine.prefix_cache import BlockAllocator, StateSnapshots
+from megatron_rollout.patches import require
+
+require(
+    DynamicInferenceContext, "_allocate_memory_buffer", reason="The KV cache is allocated in releasable memory instead."
+)
+require(
+    DynamicInferenceContext,
+    "_find_kv_match_count",
+    reason="A prefix match must leave a token to compute and end at a saved Gated DeltaNet state.",
+    params=("req", "start_block", "end_block"),
+)
+require(
+    DynamicInferenceContext,
+    "_move_book_keeping_tensors",
+    reason="Aborted and preempted requests leave the batch between two steps.",
+    params=("src_idxs", "dst_idxs", "next_tokens"),
+)
+
+
+class PagedContext(DynamicInferenceContext):
+    """The running requests, one row each.
+
+    A step is `prepare_requests` (one more token for each row), `add_request` for each prefill, and `take_batch`. Between
+    steps, a request whose chunked prefill is incomplete has no row but keeps its blocks.
+
+    Attributes:
+        slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
+    """
+
+    total_request_count: int
+    chunked_prefill_request_id: int
+    num_prefill_requests: int
+
+    def __init__(
+        self,
+        model_config: TransformerConfig,
+        config: EngineConfig,
+        size: CacheSize,
+        groups: ProcessGroupCollection,
+        *,
+        recurrent: bool,
+    ) -> None:
+        lru = PrefixCachingEvictionPolicy.LRU
+        options = InferenceConfig(
+            # A prompt that fills the context still gets one token.
+            max_sequence_length=min(config.max_sequence_length, size.blocks * config.block_size_tokens) + 1,
+            buffer_size_gb=0,
+            block_size_tokens=config.block_size_tokens,
+            max_requests=config.max_requests,
+            max_tokens=config.max_tokens,
+            enable_chunked_prefill=True,
+            enable_prefix_caching=config.prefix_caching,
+            prefix_caching_eviction_policy=lru,
+            async_sched_mode=AsyncScheduleMode.LEGACY,  # its own asynchronous mode overlaps decode-only steps alone
+            num_cuda_graphs=None,
+            pg_collection=groups,
+        )
+        super().__init__(model_config, options)
+        self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
+        spare = config.max_requests  # the slot of warm-up steps
+        self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
+        self.slots: dict[int, int] = {}
+        self._free_slots = list(reversed(range(config.max_requests)))
+        self._chunked_blocks = torch.empty(0, dtype=torch.int32)
+        self._prefill_states: list[tuple[int, int, int, int]] = []
+
+    def _allocate_memory_buffer(self) -> None:
+        """Allocate nothing."""
+
+    @property
+    def running(self) -> list[int]:
+        """The request id of each row."""
+        return self.request_ids.numpy()[: self.total_request_count].tolist()
+
+    def _find_kv_match_count(
+        self, req: DynamicInferenceRequest, start_block: int, end_block: int
+    ) -> tuple[list[int], int]:
+        if req.finished_chunk_token_count:
+            return [], 0
+        hashes = req.precomputed_block_hashes[: min(end_block, self._reusable_blocks(req))]
+        blocks = self.kv_block_allocator.match(hashes)
+        return (blocks if self.snapshots is None else blocks[: self.snapshots.longest(hashes[: len(blocks)])]), 0
+
+    def _reusable_blocks(self, req: DynamicInferenceRequest) -> int:
+        """The last token of a prompt is always computed, since its logits are needed."""
+        return (len(req.prompt_tokens) - 1) // self.block_size_tokens
+
+    def blocks_to_admit(self, req: DynamicInferenceRequest) -> int:
+        """Return by how many blocks the allocatable ones shrink when the whole prompt of a new request is added."""
+        blocks = -(-len(req.prompt_tokens) // self.block_size_tokens)
+        matched, _ = self._find_kv_match_count(req, 0, blocks)
+        return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
+
+    def add_request(self, req: DynamicInferenceRequest, prefill_chunk_length: int | None = None) -> None:
+        """Add a prompt, or its next chunk, as the last row."""
+        row, continued = self.total_request_count, req.request_id in self.slots
+        if continued:
+            self.request_to_kv_block_ids[row, : len(self._chunked_blocks)] = self._chunked_blocks
+        else:
+            self.slots[req.request_id] = self._free_slots.pop()
+        super().add_request(req, prefill_chunk_length)
+        if self.snapshots is None:
+            return
+        slot, hashes, block = self.slots[req.request_id], req.precomputed_block_hashes, self.block_size_tokens
+        start, count = int(self.request_kv_length_offsets[row]), int(self.request_query_lengths[row])
+        source = slot if continued else self.snapshots.read(hashes[start // block - 1]) if start else -1
+        boundary = self._reusable_blocks(req)
+        after = boundary * block - start
+        snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
+        self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
+
+    def take_batch(self) -> Batch:
+        """Return the step that has been put together, and count its prefills as done."""
+        rows, tokens = self.total_request_count, self.active_token_count
+        decoding = rows - self.num_prefill_requests
+        chunked = int(self.request_ids[rows - 1]) == self.chunked_prefill_request_id
+        slots = np.array([self.slots[request_id] for request_id in self.running], np.int32)
+        table = self.request_to_kv_block_ids.numpy()[:rows, : self.request_kv_block_counts.numpy()[:rows].max()].copy()
+        positions = self.token_to_pos_ids.numpy()[:tokens]
+        states = np.zeros((rows, 4), np.int32)
+        if self.snapshots is not None:
+            states[:decoding, :2] = slots[:decoding, None]
+            states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
+            self._snapshot_responses(self.snapshots, positions[:decoding] + 1, states)
+            self.snapshots.end_step()
+        if chunked:
+            self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
+            self.request_to_kv_block_ids[rows - 1] = -1
+            self.total_request_count -= 1
+        self.num_prefill_requests, self._prefill_states = 0, []
+        return Batch(
+            decoding=decoding,
+            sampling=rows - chunked,
+            slots=slots,
+            cached=self.request_kv_length_offsets.numpy()[:rows],
+            counts=self.request_query_lengths.numpy()[:rows],
+            table=table,
+            shared=self._shared_blocks(table[:decoding]),
+            tokens=self.token_to_input_ids.numpy()[:tokens],
+            positions=positions,
+            places=self.token_to_block_idx.numpy()[:tokens] * self.block_size_tokens
+            + positions % self.block_size_tokens,
+            states=states,
+        )
+
+    def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
+        """Save the state of each decoding request that fills a block, in place of its previous snapshot."""
+        for row in np.flatnonzero(lengths % self.block_size_tokens == 0):
+            key = ~int(self.request_ids[row])  # hashes are never negative
+            snapshots.discard(key)
+            if (slot := snapshots.write(key)) is not None:
+                states[row, 2:] = slot, 1
+
+    def cache_response(self, request_id: int, hashes: list[int]) -> None:
+        """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its computed tokens."""
+        row = self.running.index(request_id)
+        count = int(self.request_kv_length_offsets[row] + self.request_query_lengths[row]) // self.block_size_tokens
+        self.kv_block_allocator.register_kv_block_hashes(self.blocks_of(request_id)[:count], hashes[:count])
+        if self.snapshots is not None and count:
+            self.snapshots.rename(~request_id, hashes[count - 1])
+
+    def _shared_blocks(self, table: np.ndarray) -> np.ndarray:
+        if not self.enable_prefix_caching:
+            return np.zeros(len(table), np.int32)
+        shared = (self.kv_block_allocator.block_ref_counts.numpy() > 1).take(table)  # -1 is the padding block
+        return np.where(shared.any(1), table.shape[1] - shared[:, ::-1].argmax(1), 0)
+
+    def blocks_of(self, request_id: int) -> list[int]:
+        """Return the KV blocks of a request that holds some."""
+        if request_id == self.chunked_prefill_request_id:
+            return self._chunked_blocks.tolist()
+        blocks = self.request_to_kv_block_ids.numpy()[self.running.index(request_id)]
+        return blocks[blocks >= 0].tolist()
+
+    def remove(self, request_ids: list[int]) -> None:
+        """Free the rows, blocks and slots of these requests, between two steps."""
+        self._free_slots.extend(self.slots.pop(request_id) for request_id in request_ids)
+        if self.chunked_prefill_request_id in request_ids:
+            self.kv_block_allocator.release_memory_blocks(self._chunked_blocks)
+            self.chunked_prefill_request_id = -1
+        leaving = torch.tensor([request_id not in self.slots for request_id in self.running], dtype=torch.bool)
+        rows = leaving.nonzero()[:, 0]
+        self.release_memory_blocks_from_request_indexes(rows)
+        self.total_request_count = left = len(leaving) - len(rows)
+        if len(moved := (~leaving[left:]).nonzero()[:, 0] + left):
+            self._move_book_keeping_tensors(moved, rows[: len(moved)], self.token_to_input_ids)
+            self.request_to_kv_block_ids[moved] = -1

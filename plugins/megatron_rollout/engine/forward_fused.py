@@ -1,0 +1,175 @@
+"""The decoder's forward pass with GPU kernels. Nothing in it depends on the host, so CUDA graphs can hold it."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+import numpy as np
+import torch
+from megatron.core.transformer.attention import SelfAttention
+from torch import Tensor
+
+from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
+from megatron_rollout.engine.forward import Forward
+from megatron_rollout.engine.step_inputs import padded
+from megatron_rollout.kernels.attention import invariant_attention
+from megatron_rollout.kernels.fused import add_rms_norm, swiglu
+from megatron_rollout.kernels.gated_delta import gated_delta
+from megatron_rollout.kernels.kv_append import append_kv, append_latent
+from megatron_rollout.kernels.planned_attention import PlannedAttention
+from megatron_rollout.model.layers.attention import GatedAttention
+
+
+class _KernelForward(Forward):
+    """What the fused and the batch-invariant forward share."""
+
+    name = "triton"
+    captures_decode = True
+
+    def _rows(self, tokens: int) -> int:
+        """Return the most requests that a step of so many tokens can have."""
+        return min(tokens, self.config.max_requests)
+
+    def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
+        qkv = q.unflatten(1, (k.shape[1], -1)), k, v
+        return append_kv(qkv, cache, self.rope, self.inputs["positions"], self.inputs["places"])
+
+
+class FusedForward(_KernelForward):
+    """Fused Triton kernels between the model's matrix products."""
+
+    captures_prefill = True
+
+    @functools.cached_property
+    def attention(self) -> PlannedAttention | None:
+        """The attention kernels, or None in a pipeline stage that has only Gated DeltaNet layers."""
+        a = self.architecture
+        heads = a.num_heads // self.model.config.tensor_model_parallel_size
+        for keys, _ in self.cache.attention.values():
+            return PlannedAttention(heads, keys, a.latent.kv_rank if a.latent else a.head_dim, self.scale)
+        return None
+
+    def _capacities(self, tokens: int) -> dict[str, int]:
+        sizes, requests = super()._capacities(tokens), self.config.max_requests
+        if self.attention:
+            workers, items = self.attention.workers, tokens // self.attention.prefill_queries + requests
+            sizes.update(decode_items=6 * (2 * requests + workers), work=workers + 1, members=2 * requests)
+            sizes.update(merges=5 * requests, prefill_items=4 * items, prefill_count=1)
+        if self.cache.recurrent:
+            sizes.update(state_requests=6 * requests, request_count=1, token_rows=tokens)
+        return sizes
+
+    def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays, n = super()._arrays(batch, size), batch.decoding
+        if kernel := self.attention:
+            sizes = dict(block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
+            arrays |= plan_decode(arrays["lengths"][:n], batch.table, batch.shared, **sizes)
+            arrays["merges"] = padded(arrays["merges"], self._rows(size))
+            if batch.has_prefill:
+                width, queries = batch.table.shape[1], kernel.prefill_queries
+                arrays |= plan_prefill(batch.cached[n:], batch.counts[n:], first=n, width=width, queries=queries)
+        if self.cache.recurrent:
+            arrays["state_requests"] = np.column_stack((arrays["bounds"][:-1], batch.counts, batch.states))
+            arrays["request_count"] = np.array([len(batch.slots)])
+            arrays["token_rows"] = padded(np.arange(len(batch.slots)).repeat(batch.counts), size, -1)
+        return arrays
+
+    def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
+        return add_rms_norm(update, residual, norm.weight, norm.eps, norm.centred)
+
+    def _mlp(self, mlp: Any, x: Tensor) -> Tensor:
+        return mlp.linear_fc2(swiglu(mlp.linear_fc1(x)[0]))[0]
+
+    def _project_and_cache(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor | None]:
+        if type(module) not in (SelfAttention, GatedAttention):  # other classes reorder or scale their heads
+            return super()._project_and_cache(module, x, cache)
+        kv_heads, width = cache[0].shape[2:]
+        heads = module.linear_qkv(x)[0][:, 0].unflatten(-1, (kv_heads, -1, width))
+        q, gate = heads[:, :, :-2], None
+        if isinstance(module, GatedAttention):
+            q, gate = q[:, :, 0::2], q[:, :, 1::2]
+        norms: tuple[Any, ...] = ()
+        if self.architecture.qk_norm:
+            norm = module.q_layernorm
+            norms = (norm.weight, module.k_layernorm.weight), norm.eps, norm.centred
+        qkv = q, heads[:, :, -2], heads[:, :, -1]
+        return append_kv(qkv, cache, self.rope, self.inputs["positions"], self.inputs["places"], *norms), gate
+
+    def _append_latent(self, q_rope: Tensor, down: Tensor, q: Tensor, cache: Tensor, norm: Any) -> None:
+        positions, places = self.inputs["positions"], self.inputs["places"]
+        append_latent(q_rope, down, q, cache, self.rope, positions, places, norm.weight, norm.eps)
+
+    def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        assert self.attention is not None
+        rows = self._rows(len(q))
+        out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], self.attention.width)
+        self.attention.decode(q, keys, values, out, self.inputs, rows)
+        if self.batch.has_prefill:
+            self.attention.prefill(q, keys, values, out, self.inputs)
+        return out
+
+    def _gated_delta(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
+        return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)))
+
+
+class FlashForward(FusedForward):
+    """FlashAttention 4 for the prefills that are too large for a CUDA graph. On Hopper it has no split-KV for decoding."""
+
+    name = "flash+decode"
+
+    def _capacities(self, tokens: int) -> dict[str, int]:
+        return super()._capacities(tokens) | {"prefill_bounds": self.config.max_requests + 1}
+
+    def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays = super()._arrays(batch, size)
+        if batch.has_prefill:  # the decoding requests become sequences without a query
+            arrays["prefill_bounds"] = (arrays["bounds"] - batch.decoding).clip(min=0)
+            arrays["table"] = batch.table.clip(min=0)
+        return arrays
+
+    def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        from flash_attn.cute import flash_attn_varlen_func
+
+        batch, n, rows = self.batch, self.batch.decoding, len(self.batch.slots)
+        if not batch.has_prefill or len(q) <= MAX_PREFILL_GRAPH:
+            return super()._attend(q, keys, values)
+        assert self.attention is not None
+        out, _ = flash_attn_varlen_func(
+            q[n:],
+            keys,
+            values,
+            cu_seqlens_q=self.inputs["prefill_bounds"][: rows + 1],
+            seqused_k=self.inputs["lengths"][:rows],
+            max_seqlen_q=len(q),
+            page_table=self.inputs["table"][: batch.table.size].view(batch.table.shape),
+            softmax_scale=self.scale,
+            causal=True,
+        )
+        if n:
+            out = torch.cat((q[:n], out))
+            self.attention.decode(q, keys, values, out, self.inputs, n)
+        out[len(batch.tokens) :] = 0
+        return out
+
+
+class InvariantForward(_KernelForward):
+    """For `--true-on-policy`: the batch-invariant kernels that the training forward uses too, and no split-KV."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.captures_decode = not self.cache.recurrent  # Gated DeltaNet takes the torch path here
+
+    def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays = super()._arrays(batch, size)
+        arrays["bounds"] = padded(arrays["bounds"], self._rows(size) + 1, len(batch.tokens))
+        arrays["table"] = padded(batch.table.T, self.table_width).T  # a graph needs a fixed stride
+        return arrays
+
+    def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        rows = len(self.batch.slots) if self.batch.has_prefill else self._rows(len(q))
+        table, longest = self.inputs["table"].view(-1, self.table_width), int(self.batch.counts.max())
+        bounds, lengths = self.inputs["bounds"], self.inputs["lengths"][:rows]
+        return invariant_attention(q, keys, values, bounds, lengths, table, longest, self.scale)

@@ -1,0 +1,107 @@
+"""The memory of the paged KV cache and the Gated DeltaNet states, which is released while the engine sleeps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from megatron_rollout.device import device, on_gpu, synchronize
+from megatron_rollout.engine.memory import StaticMemory
+from megatron_rollout.model.architecture import Architecture
+
+_ALIGNMENT = 1024
+
+
+class KVCache:
+    """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
+
+    Args:
+        architecture: The model.
+        layers: The numbers of this rank's layers, from 0.
+        blocks: The number of KV blocks.
+        block_size: The tokens in a block.
+        slots: The number of recurrent states.
+        tp: The tensor-parallel size.
+        dtype: The type of keys and values.
+
+    Attributes:
+        attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
+            the same tensor, which holds the latent and the RoPE key.
+        recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
+            float32 states [slots, value heads, value, key].
+    """
+
+    def __init__(
+        self,
+        architecture: Architecture,
+        layers: Sequence[int],
+        *,
+        blocks: int,
+        block_size: int,
+        slots: int,
+        tp: int,
+        dtype: torch.dtype,
+    ) -> None:
+        a, delta = architecture, architecture.delta
+        recurrent = [layer for layer in layers if delta and layer in delta.layers]
+        attention = [layer for layer in layers if layer not in recurrent]
+        parts, heads, width = 2, a.num_kv_heads * a.kv_copies // tp, a.head_dim
+        if a.latent:
+            parts, heads, width = 1, 1, a.latent.kv_rank + a.latent.rotated
+        shapes: list[tuple[tuple[int, ...], torch.dtype]] = [
+            ((len(attention), parts, blocks, heads, block_size, width), dtype)
+        ]
+        if delta:
+            channels = delta.key_heads // tp * sum(delta.rows[:3])
+            shapes.append(((len(recurrent), slots, delta.window - 1, channels), dtype))
+            shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
+        kv, *states = self._allocate(shapes)
+        kv = kv.transpose(3, 4)  # a head's part of a block is contiguous, which is how attention reads it
+        self.attention = {layer: (kv[i, 0], kv[i, -1]) for i, layer in enumerate(attention)}
+        self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
+        self._by_block = [part for layer in kv for part in layer]
+        self._by_slot = [layer for kind in states for layer in kind]
+        self._offloaded: list[tuple[Tensor, Tensor, Tensor]] = []
+        self.resident = True
+
+    def _allocate(self, shapes: list[tuple[tuple[int, ...], torch.dtype]]) -> list[Tensor]:
+        sizes = [-(-math.prod(shape) * dtype.itemsize // _ALIGNMENT) * _ALIGNMENT for shape, dtype in shapes]
+        self.nbytes = sum(sizes)
+        self._static = StaticMemory(self.nbytes, device()) if on_gpu() else None
+        if self._static is None:
+            self._memory = torch.empty(self.nbytes, dtype=torch.uint8)
+        else:
+            self._memory = self._static.tensor((self.nbytes,), torch.uint8)
+        pieces = zip(self._memory.zero_().split(sizes), shapes, strict=True)  # a NaN would pass an attention mask
+        return [piece.view(dtype)[: math.prod(shape)].view(shape) for piece, (shape, dtype) in pieces]
+
+    def release(self, blocks: Sequence[int] = (), slots: Sequence[int] = ()) -> None:
+        """Free the memory, after offloading these `blocks` and state `slots` to the host. Repeated calls do nothing."""
+        if not self.resident:
+            return
+        for tensors, kept in ((self._by_block, blocks), (self._by_slot, slots)):
+            index = torch.tensor(kept, dtype=torch.long, device=device())
+            for tensor in tensors if len(kept) else ():  # one layer at a time needs little device memory
+                self._offloaded.append((tensor, index, tensor[index].to("cpu", non_blocking=True)))
+        if self._static is None:
+            self._memory.untyped_storage().resize_(0)
+        else:
+            self._static.release()
+        self.resident = False
+
+    def restore(self) -> None:
+        """Allocate the memory again and copy back what was offloaded. Repeated calls do nothing."""
+        if self.resident:
+            return
+        if self._static is None:
+            self._memory.untyped_storage().resize_(self.nbytes)
+        else:
+            self._static.restore()
+        self._memory.zero_()
+        for tensor, index, saved in self._offloaded:
+            tensor[index] = saved.to(tensor.device, non_blocking=True)
+        synchronize()
+        self._offloaded, self.resident = [], True

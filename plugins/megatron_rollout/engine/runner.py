@@ -1,0 +1,242 @@
+"""Runs a scheduled batch on the device: embedding, decoder, logits and sampling, without waiting for any of it."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import functools
+import importlib.util
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from megatron.core.inference.communication_utils import recv_from_prev_pipeline_rank_, send_to_next_pipeline_rank
+from megatron.core.inference.utils import InferenceMode
+from megatron.core.process_groups_config import ProcessGroupCollection
+from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
+from torch import Tensor
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache_size import CacheSize
+from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
+from megatron_rollout.engine.forward import Forward
+from megatron_rollout.engine.kv_cache import KVCache
+from megatron_rollout.engine.sample import Sample
+from megatron_rollout.engine.sampling import Draws, RequestSampler
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.types import SamplingParams
+
+logger = logging.getLogger(__name__)
+
+
+def choose_forward(config: EngineConfig, architecture: Architecture) -> type[Forward]:
+    """Return the forward pass for `config.attention_backend`.
+
+    Raises:
+        ValueError: That backend cannot run here.
+    """
+    backend = "triton" if config.true_on_policy else config.attention_backend
+    if backend == "torch" or (backend == "auto" and not on_gpu()):
+        return Forward
+    flash = on_gpu() and config.dtype != "float32" and importlib.util.find_spec("flash_attn") is not None
+    if backend == "flash" and not flash:
+        raise ValueError(
+            "attention backend 'flash' needs CUDA, a 16-bit dtype and the flash-attn-4 package; use 'auto'"
+        )
+    if not runs_triton():
+        raise ValueError("attention backend 'triton' needs CUDA; use 'auto'")
+    from megatron.core.transformer.attention import HAVE_FA4
+
+    from megatron_rollout.engine.forward_fused import FlashForward, FusedForward, InvariantForward
+
+    if config.true_on_policy:
+        return InvariantForward
+    if (
+        backend != "triton"
+        and flash
+        and HAVE_FA4
+        and torch.cuda.get_device_capability()[0] >= 9
+        and not architecture.latent
+    ):
+        return FlashForward
+    if backend == "flash":
+        logger.warning(
+            "Using Triton attention: FlashAttention needs version 4, Hopper or later, and a model without MLA."
+        )
+    return FusedForward
+
+
+@contextlib.contextmanager
+def _generating() -> Iterator[None]:
+    """Layers choose their generation kernels by megatron-core's global flag, which a colocated trainer must not see."""
+    InferenceMode.set_active()
+    try:
+        with torch.inference_mode():
+            yield
+    finally:
+        InferenceMode.unset_active()
+
+
+@dataclass
+class Launched:
+    """A step whose results are on their way to the host, and arrive there before `done`.
+
+    Attributes:
+        samples: The samples that get a token.
+        ids: Their ids at the launch.
+        version: The version of the weights at the launch.
+        routing: The tokens' places in the KV cache and their experts, if experts are recorded.
+    """
+
+    samples: list[Sample]
+    ids: list[int]
+    version: int
+    draws: Draws | None
+    routing: tuple[np.ndarray, Tensor] | None
+    done: torch.cuda.Event
+
+
+class ModelRunner:
+    """Owns the KV cache and the CUDA graphs of one rank. All methods are collective over the cell."""
+
+    def __init__(
+        self,
+        model: Any,
+        architecture: Architecture,
+        config: EngineConfig,
+        size: CacheSize,
+        groups: ProcessGroupCollection,
+        sampler: RequestSampler,
+    ) -> None:
+        self.model, self.architecture, self.config, self.groups, self.sampler = (
+            model,
+            architecture,
+            config,
+            groups,
+            sampler,
+        )
+        self._dtype, self._spare_block = model.config.params_dtype, size.blocks
+        self._shards = groups.tp.size() if model.config.sequence_parallel else 1
+        self._multiple = self._shards * (
+            16 if on_gpu() else 1
+        )  # Triton compiles anew for sizes that 16 does not divide
+        self._sizes: dict[bool, list[int]] = {False: [], True: []}
+        self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
+        self.cache = KVCache(
+            architecture,
+            [layer.layer_number - 1 for layer in model.decoder.layers],
+            blocks=size.blocks + 1,
+            block_size=config.block_size_tokens,
+            slots=config.max_requests + 1 + size.snapshots,
+            tp=groups.tp.size(),
+            dtype=self._dtype,
+        )
+        kind = choose_forward(config, architecture)
+        self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)
+        #: Each slot's newest token. The next step reads it here, so it need not wait for the host.
+        self._newest = torch.zeros(config.max_requests + 1, dtype=torch.int32, device=device())
+        rows = max(config.max_requests, MAX_PREFILL_GRAPH) if on_gpu() else 0
+        self._graph_hidden = torch.zeros(rows, 1, architecture.hidden_size, dtype=self._dtype, device=device())
+        self.graphs: dict[tuple[bool, int], torch.cuda.CUDAGraph] = {}
+
+    @_generating()
+    def warm_up(self) -> None:
+        """Compile every kernel and capture the CUDA graphs, replacing earlier ones. Running requests are not disturbed."""
+        if not on_gpu():
+            return
+        config, graphs = self.config, CudaGraphs()
+        synchronize()
+        self.graphs = graphs
+        # Only bfloat16 MoE layers have kernels with fixed shapes.
+        if config.cuda_graph_impl == "local" and (not self.architecture.experts or self._dtype == torch.bfloat16):
+            sizes = functools.partial(graph_sizes, multiple=self._shards, most=config.num_cuda_graphs)
+            if self.forward.captures_decode:
+                self._sizes[False] = sizes(config.max_requests, prefill=False)
+            if self.forward.captures_prefill:
+                self._sizes[True] = sizes(min(MAX_PREFILL_GRAPH, self._max_tokens), prefill=True)
+        dummy = functools.partial(Batch.dummy, self._spare_block, config.block_size_tokens, config.max_requests)
+        logits = self._logits(self._decoder(dummy(prefill=True), self._max_tokens), dummy(prefill=True))
+        for top_p in (1.0, 0.5):
+            self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
+            self.sampler.sample(logits, [config.max_requests])
+        for prefill in (True, False):
+            for size in reversed(self._sizes[prefill]):
+                self.forward.load(dummy(prefill=prefill), size)
+                graphs.capture((prefill, size), functools.partial(self._run_in_place, size))
+        synchronize()
+        release_cached_memory()
+
+    def _run_in_place(self, size: int) -> None:
+        hidden = self._graph_hidden[: size // self._shards]
+        hidden.copy_(self.forward(hidden))
+
+    def _padded_size(self, tokens: int, *, prefill: bool) -> int:
+        sizes = self._sizes[prefill]
+        index = bisect.bisect_left(sizes, tokens)
+        return sizes[index] if index < len(sizes) else -(-tokens // self._multiple) * self._multiple
+
+    @_generating()
+    def launch(self, batch: Batch, samples: list[Sample], version: int) -> Launched:
+        """Queue a step on the device. `samples` are the first `batch.sampling` requests of the batch."""
+        hidden = self._decoder(batch, self._padded_size(len(batch.tokens), prefill=batch.has_prefill))
+        draws = routing = None
+        if samples:
+            slots = batch.slots[: batch.sampling].tolist()
+            for slot, sample in zip(slots[batch.decoding :], samples[batch.decoding :], strict=True):
+                self.sampler.register(slot, sample.params, sample.seed, sample.generated)
+                self.sampler.penalties.register(slot, sample.params, sample.output_ids, sample.stop_ids)
+            tokens, draws = self.sampler.sample(self._logits(hidden, batch), slots)
+            self._newest[self.forward.inputs["slots"][: len(slots)]] = tokens.int()
+        if self.forward.routing is not None:
+            experts = self.forward.routing[: len(batch.tokens)].clone()
+            if self.groups.pp.size() > 1:  # each stage has written its own layers
+                dist.all_reduce(experts, group=self.groups.pp)
+            routing = batch.places, to_host(experts)
+        done = torch.cuda.Event()
+        done.record()
+        return Launched(samples, [sample.id for sample in samples], version, draws, routing, done)
+
+    def _decoder(self, batch: Batch, size: int) -> Tensor:
+        self.forward.load(batch, size)
+        inputs, model = self.forward.inputs, self.model
+        if model.pre_process:
+            tokens = inputs["tokens"][:size]
+            torch.index_select(self._newest, 0, inputs["slots"][: batch.decoding], out=tokens[: batch.decoding])
+            hidden = model.embedding(tokens[None], None)
+        else:
+            hidden = self._graph_hidden.new_empty(size // self._shards, 1, self.architecture.hidden_size)
+            recv_from_prev_pipeline_rank_(hidden, self.groups.pp)
+        if (graph := self.graphs.get((batch.has_prefill, size))) is None:
+            hidden = self.forward(hidden)
+        else:
+            hidden = self._graph_hidden[: len(hidden)].copy_(hidden)
+            graph.replay()
+        if not model.post_process:
+            send_to_next_pipeline_rank(hidden, self.groups.pp)
+        return hidden
+
+    def _logits(self, hidden: Tensor, batch: Batch) -> Tensor:
+        """Return [sampling requests, vocabulary] on every rank."""
+        model, pipeline, n = self.model, self.groups.pp, batch.sampling
+        if model.post_process:
+            if self._shards > 1:
+                hidden = gather_from_sequence_parallel_region(hidden, group=self.groups.tp)
+            hidden = hidden.index_select(0, self.forward.inputs["last_tokens"][:n]) if batch.has_prefill else hidden[:n]
+            weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else None
+            head = model.output_layer
+            sharded, head.sequence_parallel = head.sequence_parallel, False
+            try:
+                logits = head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
+            finally:
+                head.sequence_parallel = sharded
+        else:
+            logits = hidden.new_empty(n, self.architecture.vocab_size)
+        if pipeline.size() > 1:
+            dist.broadcast(logits, group=pipeline, group_src=pipeline.size() - 1)
+        return logits

@@ -1,0 +1,185 @@
+"""megatron-core's `DynamicInferenceEngine` with the policies that RL rollouts need under KV cache pressure.
+
+megatron-core does the continuous batching, the chunked prefill and the prefix matching. This subclass adds an admission
+watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix caching of
+generated tokens. Its controller hands each step to the caller instead of running it.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from megatron.core.inference.engines.dynamic_engine import DynamicInferenceEngine
+from megatron.core.inference.inference_request import DynamicInferenceRequest
+from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper import GPTInferenceWrapper
+from megatron.core.inference.sampling_params import SamplingParams
+from megatron.core.inference.text_generation_controllers.text_generation_controller import (
+    DecodeOnly,
+    DynamicBatchControllerStepResult,
+    TextGenerationController,
+)
+
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.context import PagedContext
+from megatron_rollout.engine.prefix_cache import extend_hashes
+from megatron_rollout.engine.sample import Sample
+from megatron_rollout.patches import require
+
+require(DynamicInferenceEngine, "_add_request", reason="Requests come with their block hashes.", params=("request",))
+require(DynamicInferenceEngine, "_can_schedule_chunked_prefill", reason="Admission has a watermark.", params=("req",))
+
+#: Admission leaves room for this share of the tokens that each running request may still generate, up to the horizon.
+#: With less, more is recomputed after preemptions; with more, batches are smaller than the cache allows.
+_RESERVED_SHARE, _HORIZON = 0.25, 4096
+#: The most steps by which a short request may jump the queue.
+_HEAD_START = 256
+
+
+class _Controller(TextGenerationController):
+    """Takes the scheduled batch out of the context."""
+
+    batch: Batch | None = None
+
+    async def async_generate_output_tokens_dynamic_batch(self, *_: Any, **__: Any) -> DynamicBatchControllerStepResult:
+        context = self.inference_wrapped_model.inference_context
+        self.batch = context.take_batch() if context.total_request_count else None
+        return DynamicBatchControllerStepResult(decode_only=DecodeOnly(consumed=None, launched=None))
+
+
+class Scheduler(DynamicInferenceEngine):
+    """Decides what each step computes.
+
+    Args:
+        model: The model of this rank.
+        context: The record of KV blocks.
+        on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
+
+    Attributes:
+        samples: The waiting and running samples, by their ids in megatron-core.
+        preemptions: How many samples were preempted for lack of memory.
+    """
+
+    context: PagedContext
+
+    def __init__(self, model: torch.nn.Module, context: PagedContext, on_preempt: Callable[[Sample], None]) -> None:
+        super().__init__(_Controller(GPTInferenceWrapper(model, context), tokenizer=None), context)
+        self.samples: dict[int, Sample] = {}
+        self.preemptions = 0
+        self._on_preempt = on_preempt
+        self._ids = itertools.count()
+
+    def add(self, sample: Sample) -> None:
+        """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
+        sample.due = self.context.step_count + min(sample.remaining, _HEAD_START)
+        self._enqueue(sample)
+
+    def _enqueue(self, sample: Sample) -> None:
+        sample.id = next(self._ids) % 2**31
+        sample.stale = False
+        self.samples[sample.id] = sample
+        if self.context.enable_prefix_caching:
+            extend_hashes(sample.hashes, sample.tokens, self.context.block_size_tokens)
+        request = DynamicInferenceRequest(
+            request_id=sample.id,
+            prompt_tokens=torch.from_numpy(np.array(sample.tokens)),
+            sampling_params=SamplingParams(num_tokens_to_generate=sample.remaining, termination_id=-1),
+            precomputed_block_hashes=list(sample.hashes),
+        )
+        self._add_request(request)
+        waiting, chunked = self.waiting_request_ids, self.context.chunked_prefill_request_id != -1
+        bisect.insort(waiting, waiting.pop(), lo=chunked, key=lambda request_id: self.samples[request_id].due)
+
+    def next_batch(self) -> tuple[Batch, list[Sample]] | None:
+        """Return the next step and the samples that get a token from it, or None if nothing is left to compute."""
+        context = self.context
+        ending = np.flatnonzero(self._tokens_left() <= 0)  # their last token is on its way
+        self.remove([self.samples[int(context.request_ids[row])] for row in ending])
+        while not context.can_prepare_requests():
+            self.preempt([min(self.resident, key=self._redo_cost)])
+            self.preemptions += 1
+        context.prepare_requests()
+        self.step_modern()
+        if (batch := self.controller.batch) is None:
+            return None
+        samples = [self.samples[request_id] for request_id in context.running]
+        for sample in samples[batch.decoding :]:
+            if not sample.started:
+                sample.cached_tokens = self.get_request(sample.id).num_cached_tokens
+        return batch, samples
+
+    def schedule_waiting_requests(self) -> None:
+        """Admit requests, including those whose prefix this same step computes.
+
+        megatron-core stops at such a request. That is only necessary for recurrent states, because each layer writes
+        all keys and values of a step before it attends to any.
+        """
+        while before := len(self.waiting_request_ids):
+            self.schedule_chunked_prefill()
+            if len(self.waiting_request_ids) == before or self.context.snapshots is not None:
+                break
+
+    def _tokens_left(self) -> np.ndarray:
+        """Return the tokens that each row may generate after the one from its latest step."""
+        context = self.context
+        computed = context.request_kv_length_offsets.numpy() + context.request_query_lengths.numpy()
+        return (context.request_output_lengths.numpy() - computed - 1)[: context.total_request_count]
+
+    def _can_schedule_chunked_prefill(self, req: DynamicInferenceRequest) -> bool:
+        context = self.context
+        if context.total_request_count and not req.finished_chunk_token_count:
+            growth = np.append(self._tokens_left(), req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
+            reserved = int(_RESERVED_SHARE * growth / context.block_size_tokens)
+            if not context.kv_block_allocator.is_memory_available(context.blocks_to_admit(req) + reserved):
+                return False
+        return bool(super()._can_schedule_chunked_prefill(req))
+
+    @property
+    def resident(self) -> list[Sample]:
+        """The samples that hold KV blocks."""
+        return [self.samples[request_id] for request_id in self.context.slots]
+
+    def _redo_cost(self, sample: Sample) -> tuple[int, int]:
+        """Return the tokens that a sample has computed and shares with nobody. Among equals, the newest is cheapest."""
+        if sample.id == self.context.chunked_prefill_request_id:
+            return 0, 0  # it may be waiting for memory itself, so only its removal guarantees progress
+        return len(sample.tokens) - sample.cached_tokens, -sample.id
+
+    def preempt(self, samples: list[Sample]) -> None:
+        """Free the blocks of running samples and queue them again. A token that is on its way is drawn again later."""
+        self.remove(samples)
+        for sample in samples:
+            self._on_preempt(sample)
+            self._enqueue(sample)
+
+    def remove(self, samples: list[Sample]) -> None:
+        """Forget samples, whether they wait or run. Their full blocks stay in the prefix cache."""
+        context, resident = self.context, []
+        for sample in samples:
+            if self.samples.pop(sample.id, None) is None:
+                continue
+            del self.requests[sample.id]
+            if sample.id in context.slots:
+                resident.append(sample.id)
+            if sample.id not in context.slots or sample.id == context.chunked_prefill_request_id:
+                self.waiting_request_ids.remove(sample.id)
+            else:
+                sample.blocks = context.blocks_of(sample.id)
+                if context.enable_prefix_caching and not sample.stale:
+                    extend_hashes(sample.hashes, sample.tokens, context.block_size_tokens)
+                    context.cache_response(sample.id, sample.hashes)
+        if resident:
+            context.remove(resident)
+
+    def drop_prefix_cache(self) -> None:
+        """Forget all prefixes. What running samples compute from now on rests on old blocks, so it is not cached either."""
+        self.context.kv_block_allocator.forget()
+        if self.context.snapshots is not None:
+            self.context.snapshots.forget()
+        for sample in self.resident:
+            sample.stale = True
+            self.get_request(sample.id).precomputed_block_hashes = []

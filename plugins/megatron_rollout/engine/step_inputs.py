@@ -1,0 +1,46 @@
+"""The integer inputs of a step, at fixed device addresses for CUDA graphs, uploaded with one asynchronous copy."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+import numpy as np
+import torch
+
+from megatron_rollout.device import device, on_gpu
+
+
+class StepInputs(dict[str, torch.Tensor]):
+    """Flat int32 device arrays by name. Only the used part of the last array is copied, so it should be the largest."""
+
+    def __init__(self, capacities: dict[str, int]) -> None:
+        *starts, total = accumulate((-(-size // 32) * 32 for size in capacities.values()), initial=0)
+        self._starts = dict(zip(capacities, starts, strict=True))
+        self._capacities = capacities
+        self._device = torch.zeros(total, dtype=torch.int32, device=device())
+        # The host writes the next step while the copy of the current one may still be queued.
+        self._staging = [
+            (torch.zeros(total, dtype=torch.int32, pin_memory=on_gpu()), torch.cuda.Event()) for _ in range(2)
+        ]
+        super().__init__({name: self._device[start : start + capacities[name]] for name, start in self._starts.items()})
+
+    def upload(self, arrays: dict[str, np.ndarray]) -> None:
+        """Set the beginning of the named arrays. Everything else becomes undefined."""
+        self._staging.reverse()
+        staging, copied = self._staging[0]
+        copied.synchronize()
+        host, end = staging.numpy(), 0
+        for name, array in arrays.items():
+            assert array.size <= self._capacities[name], name
+            start = self._starts[name]
+            host[start : start + array.size] = array.ravel()
+            end = max(end, start + array.size)
+        self._device[:end].copy_(staging[:end], non_blocking=True)
+        copied.record()
+
+
+def padded(array: np.ndarray, length: int, value: int = 0) -> np.ndarray:
+    """Return `array` with rows of `value` added up to `length`."""
+    out = np.full((length, *array.shape[1:]), value, np.int32)
+    out[: len(array)] = array
+    return out

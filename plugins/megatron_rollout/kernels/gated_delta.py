@@ -1,0 +1,202 @@
+"""Gated DeltaNet in a generation step: the short convolution, the recurrence and the gated RMSNorm.
+
+The kernels read the step's requests from device memory, so CUDA graphs can hold steps that mix prefill and decode. A
+state is read once and written once per step, and a snapshot for the prefix cache can be saved at any token.
+
+A row of REQUESTS holds: first token, token count, source slot (-1 for an empty state), target slot, snapshot slot, and
+the token count after which the snapshot is taken (0 for none).
+"""
+
+from __future__ import annotations
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+#: Channels of the convolution per program.
+_CHANNELS = 1024
+
+
+@triton.jit
+def _conv_input(
+    X, HISTORY, first, source, index, channel, real,
+    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr,
+):  # fmt: skip
+    """Load a request's input number `index` of this step. Negative numbers are inputs of earlier steps."""
+    column = channel // MIXED * PER_HEAD + channel % MIXED
+    new = tl.load(X + (first + index) * (HEADS * PER_HEAD) + column, mask=real & (index >= 0), other=0.0)
+    earlier = real & (index < 0) & (source >= 0)
+    old = tl.load(HISTORY + (source * BACK + BACK + index) * (HEADS * MIXED) + channel, mask=earlier, other=0.0)
+    return new.to(tl.float32) + old.to(tl.float32)
+
+
+@triton.jit
+def _convolve(
+    X, HISTORY, WEIGHT, OUT, REQUESTS, TOKEN_ROWS,
+    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr, CHANNELS: tl.constexpr,
+):  # fmt: skip
+    token = tl.program_id(0).to(tl.int64)
+    row = tl.load(TOKEN_ROWS + token)
+    if row >= 0:
+        channel = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)
+        real = channel < HEADS * MIXED
+        first, source = tl.load(REQUESTS + row * 6).to(tl.int64), tl.load(REQUESTS + row * 6 + 2).to(tl.int64)
+        acc = tl.zeros([CHANNELS], tl.float32)
+        for i in tl.static_range(BACK + 1):
+            x = _conv_input(
+                X, HISTORY, first, source, token - first - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK
+            )
+            acc += x * tl.load(WEIGHT + i * (HEADS * MIXED) + channel, mask=real, other=0.0).to(tl.float32)
+        tl.store(OUT + token * (HEADS * MIXED) + channel, (acc * tl.sigmoid(acc)).to(OUT.dtype.element_ty), mask=real)
+
+
+@triton.jit
+def _save_history(
+    X, HISTORY, REQUESTS, COUNT,
+    MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, BACK: tl.constexpr, CHANNELS: tl.constexpr,
+    BACK_PAD: tl.constexpr,
+):  # fmt: skip
+    if tl.program_id(0) < tl.load(COUNT):
+        request = REQUESTS + tl.program_id(0) * 6
+        first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
+        target, snapshot, after = (
+            tl.load(request + 3).to(tl.int64),
+            tl.load(request + 4).to(tl.int64),
+            tl.load(request + 5),
+        )
+        channel, i = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)[None], tl.arange(0, BACK_PAD)[:, None]
+        real = (channel < HEADS * MIXED) & (i < BACK)
+        wanted = real & (after > 0)
+        last = _conv_input(X, HISTORY, first, source, count - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK)
+        saved = _conv_input(X, HISTORY, first, source, after - BACK + i, channel, wanted, MIXED, PER_HEAD, HEADS, BACK)
+        tl.debug_barrier()  # the target is usually the source
+        tl.store(HISTORY + (target * BACK + i) * (HEADS * MIXED) + channel, last.to(X.dtype.element_ty), mask=real)
+        tl.store(HISTORY + (snapshot * BACK + i) * (HEADS * MIXED) + channel, saved.to(X.dtype.element_ty), mask=wanted)
+
+
+@triton.jit
+def _token_scalars(
+    X, CONV, A_LOG, DT_BIAS, OUT, MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
+    K: tl.constexpr, K_PAD: tl.constexpr, PAD: tl.constexpr,
+):  # fmt: skip
+    """Compute, per token and value head, what does not depend on the state: the scales of q and k, decay and beta."""
+    token, head, dims = tl.program_id(0).to(tl.int64), tl.arange(0, PAD), tl.arange(0, K_PAD)[None]
+    real, key_head = head < HEADS * GROUP, token * HEADS + head // GROUP
+    q = tl.load(CONV + key_head[:, None] * MIXED + dims, mask=real[:, None] & (dims < K), other=0.0).to(tl.float32)
+    k = tl.load(CONV + key_head[:, None] * MIXED + K + dims, mask=real[:, None] & (dims < K), other=0.0).to(tl.float32)
+    gates = X + (key_head + 1) * PER_HEAD - 2 * GROUP + head % GROUP
+    step = tl.load(gates + GROUP, mask=real, other=0.0).to(tl.float32)
+    step += tl.load(DT_BIAS + head, mask=real, other=0.0).to(tl.float32)
+    small = tl.exp(-tl.abs(step))
+    softplus = tl.maximum(step, 0.0) + tl.where(small < 1e-3, small - small * small / 2, tl.log(1 + small))
+    out = OUT + (token * HEADS * GROUP + head) * 4
+    tl.store(out, tl.rsqrt((tl.sum(q * q, 1) + 1e-6) * K), mask=real)
+    tl.store(out + 1, tl.rsqrt(tl.sum(k * k, 1) + 1e-6), mask=real)
+    tl.store(out + 2, tl.exp(-tl.exp(tl.load(A_LOG + head, mask=real, other=0.0).to(tl.float32)) * softplus), mask=real)
+    tl.store(out + 3, tl.sigmoid(tl.load(gates, mask=real, other=0.0).to(tl.float32)), mask=real)
+
+
+@triton.jit
+def _token_inputs(CONV, SCALARS, dims, values, real_values, K: tl.constexpr):
+    q, k = tl.load(CONV + dims, mask=dims < K, other=0.0), tl.load(CONV + K + dims, mask=dims < K, other=0.0)
+    v = tl.load(CONV + values, mask=real_values, other=0.0)
+    return q, k, v, tl.load(SCALARS), tl.load(SCALARS + 1), tl.load(SCALARS + 2), tl.load(SCALARS + 3)
+
+
+@triton.jit
+def _recur(
+    CONV, SCALARS, STATES, OUT, REQUESTS, COUNT,
+    MIXED: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr, K: tl.constexpr, K_PAD: tl.constexpr, V: tl.constexpr,
+    COLUMNS: tl.constexpr,
+):  # fmt: skip
+    head, column, dims = tl.program_id(1), tl.program_id(0) * COLUMNS + tl.arange(0, COLUMNS), tl.arange(0, K_PAD)
+    real = (column < V)[:, None] & (dims < K)[None]
+    states = STATES + (head * V + column)[:, None] * K + dims[None]
+    SLOT: tl.constexpr = HEADS * GROUP * V * K
+    values = 2 * K + head % GROUP * V + column
+    requests = tl.load(COUNT)
+    for index in range(tl.program_id(2), requests, tl.num_programs(2)):
+        request = REQUESTS + (requests - 1 - index) * 6  # prefills come last in the batch and take longest
+        first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
+        target, snapshot, after = (
+            tl.load(request + 3).to(tl.int64),
+            tl.load(request + 4).to(tl.int64),
+            tl.load(request + 5),
+        )
+        state = tl.load(states + source * SLOT, mask=real & (source >= 0), other=0.0)
+        conv, scalars = CONV + (first * HEADS + head // GROUP) * MIXED, SCALARS + (first * HEADS * GROUP + head) * 4
+        upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
+        for i in range(count):
+            q, k, v, q_scale, k_scale, decay, beta = upcoming
+            ahead = tl.minimum(i + 1, count - 1)  # the next token loads while this one is computed
+            upcoming = _token_inputs(
+                conv + ahead * (HEADS * MIXED), scalars + ahead * (HEADS * GROUP * 4), dims, values, column < V, K
+            )
+            key = k.to(tl.float32)[None] * k_scale
+            state *= decay
+            state += ((v.to(tl.float32) - tl.sum(state * key, 1)) * beta)[:, None] * key
+            out = tl.sum(state * q.to(tl.float32)[None], 1) * q_scale
+            tl.store(OUT + ((first + i) * HEADS * GROUP + head) * V + column, out, mask=column < V)
+            if i + 1 == after:
+                tl.store(states + snapshot * SLOT, state, mask=real)
+        tl.store(states + target * SLOT, state, mask=real)
+
+
+@triton.jit
+def _gated_norm(
+    READ, X, WEIGHT, OUT, TOKEN_ROWS, eps, MIXED: tl.constexpr, PER_HEAD: tl.constexpr, HEADS: tl.constexpr,
+    GROUP: tl.constexpr, V: tl.constexpr, V_PAD: tl.constexpr, PAD: tl.constexpr,
+):  # fmt: skip
+    token, head, dims = tl.program_id(0).to(tl.int64), tl.arange(0, PAD)[:, None], tl.arange(0, V_PAD)[None]
+    real, at = (head < HEADS * GROUP) & (dims < V), (token * HEADS * GROUP + head) * V + dims
+    x = tl.load(READ + at, mask=real & (tl.load(TOKEN_ROWS + token) >= 0), other=0.0)
+    gate = tl.load(
+        X + (token * HEADS + head // GROUP) * PER_HEAD + MIXED + head % GROUP * V + dims, mask=real, other=0.0
+    )
+    gate, weight = gate.to(tl.float32), tl.load(WEIGHT + dims, mask=dims < V, other=0.0).to(tl.float32)
+    out = x * tl.rsqrt(tl.sum(x * x, 1) / V + eps)[:, None] * weight * gate * tl.sigmoid(gate)
+    tl.store(OUT + at, out.to(OUT.dtype.element_ty), mask=real)
+
+
+def gated_delta(
+    layer: torch.nn.Module, x: Tensor, history: Tensor, states: Tensor, plan: dict[str, Tensor], rows: int
+) -> Tensor:
+    """Run a `GatedDelta` layer between its two projections, and update its states in place.
+
+    Args:
+        layer: The layer, for its sizes and weights.
+        x: The contiguous output of its input projection, [tokens, width].
+        history: The last inputs of the convolution, [slots, window - 1, channels].
+        states: The recurrent states in float32, [slots, value heads, value, key].
+        plan: The step's `state_requests`, `request_count` and `token_rows`.
+        rows: An upper bound on the number of requests.
+
+    Returns:
+        The input of the output projection, [tokens, value heads * value]. Padding tokens get zeros.
+    """
+    (_, back, channels), (_, value_heads, value, key) = history.shape, states.shape
+    tokens, group, pad = len(x), layer.delta.group, triton.next_power_of_2
+    heads, requests, count = value_heads // group, plan["state_requests"], plan["request_count"]
+    sizes = dict(MIXED=channels // heads, PER_HEAD=x.shape[1] // heads, HEADS=heads)
+    conv, out = x.new_empty(tokens, channels), x.new_empty(tokens, value_heads * value)
+    scalars, read = states.new_empty(tokens, value_heads, 4), states.new_empty(out.shape)
+    slices, taps = triton.cdiv(channels, _CHANNELS), layer.conv[:, 0].t().contiguous()
+    _convolve[(tokens, slices)](
+        x, history, taps, conv, requests, plan["token_rows"], **sizes, BACK=back, CHANNELS=_CHANNELS
+    )
+    _save_history[(rows, slices)](
+        x, history, requests, count, **sizes, BACK=back, CHANNELS=_CHANNELS, BACK_PAD=pad(back)
+    )
+    _token_scalars[(tokens,)](
+        x, conv, layer.A_log, layer.dt_bias, scalars, **sizes, GROUP=group, K=key, K_PAD=pad(key), PAD=pad(value_heads)
+    )
+    _recur[(triton.cdiv(value, 8), value_heads, min(rows, 64))](
+        conv, scalars, states, read, requests, count,
+        MIXED=channels // heads, HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value, COLUMNS=8, num_warps=1,
+    )  # fmt: skip
+    _gated_norm[(tokens,)](
+        read, x, layer.norm, out, plan["token_rows"], layer.config.layernorm_epsilon,
+        **sizes, GROUP=group, V=value, V_PAD=pad(value), PAD=pad(value_heads), num_warps=8,
+    )  # fmt: skip
+    return out

@@ -1,0 +1,269 @@
+"""Paged attention for GQA and MLA that follows a work list, so that one CUDA graph serves any sequence lengths.
+
+`engine.attention_plan` writes the lists. Decoding uses split-KV by actual length and cascade attention: a work item
+is a range of keys together with all the requests that share it, and a second kernel merges the partial results.
+Both kernels put all query heads of a KV head into the rows of one matrix product, so a key is read once.
+
+For MLA the cache holds the latent followed by the RoPE key, and the latent is also the value.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from megatron_rollout.kernels.launch import await_inputs, early_launch
+
+
+@triton.jit
+def _load_rows(ROW, real, WIDTH: tl.constexpr, PAD: tl.constexpr, MASKED: tl.constexpr):
+    dims = tl.arange(0, PAD)[None]
+    if WIDTH != PAD:
+        x = tl.load(ROW[:, None] + dims, mask=real[:, None] & (dims < WIDTH), other=0.0)
+    elif MASKED:
+        x = tl.load(ROW[:, None] + dims, mask=real[:, None], other=0.0)
+    else:
+        x = tl.load(ROW[:, None] + dims)
+    return x
+
+
+@triton.jit
+def _attend(
+    acc, total, largest, q, q_rope, last_visible, K, V, BLOCKS, start, stop, scale,
+    K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr,
+    ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr, TILE: tl.constexpr, MASKED: tl.constexpr,
+):  # fmt: skip
+    """Continue the online softmax over the keys from `start`, a multiple of TILE, to `stop`."""
+    places = tl.arange(0, TILE)
+    for first in range(start, stop, TILE):
+        tile = tl.load(BLOCKS + first // BLOCK).to(tl.int64) * K_BLOCK + first % BLOCK * K_PLACE
+        real = first + places < stop
+        k = _load_rows(K + tile + places * K_PLACE, real, D, D_PAD, MASKED)
+        scores = tl.dot(q, tl.trans(k), input_precision="ieee")
+        if ROPE > 0:
+            k_rope = _load_rows(K + tile + D + places * K_PLACE, real, ROPE, ROPE_PAD, MASKED)
+            scores = tl.dot(q_rope, tl.trans(k_rope), scores, input_precision="ieee")
+            v = k
+        else:
+            v = _load_rows(V + tile + places * K_PLACE, real, D, D_PAD, MASKED)
+        if MASKED:
+            scores = tl.where((first + places)[None] <= last_visible, scores, -float("inf"))
+        new = tl.maximum(largest, tl.max(scores, 1) * scale)
+        weights = tl.exp2(scores * scale - new[:, None])
+        decay = tl.exp2(largest - new)
+        acc = tl.dot(weights.to(v.dtype), v, acc * decay[:, None], input_precision="ieee")
+        total = total * decay + tl.sum(weights, 1)
+        largest = new
+    return acc, total, largest
+
+
+@triton.jit
+def _decode(
+    Q, K, V, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, scale,
+    K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
+    D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
+    TILE: tl.constexpr, ROWS: tl.constexpr, PDL: tl.constexpr,
+):  # fmt: skip
+    kv_head, worker = tl.program_id(0), tl.program_id(1)
+    member = tl.arange(0, ROWS) // GROUP
+    head = kv_head * GROUP + tl.arange(0, ROWS) % GROUP
+    dims = tl.arange(0, D_PAD)[None]
+    for index in range(tl.load(WORK + worker), tl.load(WORK + worker + 1)):
+        item = ITEMS + index * 6
+        blocks, start, stop = TABLE + tl.load(item), tl.load(item + 1), tl.load(item + 2)
+        real = member < tl.load(item + 4)
+        token = tl.load(MEMBERS + tl.load(item + 3) + member, mask=real, other=0)
+        part = (tl.load(item + 5) + member) * HEADS + head
+        await_inputs(PDL)
+        row = Q + (token * HEADS + head) * (D + ROPE)
+        q = _load_rows(row, real, D, D_PAD, True)
+        q_rope = _load_rows(row + D, real, ROPE, ROPE_PAD, True)
+        acc, total, largest = _attend(
+            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -float("inf"), tl.float32),
+            q, q_rope, stop - 1, K + kv_head * K_HEAD, V + kv_head * K_HEAD, blocks, start, stop, scale,
+            K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
+        )  # fmt: skip
+        tl.store(PARTS + part[:, None] * D + dims, acc * (1 / total)[:, None], mask=real[:, None] & (dims < D))
+        tl.store(LSE + part, largest + tl.log2(total), mask=real)
+    await_inputs(PDL)  # a kernel must not end before the previous one
+
+
+@triton.jit
+def _merge(
+    PARTS, LSE, OUT, MERGES,
+    HEADS: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, SPLITS: tl.constexpr, AT_ONCE: tl.constexpr,
+    PDL: tl.constexpr,
+):  # fmt: skip
+    token = tl.program_id(0)
+    head = tl.program_id(1) * AT_ONCE + tl.arange(0, AT_ONCE)
+    dims = tl.arange(0, D_PAD)
+    merge = MERGES + token * 5
+    own_first, own, shared_first = tl.load(merge), tl.load(merge + 1), tl.load(merge + 2)
+    count, stride = own + tl.load(merge + 3), tl.load(merge + 4)
+    largest = tl.full([AT_ONCE], -1e30, tl.float32)
+    total = tl.zeros([AT_ONCE], tl.float32)
+    acc = tl.zeros([AT_ONCE, D_PAD], tl.float32)
+    await_inputs(PDL)
+    for first in range(0, count, SPLITS):
+        split = first + tl.arange(0, SPLITS)
+        part = (
+            tl.where(split < own, own_first + split, shared_first + (split - own) * stride)[:, None] * HEADS
+            + head[None]
+        )
+        real = (split < count)[:, None] & (head < HEADS)[None]
+        lse = tl.load(LSE + part, mask=real, other=-float("inf"))
+        inside = real[:, :, None] & (dims < D)[None, None, :]
+        parts = tl.load(PARTS + part[:, :, None] * D + dims[None, None, :], mask=inside, other=0.0)
+        new = tl.maximum(largest, tl.max(lse, 0))
+        weights, decay = tl.exp2(lse - new[None]), tl.exp2(largest - new)
+        acc = acc * decay[:, None] + tl.sum(parts * weights[:, :, None], 0)
+        total = total * decay + tl.sum(weights, 0)
+        largest = new
+    out = (acc / tl.where(total == 0, 1.0, total)[:, None]).to(OUT.dtype.element_ty)
+    tl.store(
+        OUT + (token * HEADS + head)[:, None] * D + dims[None], out, mask=(head < HEADS)[:, None] & (dims < D)[None]
+    )
+
+
+@triton.jit
+def _prefill(
+    Q, K, V, OUT, TABLE, COUNT, ITEMS, scale,
+    K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
+    D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
+    TILE: tl.constexpr, ROWS: tl.constexpr,
+):  # fmt: skip
+    kv_head = tl.program_id(0)
+    member = tl.arange(0, ROWS) // GROUP
+    head = kv_head * GROUP + tl.arange(0, ROWS) % GROUP
+    dims = tl.arange(0, D_PAD)[None]
+    keys, values = K + kv_head * K_HEAD, V + kv_head * K_HEAD
+    for index in range(tl.program_id(1), tl.load(COUNT), tl.num_programs(1)):
+        item = ITEMS + index * 4
+        blocks, position, count = TABLE + tl.load(item), tl.load(item + 2), tl.load(item + 3)
+        real = member < count
+        row = (tl.load(item + 1) + member).to(tl.int64) * HEADS + head
+        q = _load_rows(Q + row * (D + ROPE), real, D, D_PAD, True)
+        q_rope = _load_rows(Q + row * (D + ROPE) + D, real, ROPE, ROPE_PAD, True)
+        diagonal = position // TILE * TILE  # every query sees all keys before it
+        acc, total, largest = _attend(
+            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -float("inf"), tl.float32),
+            q, q_rope, 0, keys, values, blocks, 0, diagonal, scale,
+            K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, False,
+        )  # fmt: skip
+        acc, total, largest = _attend(
+            acc, total, largest, q, q_rope, (position + member)[:, None], keys, values, blocks, diagonal, position + count,
+            scale, K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
+        )  # fmt: skip
+        out = (acc * (1 / total)[:, None]).to(OUT.dtype.element_ty)
+        tl.store(OUT + row[:, None] * D + dims, out, mask=real[:, None] & (dims < D))
+
+
+@dataclass(frozen=True)
+class Tiling:
+    """How a kernel is cut: query rows and keys per matrix product, Triton's warps and stages, programs per SM."""
+
+    rows: int
+    keys: int
+    warps: int
+    stages: int
+    occupancy: int = 1
+
+
+def _tilings(row_bytes: int) -> tuple[Tiling, Tiling]:
+    """Return the tilings for decode and prefill, given the size of one value vector."""
+    if row_bytes <= 256:
+        return Tiling(32, 64, 4, 3, 3), Tiling(128, 64, 8, 3)
+    if row_bytes <= 512:
+        return Tiling(32, 32, 4, 3, 2), Tiling(64, 32, 4, 3)
+    if row_bytes <= 1024:
+        return Tiling(16, 32, 4, 3, 2), Tiling(32, 32, 8, 2)
+    return Tiling(16, 16, 8, 1), Tiling(16, 16, 8, 1)
+
+
+def _padded(width: int) -> int:
+    return max(16, triton.next_power_of_2(width))
+
+
+class PlannedAttention:
+    """The kernels for one shape of attention layer.
+
+    Args:
+        heads: The query heads of this rank.
+        keys: A layer's key cache, [blocks, block size, KV heads, width + rope_width].
+        width: The size of a value. It is smaller than that of a key only for MLA.
+        scale: The factor on the attention scores.
+
+    Raises:
+        ValueError: The block size is no multiple of 16.
+    """
+
+    def __init__(self, heads: int, keys: Tensor, width: int, scale: float) -> None:
+        _, self.block_size, kv_heads, key_width = keys.shape
+        if self.block_size % 16:
+            raise ValueError(
+                f"block_size_tokens is {self.block_size}, but Triton attention needs a multiple of 16; use 64"
+            )
+        self.heads, self.width, self.scale = heads, width, scale * math.log2(math.e)
+        self.group = heads // kv_heads
+        if kv_heads == 1:  # MLA has up to 128 query heads on its one KV head: several programs share them
+            self.group = max(size for size in range(1, 17) if heads % size == 0)
+        self.decode_tiling, self.prefill_tiling = _tilings(_padded(width) * keys.itemsize)
+        self._sms = torch.cuda.get_device_properties(keys.device).multi_processor_count if keys.is_cuda else 4
+        self._shape = dict(
+            K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
+            GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),
+            BLOCK=self.block_size,
+        )  # fmt: skip
+
+    @functools.cached_property
+    def workers(self) -> int:
+        """The number of equal shares into which the keys of a decode step are split."""
+        return max(1, self._sms * self.decode_tiling.occupancy * self.group // self.heads)
+
+    @property
+    def decode_queries(self) -> int:
+        """The most requests in a decode work item."""
+        return max(1, self.decode_tiling.rows // self.group)
+
+    @property
+    def prefill_queries(self) -> int:
+        """The most tokens in a prefill work item."""
+        return max(1, self.prefill_tiling.rows // self.group)
+
+    def _options(self, tiling: Tiling) -> dict[str, Any]:
+        rows, keys = max(tiling.rows, _padded(self.group)), math.gcd(tiling.keys, self.block_size)
+        return dict(self._shape, ROWS=rows, TILE=keys, num_warps=tiling.warps, num_stages=tiling.stages)
+
+    def decode(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor], rows: int) -> None:
+        """Write the attention of the decoding tokens into `out`, and zeros into the rest of its first `rows` rows.
+
+        `q` is [tokens, heads, key width] and `out` is [tokens, heads, width], both contiguous. `plan` holds the block
+        table and the arrays of `plan_decode`.
+        """
+        most = 2 * rows + self.workers * min(rows, self.decode_queries)
+        parts = torch.empty((most, self.heads, self.width), dtype=torch.float32, device=q.device)
+        lse = torch.empty((most, self.heads), dtype=torch.float32, device=q.device)
+        _decode[(self.heads // self.group, self.workers)](
+            q, keys, values, parts, lse, plan["table"], plan["work"], plan["decode_items"], plan["members"], self.scale,
+            **self._options(self.decode_tiling), **early_launch(),
+        )  # fmt: skip
+        splits = 2 if rows >= 2 * self.workers else 8 if 4 * rows >= self.workers else 32
+        at_once = max(1, 2048 // (splits * _padded(self.width)))
+        _merge[(rows, triton.cdiv(self.heads, at_once))](
+            parts, lse, out, plan["merges"],
+            HEADS=self.heads, D=self.width, D_PAD=_padded(self.width), SPLITS=splits, AT_ONCE=at_once, **early_launch(),
+        )  # fmt: skip
+
+    def prefill(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor]) -> None:
+        """Write the causal attention of the prefilled tokens into `out`. `plan` holds the arrays of `plan_prefill`."""
+        _prefill[(self.heads // self.group, len(q) // self.prefill_queries + 16)](
+            q, keys, values, out, plan["table"], plan["prefill_count"], plan["prefill_items"], self.scale,
+            **self._options(self.prefill_tiling),
+        )  # fmt: skip

@@ -1,0 +1,50 @@
+"""Whatever happens around a request, it gets the tokens, logprobs and experts that it gets alone, and no block leaks."""
+
+from collections import Counter
+
+import pytest
+from engine_scenarios import BLOCK, fill_a_step, gpu_like_engine, live
+
+
+def _lives(rank, world, checkpoint, seeds, options):
+    layout = {name: options[name] for name in ("tp", "pp") if name in options}
+    reference = gpu_like_engine(checkpoint, 16, async_scheduling=False, **layout)
+    engine = gpu_like_engine(checkpoint, 9, **options)
+    for model in (engine.model, reference.model):  # the tiny models' large logits would magnify float32 rounding
+        if model.post_process:
+            model.output_layer.weight.data /= 8
+    seen = sum((live(engine, reference, seed) for seed in seeds), Counter())
+    return seen + Counter(preemption=engine.scheduler.preemptions)
+
+
+CASES = [
+    ("qwen3", dict(max_tokens=BLOCK, kv_cache_management_mode="recompute")),
+    ("qwen3_moe", dict(max_tokens=2 * BLOCK + 1)),
+    ("deepseek_v3", dict(max_tokens=BLOCK - 1, kv_cache_management_mode="offload")),
+    ("qwen3_next", dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6)),
+]
+EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "update", "sleep"}
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 22), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("family", "options"), CASES)
+def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options, seeds):
+    (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options)
+    assert set(seen) >= EVENTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [dict(tp=2, sequence_parallel=True), dict(pp=2)])
+@pytest.mark.parametrize(("family", "options"), CASES[1:])
+def test_two_ranks_stay_in_lockstep(two_ranks, checkpoints, family, options, layout):
+    first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options | layout)
+    assert first == second and first["prefix hit"]
+
+
+def _full_steps(rank, world, checkpoint):
+    engine, reference = gpu_like_engine(checkpoint, 200, max_requests=64), gpu_like_engine(checkpoint, 16)
+    return [fill_a_step(engine, reference, seed, excess) for seed, excess in enumerate((-1, 0, 1))]
+
+
+def test_a_step_may_fill_the_default_token_budget(one_rank, checkpoints):
+    assert one_rank.run(_full_steps, str(checkpoints["qwen3"])) == [[True] * 3]

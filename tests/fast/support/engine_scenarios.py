@@ -1,0 +1,135 @@
+"""Random lives of an engine, checked against each request run alone. The CPU and GPU suites share them."""
+
+import random
+from collections import Counter
+from dataclasses import replace
+
+from megatron_ranks import build_rank, drain
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.types import GenerationRequest, SamplingParams
+
+BLOCK = EngineConfig().block_size_tokens
+
+
+def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
+    """Build a float32 engine with a GPU's block size, asynchronous scheduling, a real context and `blocks` KV blocks."""
+    from megatron_rollout.engine.cache_size import kv_bytes_per_token, state_bytes
+    from megatron_rollout.model.hf_config import read_architecture
+
+    architecture, layout = read_architecture(checkpoint), dict(tp=tp, pp=pp, dtype="float32")
+    options = dict(max_sequence_length=40960, block_size_tokens=BLOCK, async_scheduling=True, max_requests=8) | options
+    size = (blocks + 1) * options["block_size_tokens"] * kv_bytes_per_token(architecture, **layout)
+    if state := state_bytes(architecture, **layout):
+        size = (size + (options["max_requests"] + 1) * state) * 8 / 7
+    options |= dict(buffer_size_gb=size / 2**30, return_routed_experts=architecture.experts is not None)
+    return build_rank(checkpoint, tp=tp, pp=pp, **options).engine
+
+
+def run_alone(engine, request):
+    engine.drop_prefix_cache()
+    engine.add(request)
+    return drain(engine)[request.request_id]
+
+
+def _requests(rng, reference, count):
+    """Return (request, expected output) pairs whose prompts, ends and stops lie on and beside block boundaries."""
+    pairs = []
+    for number in range(count):
+        prompt = ()
+        if pairs and rng.random() < 0.6:  # another sample of a group, or the next turn of a conversation
+            earlier = rng.choice(pairs[-4:])[1]
+            prompt = (earlier.prompt_ids + earlier.output_ids * rng.randrange(2))[: 3 * BLOCK]
+        if not prompt or rng.random() < 0.5:
+            length = rng.randint(1, 3) * BLOCK + rng.choice((-9, -5, -2, -1, 0, 1)) if rng.random() < 0.9 else 1
+            prompt += tuple(rng.choices(range(120), k=max(0, length - len(prompt))))
+        boundary = -len(prompt) % BLOCK + 1  # the length of a response that has just filled a block
+        boundary = boundary if boundary < 20 else rng.randint(1, 20)
+        extra = rng.choice(({}, {}, {"top_p": 0.9}, {"frequency_penalty": 0.5}, {"temperature": 0.0}))
+        sampling = SamplingParams(max_new_tokens=max(1, boundary + rng.choice((-1, 0, 1, 8, 16))), seed=number, **extra)
+        request = GenerationRequest(str(number), prompt, sampling)
+        expected = run_alone(reference, request)
+        if len(expected.output_ids) > boundary and rng.random() < 0.4:
+            request = replace(request, sampling=replace(sampling, stop_token_ids=(expected.output_ids[boundary - 1],)))
+        pairs.append((request, expected))
+    return pairs
+
+
+def _check(request, output, expected, tolerance):
+    whole, count = expected.output_ids, len(output.output_ids)
+    assert output.output_ids == whole[:count], f"tokens of request {request.request_id}"
+    if output.finish_reason != "abort":
+        stops = [i + 1 for i, token in enumerate(whole) if token in request.sampling.stop_token_ids]
+        assert (count, output.finish_reason) == ((stops[0], "stop") if stops else (len(whole), "length"))
+    for found, alone in zip(output.logprobs, expected.logprobs[:count], strict=True):
+        assert abs(found - alone) <= tolerance, (found, alone)
+    if expected.routed_experts and count > len(request.output_ids):
+        per_token = len(expected.routed_experts) // (len(request.prompt_ids) + len(whole) - 1)
+        assert output.routed_experts is not None, "no experts"
+        assert output.routed_experts == expected.routed_experts[: per_token * (len(request.prompt_ids) + count - 1)], (
+            "experts"
+        )
+
+
+def live(engine, reference, seed, count=24, tolerance=1e-5):
+    """Drive `engine` with random arrivals, aborts, pauses and updates. Return how often each thing happened."""
+    rng, seen = random.Random(seed), Counter()
+    pairs = _requests(rng, reference, count)
+    expected = {request.request_id: output for request, output in pairs}
+    arriving, running, streamed = [request for request, _ in pairs], {}, {}
+    engine.drop_prefix_cache()
+    free = engine.context.kv_block_allocator.pool_avail
+
+    def receive(outputs):
+        for output in outputs:
+            request, tokens = running.pop(output.request_id), streamed.pop(output.request_id)
+            _check(request, output, expected[output.request_id], tolerance)
+            assert tokens == output.output_ids[: len(tokens)] and len(tokens) >= len(output.output_ids) - 1
+            seen.update({output.finish_reason: 1, "prefix hit": output.cached_tokens > 0})
+            if output.finish_reason == "abort":
+                kept = {name: getattr(output, name) for name in ("output_ids", "logprobs", "weight_versions")}
+                arriving.append(replace(request, **kept))
+
+    weights = dict(step=70, arrive=14, abort=5, retract=1, update=2, sleep=1)
+    for action in rng.choices(list(weights), list(weights.values()), k=20_000):
+        if not (arriving or engine.has_work):
+            break
+        seen[action] += action != "abort"
+        if action == "step":
+            result = engine.step()
+            for delta in result.deltas:
+                streamed[delta.request_id] += delta.output_ids
+            receive(result.finished)
+        elif action == "arrive":
+            for _ in range(min(len(arriving), rng.randint(1, 3))):
+                request = arriving.pop(0)
+                engine.check(request)
+                engine.add(request, streams=True)
+                running[request.request_id], streamed[request.request_id] = request, request.output_ids
+        elif action == "retract":
+            engine.retract()
+        elif action in ("update", "sleep"):
+            engine.suspend(keep_memory=action == "update")
+            engine.drop_prefix_cache()
+            engine.set_version(engine.version + 1)
+        if action in ("abort", "retract", "sleep") and running:
+            receive(engine.abort([rng.choice(list(running))]))
+        engine.resume()
+    assert not (arriving or running), "the engine has stalled"
+    engine.drop_prefix_cache()
+    assert engine.context.kv_block_allocator.pool_avail == free, "blocks have leaked"
+    return seen
+
+
+def fill_a_step(engine, reference, seed, excess):
+    """Send prompts that together exceed the token budget of a step by `excess`, and check those at its two ends."""
+    rng, total, requests = random.Random(seed), engine.config.max_tokens + excess, []
+    while total:
+        prompt = tuple(rng.choices(range(120), k=min(total, rng.randint(400, 500))))
+        requests.append(GenerationRequest(str(total), prompt, SamplingParams(max_new_tokens=3, seed=total)))
+        engine.add(requests[-1])
+        total -= len(prompt)
+    outputs = drain(engine)
+    for request in (requests[0], requests[-1]):
+        _check(request, outputs[request.request_id], run_alone(reference, request), 1e-5)
+    return len(outputs) == len(requests)

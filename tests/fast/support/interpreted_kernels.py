@@ -1,0 +1,68 @@
+"""Checks of the generation kernels against torch. They run on a GPU, or as a script in Triton's interpreter:
+
+TRITON_INTERPRET=1 python interpreted_kernels.py CHECKPOINT...
+"""
+
+import random
+import sys
+
+import torch
+
+
+def check_engine(checkpoint):
+    """Generate with chunked prefill, a shared prefix, mixed steps and a second turn, with kernels and with torch."""
+    from megatron_ranks import build_rank, drain
+
+    from megatron_rollout.types import GenerationRequest, SamplingParams
+
+    text, results = tuple(random.Random(0).choices(range(120), k=64)), []
+    for backend in ("triton", "torch"):
+        engine = build_rank(checkpoint, attention_backend=backend, max_tokens=30, max_requests=4).engine
+        for i, prompt in enumerate((text[:34], text[:33], text[50:])):
+            engine.add(GenerationRequest(str(i), prompt, SamplingParams(max_new_tokens=3)))
+        outputs = drain(engine)
+        engine.add(GenerationRequest("turn", text[50:] + outputs["2"].output_ids, SamplingParams(max_new_tokens=1)))
+        results.append(outputs | drain(engine))
+    found, expected = results
+    assert (found["1"].cached_tokens, found["turn"].cached_tokens) == (32, 16)
+    for name, output in expected.items():
+        assert found[name].output_ids == output.output_ids
+        torch.testing.assert_close(found[name].logprobs, output.logprobs, atol=1e-4, rtol=0)
+
+
+def check_top_k_top_p(device, vocab):
+    from megatron_rollout.engine.sampling import apply_top_k_top_p
+    from megatron_rollout.kernels.top_k_top_p import truncate
+
+    torch.manual_seed(0)
+    settings = [
+        (1.0, 0, 0.95),
+        (0.6, 50, 1.0),
+        (1.3, 20, 0.8),
+        (1.0, 0, 1.0),
+        (1.0, 0, 0.0),
+        (1.0, 7, 0.5),
+        (1.0, 9, 0.9),
+    ]
+    temperature, top_k, top_p = (torch.tensor(column, device=device) for column in zip(*settings, strict=True))
+    logits = torch.randn(len(settings), vocab, device=device).mul(3).bfloat16()
+    logits[5], logits[6, 3:] = -2.0, -torch.inf  # nothing but ties, and fewer candidates than top-k
+    found, normalizers = truncate(logits, torch.arange(len(settings), device=device), temperature, top_k, top_p)
+    scaled = logits.double() / temperature[:, None]
+    assert torch.equal(found, logits.masked_fill(apply_top_k_top_p(scaled, top_k, top_p).isneginf(), -torch.inf))
+    torch.testing.assert_close(normalizers[:, 0] / temperature + normalizers[:, 1], scaled.logsumexp(-1).float())
+
+
+if __name__ == "__main__":
+    from megatron_rollout import device
+
+    device.setup_process()
+    from true_on_policy import mend_interpreter
+
+    from megatron_rollout.distributed.parallel import init_world
+
+    mend_interpreter()
+    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
+    check_top_k_top_p("cpu", 5000)
+    for path in sys.argv[1:]:
+        check_engine(path)
