@@ -24,8 +24,9 @@ from typing import Any
 
 DEADLINE_S = 1500.0
 PHASES = ("generate", "convert", "freeze", "train", "refit")
-#: prompts a rollout, samples of each, tokens of a response, of prompt and response, of a micro-batch, KV cache (GB)
-_GPU, _CPU = (32, 8, 256, 512, 16384, 16), (4, 4, 16, 64, 1024, 0.25)
+#: Prompts per rollout, samples per prompt; tokens of a prompt, a response, the context and a micro-batch; KV cache in GB.
+_GPU, _CPU = (32, 8, 128, 256, 512, 16384, 16), (4, 4, 8, 16, 64, 1024, 0.25)
+_LONG = (2, 8, 4096, 2048, 40960, 6400, 8)
 
 
 def reward(args: argparse.Namespace, sample: Any) -> float:
@@ -34,13 +35,13 @@ def reward(args: argparse.Namespace, sample: Any) -> float:
     return sum(token % 2 == 0 for token in response) / max(1, len(response))
 
 
-def job_options(model: str, directory: Path, *, gpu: bool) -> list[str]:
+def job_options(model: str, directory: Path, *, gpu: bool, long: bool = False) -> list[str]:
     """Options of a run on a model of shape `model`, whose files go to `directory`."""
     from shapes import write_checkpoint
 
-    prompts, samples, response, context, tokens, cache = _GPU if gpu else _CPU
+    prompts, samples, prompt, response, context, tokens, cache = _LONG if long else _GPU if gpu else _CPU
     rng, data = random.Random(0), directory / "prompts.jsonl"
-    lines = [json.dumps({"input": "".join(rng.choices(ascii_lowercase, k=response // 2))}) for _ in range(64 * prompts)]
+    lines = [json.dumps({"input": "".join(rng.choices(ascii_lowercase, k=prompt))}) for _ in range(64 * prompts)]
     data.write_text("\n".join(lines) + "\n")
     return f"""--hf-checkpoint {write_checkpoint(model, directory)} --prompt-data {data} --custom-rm-path bench_job.reward
         --rollout-batch-size {prompts} --n-samples-per-prompt {samples} --rollout-max-response-len {response}
@@ -73,6 +74,7 @@ def main() -> int:
     parser.add_argument("--model", default="0.5b" if gpu else "tiny-cpu", choices=SHAPES)
     parser.add_argument("--num-rollout", type=int, default=8 if gpu else 4)
     parser.add_argument("--paired", action="store_true")
+    parser.add_argument("--long", action="store_true", help="prompts of 4k and answers of 2k tokens, context 40,960")
     parser.add_argument("--output", type=Path)
     parser.add_argument("trainer", nargs="*", help="options of the trainer, after --")
     args = parser.parse_args()
@@ -85,7 +87,11 @@ def main() -> int:
         elif gpu_count() == 1:
             options += ["--num-gpus-per-actor", "0.5", "--refit-transport", "disk"]
             options += ["--update-weight-disk-dir", str(Path(name) / "weights")]
-        options += ["--num-rollout", str(args.num_rollout), *job_options(args.model, Path(name), gpu=gpu)]
+        options += [
+            "--num-rollout",
+            str(args.num_rollout),
+            *job_options(args.model, Path(name), gpu=gpu, long=args.long),
+        ]
         with TrainerRun(output, [*options, *args.trainer]) as run:
             run.finish(DEADLINE_S)
         rows = [json.loads(line) for line in (output / "metrics.jsonl").read_text().splitlines()]

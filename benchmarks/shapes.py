@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import json
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 _COMMON: dict[str, Any] = dict(
-    max_position_embeddings=32768, rms_norm_eps=1e-6, rope_theta=1_000_000.0, hidden_act="silu", eos_token_id=0
+    max_position_embeddings=32768,
+    rms_norm_eps=1e-6,
+    rope_theta=1_000_000.0,
+    hidden_act="silu",
+    eos_token_id=0,
+    torch_dtype="bfloat16",
 )
 #: Qwen2, Llama-3 and Qwen3 proportions; the tiny ones are for a CPU core.
 SHAPES: dict[str, dict[str, Any]] = {
@@ -55,7 +62,27 @@ SHAPES: dict[str, dict[str, Any]] = {
     "30b-a3b": dict(
         model_type="qwen3_moe", num_hidden_layers=48, hidden_size=2048, intermediate_size=6144, num_attention_heads=32,
         num_key_value_heads=4, head_dim=128, vocab_size=151936, tie_word_embeddings=False, num_experts=128,
-        num_experts_per_tok=8, moe_intermediate_size=768, norm_topk_prob=True,
+        num_experts_per_tok=8, moe_intermediate_size=768, norm_topk_prob=True, architectures=["Qwen3MoeForCausalLM"],
+    ),
+    "qwen3-4b": dict(
+        architectures=["Qwen3ForCausalLM"], model_type="qwen3", num_hidden_layers=36, hidden_size=2560,
+        intermediate_size=9728, num_attention_heads=32, num_key_value_heads=8, head_dim=128, vocab_size=151936,
+        tie_word_embeddings=True, max_position_embeddings=40960,
+    ),
+    "moonlight": dict(
+        architectures=["DeepseekV3ForCausalLM"], model_type="deepseek_v3", num_hidden_layers=27, hidden_size=2048,
+        intermediate_size=11264, num_attention_heads=16, num_key_value_heads=16, vocab_size=163840, q_lora_rank=None,
+        kv_lora_rank=512, qk_nope_head_dim=128, qk_rope_head_dim=64, v_head_dim=128, n_routed_experts=64,
+        num_experts_per_tok=6, moe_intermediate_size=1408, n_shared_experts=2, first_k_dense_replace=1, n_group=1,
+        topk_group=1, norm_topk_prob=True, routed_scaling_factor=2.446, scoring_func="sigmoid", topk_method="noaux_tc",
+        moe_layer_freq=1, tie_word_embeddings=False, max_position_embeddings=8192,
+    ),
+    "qwen3.5-4b": dict(
+        architectures=["Qwen3_5ForCausalLM"], model_type="qwen3_5_text", num_hidden_layers=32, hidden_size=2560,
+        intermediate_size=9216, num_attention_heads=16, num_key_value_heads=4, head_dim=256, partial_rotary_factor=0.25,
+        vocab_size=248320, tie_word_embeddings=True, linear_num_key_heads=16, linear_num_value_heads=32,
+        linear_key_head_dim=128, linear_value_head_dim=128, linear_conv_kernel_dim=4, full_attention_interval=4,
+        max_position_embeddings=262144,
     ),
 }  # fmt: skip
 
@@ -96,15 +123,25 @@ def write_checkpoint(name: str, directory: Path) -> Path:
 
     path = write_config(name, directory, tokenizer=True)
     device = "cuda" if torch.cuda.is_available() else "cpu"
-    weights: dict[str, torch.Tensor] = {}
-    for key, shape in hf_shapes(read_architecture(path)).items():
-        drawn = torch.empty(shape, dtype=torch.bfloat16, device=device)
-        if drawn.ndim > 1:
-            drawn.normal_(0.0, 0.02, generator=torch.Generator(device).manual_seed(len(weights)))
-        else:
-            drawn.fill_(0.0 if key.endswith("bias") else 1.0)
-        weights[key] = drawn.cpu()
-    save_file(weights, path / "model.safetensors", metadata={"format": "pt"})
+    shapes = list(hf_shapes(read_architecture(path)).items())
+    files = 1 + sum(torch.Size(shape).numel() for _, shape in shapes) // 2**29  # about 1 GB each
+
+    def write(number: int) -> dict[str, str]:
+        weights, file = {}, f"model-{number:05}.safetensors" if files > 1 else "model.safetensors"
+        for index in range(number * len(shapes) // files, (number + 1) * len(shapes) // files):
+            key, shape = shapes[index]
+            drawn = torch.empty(shape, dtype=torch.bfloat16, device=device)
+            if drawn.ndim > 1:
+                drawn.normal_(0.0, 0.02, generator=torch.Generator(device).manual_seed(index))
+            else:
+                drawn.fill_(0.0 if key.endswith("bias") else 1.0)
+            weights[key] = drawn.cpu()
+        save_file(weights, path / file, metadata={"format": "pt"})
+        return dict.fromkeys(weights, file)
+
+    with ThreadPoolExecutor(6) as pool:
+        places = {key: file for part in pool.map(write, range(files)) for key, file in part.items()}
+    (path / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": places}))
     return path
 
 
@@ -119,3 +156,7 @@ def _write_tokenizer(vocab_size: int, path: Path) -> None:
     words.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     words.decoder = decoders.ByteLevel()
     transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="<eos>").save_pretrained(str(path))
+
+
+if __name__ == "__main__":
+    write_checkpoint(sys.argv[1], Path(sys.argv[2]))

@@ -63,11 +63,8 @@ def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
         return rank
 
     yield make
-    from megatron.core.transformer.cuda_graphs import delete_cuda_graphs
-
-    delete_cuda_graphs()
     for rank in made:
-        rank.engine.controller = rank.engine.engine = None  # cycles through the module tree would keep the cache
+        rank.engine.runner = None  # reference cycles through the model would keep the cache and the graphs
     made.clear()
     gc.collect()
     torch.cuda.empty_cache()

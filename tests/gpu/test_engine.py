@@ -18,11 +18,8 @@ Make = Callable[..., Any]
 TIE = 0.1
 
 
-def captures() -> int:
-    """CUDA graphs that exist now."""
-    from megatron.core.transformer.cuda_graphs import _CudagraphGlobalRecord
-
-    return len(_CudagraphGlobalRecord.cudagraph_inference_record)
+def captures(rank: Any) -> list[torch.cuda.CUDAGraph]:
+    return list(rank.engine.runner.graphs.values())
 
 
 def free_memory() -> int:
@@ -79,7 +76,7 @@ def test_logprobs_differ_from_training_by_less_than_rounding(make_rank: Make) ->
 
 
 def test_the_same_batch_twice_gives_the_same_bits(make_rank: Make) -> None:
-    rank = make_rank("0.5b")
+    rank = make_rank("0.5b", deterministic=True)
     texts = prompts(40, rank.architecture.vocab_size)
     sampling = lambda i: SamplingParams(max_new_tokens=16, ignore_eos=True, seed=100 + i)  # noqa: E731
     first, again = (generate(rank, texts, sampling, prefix=prefix) for prefix in ("a", "b"))
@@ -88,9 +85,9 @@ def test_the_same_batch_twice_gives_the_same_bits(make_rank: Make) -> None:
 
 
 def test_graphs_are_captured_once_and_see_new_weights(make_rank: Make) -> None:
-    rank = make_rank("0.5b")
-    before = captures()
-    assert before > 0
+    rank = make_rank("0.5b", deterministic=True)
+    before = captures(rank)
+    assert len(before) > 0
     texts = prompts(8, rank.architecture.vocab_size)
     first = generate(rank, texts, greedy(16), "a")
     rank.engine.suspend()
@@ -101,14 +98,14 @@ def test_graphs_are_captured_once_and_see_new_weights(make_rank: Make) -> None:
     assert [o.output_ids for o in changed] != [o.output_ids for o in first]
     assert all(o.weight_versions == ((0, 1),) for o in changed)
     check_greedy(rank, changed)
-    assert captures() == before
+    assert captures(rank) == before
 
 
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
 def test_a_suspend_gives_back_what_its_mode_promises(make_rank: Make, mode: str) -> None:
     """With requests in flight, which go on afterwards; graphs stay valid, as the cache keeps its address."""
     rank = make_rank("0.5b", kv_cache_management_mode=mode, buffer_size_gb=4.0)
-    graphs, texts = captures(), prompts(16, rank.architecture.vocab_size)
+    graphs, texts = captures(rank), prompts(16, rank.architecture.vocab_size)
     add_all(rank.engine, texts, greedy(40), "cut")
     for _ in range(12):
         rank.engine.step()
@@ -122,7 +119,7 @@ def test_a_suspend_gives_back_what_its_mode_promises(make_rank: Make, mode: str)
     assert sorted(outputs) == sorted(f"cut{i}" for i in range(16))
     assert all(len(o.output_ids) == len(o.logprobs) == 40 for o in outputs.values())
     check_greedy(rank, list(outputs.values()))
-    assert captures() == graphs
+    assert captures(rank) == graphs
 
 
 def test_ten_cycles_leave_memory_flat(make_rank: Make) -> None:
@@ -139,14 +136,14 @@ def test_ten_cycles_leave_memory_flat(make_rank: Make) -> None:
 
 def test_abort_gives_the_blocks_back(make_rank: Make) -> None:
     rank = make_rank("0.5b")
-    free = int(rank.engine.context.kv_block_allocator.pool_avail)
+    free = int(rank.engine.context.kv_block_allocator.get_allocatable_count())
     add_all(rank.engine, prompts(16, rank.architecture.vocab_size), greedy(200))
     for _ in range(10):
         rank.engine.step()
     aborted = rank.engine.abort()
     assert len(aborted) == 16 and all(o.output_ids and len(o.output_ids) == len(o.logprobs) for o in aborted)
     finish(rank.engine)
-    assert int(rank.engine.context.kv_block_allocator.pool_avail) == free
+    assert int(rank.engine.context.kv_block_allocator.get_allocatable_count()) == free
 
 
 def test_top_k_and_alternatives_beside_plain_requests(make_rank: Make) -> None:

@@ -110,6 +110,7 @@ class Architecture:
     eos_token_ids: tuple[int, ...] = ()
     pad_token_id: int | None = None
     kv_copies: int = 1
+    rotary_scale: float = 1.0
 
     def over(self, tp: int) -> Architecture:
         """As a cell that only generates has it over `tp` ranks: those beyond the key-value heads have copies of them."""

@@ -1,0 +1,165 @@
+"""Throughput on RL workloads over HTTP: our server and SGLang, one after the other, with the same weights and requests.
+
+    python benchmarks/bench_rollouts.py --model qwen3-4b --sglang "SGLANG_ENV/bin/python -m sglang.launch_server"
+    python benchmarks/bench_rollouts.py --quick      # our server alone with a tiny model, on a CPU
+
+Both servers get the same --mem-fraction-static and otherwise their defaults, and both are warmed up. The weights are
+random. The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
+is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
+logprobs and those of a Megatron training forward in the same dtype.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+from rollout_workloads import WARMUPS, WORKLOADS, Answer, measure
+
+_START_S, _WORKLOAD_S = 600.0, 300.0
+#: These are compared with our own `short`, so SGLang does not run them.
+_CLIFFS = ("top_p", "stop")
+#: Answers per workload that are scored by the training forward.
+_SCORED = 4
+
+
+@dataclass(frozen=True)
+class Plan:
+    workloads: tuple[str, ...]
+    memory: float = 0.4
+    routing: bool = False
+
+
+PLANS = {
+    "qwen3-4b": Plan(("short", *_CLIFFS, "tail3", "document", "agent", "math", "overflow")),
+    "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
+    "moonlight": Plan(("short", "medium")),
+    "qwen3.5-4b": Plan(("short", "document"), memory=0.6),
+    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent")),
+}
+
+
+async def _wait_until_healthy(http: aiohttp.ClientSession, server: subprocess.Popen[bytes]) -> None:
+    async with asyncio.timeout(_START_S):
+        while server.poll() is None:
+            with contextlib.suppress(aiohttp.ClientError):
+                async with http.get("/health") as response:
+                    if response.status == 200:
+                        return
+            await asyncio.sleep(0.5)
+    raise RuntimeError(f"the server exited with status {server.returncode} while it started")
+
+
+async def run_server(
+    label: str, command: str, model: Path, plan: Plan, scale: float
+) -> tuple[dict[str, Any], list[Answer]]:
+    """Start a server, run the plan's workloads, and kill it. Return the figures and some of the answers."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
+    flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
+    vocab = json.loads((model / "config.json").read_text())["vocab_size"]
+    options: dict[str, Any] = dict(vocab=vocab, scale=scale, routing=plan.routing, limit_s=_WORKLOAD_S)
+    start, kept = time.monotonic(), []
+    server = subprocess.Popen([*shlex.split(command), *flags], stdout=sys.stderr, start_new_session=True)
+    try:
+        connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", connector=connector) as http:
+            await _wait_until_healthy(http, server)
+            figures: dict[str, Any] = {"start_s": round(time.monotonic() - start), "warmup_s": []}
+            for work in WARMUPS:
+                figures["warmup_s"].append((await measure(http, work, seed=str(work), **options))[0]["seconds"])
+            print(label, figures, flush=True)
+            for name in plan.workloads:
+                if label == "ours" or name not in _CLIFFS:
+                    figures[name], answers = await measure(http, WORKLOADS[name], seed=f"{name}0", **options)
+                    kept += answers[:_SCORED] * (name not in _CLIFFS)
+                    print(label, name, figures[name], flush=True)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(server.pid, signal.SIGKILL)
+        server.wait(60)
+    return figures, kept
+
+
+def logprob_differences(model: Path, answers: dict[str, list[Answer]]) -> dict[str, float]:
+    """Return each server's mean absolute logprob difference from the model's plain forward, which training runs."""
+    import torch
+
+    from megatron_rollout import device
+
+    device.setup_process()
+    from megatron_rollout.config import EngineConfig
+    from megatron_rollout.distributed.parallel import init_megatron, init_world
+    from megatron_rollout.model.weights import load_hf
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+    from megatron_rollout.types import RolloutSpec
+
+    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
+    init_megatron()
+    config = EngineConfig.for_device(device.device().type, max_requests=1)
+    rank = RolloutRank(RolloutSpec(str(model), config, load_weights=False))  # builds no engine
+    load_hf(rank.model, rank.weight_map, str(model))
+
+    @torch.no_grad()
+    def difference(prompt: list[int], answer: list[int], logprobs: list[float]) -> torch.Tensor:
+        ids = torch.tensor([prompt + answer], device=device.device())
+        logits = rank.model(ids, None, None)[0, len(prompt) - 1 : -1].float()
+        return (
+            logits.log_softmax(-1).gather(1, ids[0, len(prompt) :, None])[:, 0].cpu() - torch.tensor(logprobs)
+        ).abs()
+
+    return {label: torch.cat([difference(*one) for one in some]).mean().item() for label, some in answers.items()}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", choices=PLANS, default="qwen3-4b")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="default: those of the model")
+    parser.add_argument("--ours", default=f"{sys.executable} -m megatron_rollout.serve", help="our server's command")
+    parser.add_argument("--sglang", help="the command of the server to compare with")
+    parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
+    parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
+    parser.add_argument("--output", type=Path, default=Path(__file__).parent / "results" / "rollouts-h200.json")
+    parser.add_argument("--quick", action="store_true")
+    args = parser.parse_args()
+    name, scale = ("tiny-cpu", 0.02) if args.quick else (args.model, 1.0)
+    plan = Plan(tuple(args.workloads or PLANS[name].workloads), PLANS[name].memory, PLANS[name].routing)
+    runs, answers = {}, {}
+    with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
+        model = (args.weights_dir or Path(temporary)) / name
+        if not (model / "model.safetensors.index.json").exists():  # in another process, which gives the GPU back
+            subprocess.run([sys.executable, Path(__file__).with_name("shapes.py"), name, model.parent], check=True)
+        for label, command in (("sglang", args.sglang), ("ours", args.ours)):
+            if command:
+                runs[label], answers[label] = asyncio.run(run_server(label, command, model, plan, scale))
+        differences = {} if args.skip_logprobs else logprob_differences(model, answers)
+    from result_file import machine
+
+    shared = [workload for workload in plan.workloads if workload in runs.get("sglang", ())]
+    ratio = {w: round(runs["ours"][w]["tokens_per_s"] / runs["sglang"][w]["tokens_per_s"], 3) for w in shared}
+    result = {"ratio": ratio, "logprob_diff": differences, "runs": runs, "machine": machine()}
+    if args.sglang and not args.quick:
+        kept = json.loads(args.output.read_text()) if args.output.exists() else {}
+        merged = {key: kept.get(key, {}) | {name: value} for key, value in result.items()}
+        args.output.write_text(json.dumps(merged, indent=1) + "\n")
+    print(json.dumps(result))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,56 @@
+"""The generation kernels and CUDA graphs under random arrivals, aborts, preemptions and pauses, and at real lengths."""
+
+import pytest
+import torch
+from engine_scenarios import gpu_like_engine, live
+from engine_support import add_all, finish, full_precision_logits, plain_logits, prompts
+from interpreted_kernels import check_top_k_top_p
+from tiny_models import make_model
+
+from megatron_rollout.types import SamplingParams
+
+
+@pytest.mark.parametrize("family", ["qwen3", "glm4_moe_lite", "qwen3_5_text"])
+def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
+    checkpoint = str(make_model(family, tmp_path))
+    reference = gpu_like_engine(checkpoint, 16, attention_backend="torch", async_scheduling=False)
+    engine = gpu_like_engine(checkpoint, 9, max_tokens=100, kv_cache_management_mode="offload")
+    seen = live(engine, reference, seed=0, tolerance=2e-4)
+    assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
+
+
+@pytest.mark.parametrize("model", ["0.5b", "mixture", "latent", "delta"])
+def test_long_shared_prompts_are_as_accurate_as_the_plain_forward(make_rank, model):
+    """The steps include prefills above the largest graph, cascade attention, a preemption and a refit."""
+    rank = make_rank(model, max_sequence_length=8192, max_tokens=4096)
+    rank.do_randomize_weights(1, seed=3)
+    texts = [text for text in prompts(3, 8000, shortest=2500, longest=5000) for _ in range(3)]
+    add_all(rank.engine, texts, lambda i: SamplingParams(max_new_tokens=70, ignore_eos=True, seed=i, top_p=0.9))
+    for _ in range(30):
+        rank.engine.step()
+    rank.engine.retract()
+    outputs = list(finish(rank.engine).values())
+    assert sum(output.cached_tokens > 2000 for output in outputs) == 6
+    ours, rounding = [], []
+    for output, exact in zip(outputs, full_precision_logits(rank, outputs), strict=True):
+        ids = torch.tensor(output.output_ids, device="cuda")[:, None]
+        exact, plain = (logits.log_softmax(-1).gather(1, ids)[:, 0] for logits in (exact, plain_logits(rank, output)))
+        ours.append(exact - torch.tensor(output.logprobs, device="cuda"))
+        rounding.append(exact - plain)
+    assert torch.cat(ours).abs().mean() <= 1.25 * torch.cat(rounding).abs().mean()
+
+
+def test_top_k_and_top_p_without_a_sort():
+    check_top_k_top_p("cuda", 151_936)
+
+
+def test_the_nucleus_holds_the_token_and_renormalizes_its_logprob(make_rank):
+    rank = make_rank("mixture")
+    sampling = SamplingParams(max_new_tokens=6, ignore_eos=True, top_k=5, top_logprobs=5, return_nucleus=True)
+    add_all(rank.engine, prompts(4, 8000), lambda i: sampling)
+    for o in finish(rank.engine).values():
+        for token, logprob, ids, within, top in zip(
+            o.output_ids, o.logprobs, o.nucleus, o.nucleus_logprobs, o.top_logprobs, strict=True
+        ):
+            assert len(ids) == 20 and token in memoryview(ids).cast("i")
+            assert within == pytest.approx(logprob - torch.tensor([p for _, p in top]).logsumexp(0).item(), abs=1e-4)
