@@ -119,14 +119,16 @@ class FlashForward(FusedForward):
     """FlashAttention 4 for the prefills that are too large for a CUDA graph. On Hopper it has no split-KV for decoding."""
 
     name = "flash+decode"
+    #: For more prompts in a step, FlashAttention would compile another kernel while requests wait.
+    _MOST_PROMPTS = 256
 
     def _capacities(self, tokens: int) -> dict[str, int]:
         return super()._capacities(tokens) | {"prefill_bounds": self.config.max_requests + 1}
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = super()._arrays(batch, size)
-        if batch.has_prefill:  # the decoding requests become sequences without a query
-            arrays["prefill_bounds"] = (arrays["bounds"] - batch.decoding).clip(min=0)
+        if batch.has_prefill:
+            arrays["prefill_bounds"] = arrays["bounds"][batch.decoding :] - batch.decoding
             arrays["table"] = batch.table.clip(min=0)
         return arrays
 
@@ -134,17 +136,17 @@ class FlashForward(FusedForward):
         from flash_attn.cute import flash_attn_varlen_func
 
         batch, n, rows = self.batch, self.batch.decoding, len(self.batch.slots)
-        if not batch.has_prefill or len(q) <= MAX_PREFILL_GRAPH:
+        if not batch.has_prefill or len(q) <= MAX_PREFILL_GRAPH or rows - n > self._MOST_PROMPTS:
             return super()._attend(q, keys, values)
         assert self.attention is not None
         out, _ = flash_attn_varlen_func(
             q[n:],
             keys,
             values,
-            cu_seqlens_q=self.inputs["prefill_bounds"][: rows + 1],
-            seqused_k=self.inputs["lengths"][:rows],
+            cu_seqlens_q=self.inputs["prefill_bounds"][: rows - n + 1],
+            seqused_k=self.inputs["lengths"][n:rows],
             max_seqlen_q=len(q),
-            page_table=self.inputs["table"][: batch.table.size].view(batch.table.shape),
+            page_table=self.inputs["table"][: batch.table.size].view(batch.table.shape)[n:],
             softmax_scale=self.scale,
             causal=True,
         )

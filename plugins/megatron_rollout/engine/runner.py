@@ -162,6 +162,8 @@ class ModelRunner:
                 self._sizes[True] = sizes(min(MAX_PREFILL_GRAPH, self._max_tokens), prefill=True)
         dummy = functools.partial(Batch.dummy, self._spare_block, config.block_size_tokens, config.max_requests)
         logits = self._logits(self._decoder(dummy(prefill=True), self._max_tokens), dummy(prefill=True))
+        for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):  # MoE kernels differ
+            self._decoder(dummy(prefill=True), self._padded_size(2**power, prefill=True))
         for top_p in (1.0, 0.5):
             self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
             self.sampler.sample(logits, [config.max_requests])
