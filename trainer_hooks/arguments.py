@@ -95,7 +95,9 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Advanced: Megatron rollouts")
     fate = "What to do with the KV cache during weight updates and training"
     add("--rollout-kv-mode", ("persist", "offload", "recompute"), fate, "recompute", needs=ours)
-    add("--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours)
+    add(
+        "--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours
+    )
     kernels = ("auto", "flash", "triton", "torch")
     add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
 

@@ -1,0 +1,75 @@
+"""The cache's size per token, its default batch size, its graph sizes, and the server flags that set them."""
+
+from dataclasses import replace
+
+import pytest
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.cache_size import default_max_requests, kv_bytes_per_token
+from megatron_rollout.model.architecture import Latent
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import make_spec, parse
+
+
+@pytest.fixture
+def qwen3_4b(checkpoints):
+    return replace(read_architecture(checkpoints["qwen3"]), num_layers=36, num_heads=32, num_kv_heads=8, head_dim=128)
+
+
+def test_mla_caches_only_the_latent(qwen3_4b):
+    deepseek_v3 = replace(
+        qwen3_4b, num_layers=61, num_heads=128, num_kv_heads=128, latent=Latent(1536, 512, 128, 64, 128)
+    )
+    assert kv_bytes_per_token(deepseek_v3) == kv_bytes_per_token(deepseek_v3, tp=8) == 70_272
+
+
+def test_tp_divides_the_cache_down_to_one_kv_head(qwen3_4b):
+    assert [kv_bytes_per_token(qwen3_4b, tp=tp) for tp in (1, 8, 16)] == [147_456, 18_432, 18_432]
+
+
+def test_the_default_batch_size_follows_the_memory(qwen3_4b):
+    assert [default_max_requests(qwen3_4b, EngineConfig(buffer_size_gb=gb)) for gb in (4.5, 36, 100)] == [64, 512, 1024]
+
+
+def _allocated(rank, world, checkpoint):
+    from megatron_ranks import build_rank
+
+    engine = build_rank(checkpoint, buffer_size_gb=0.01, kv_cache_management_mode="recompute").engine
+    tensors = [
+        tensor for pair in (engine.runner.cache.attention | engine.runner.cache.recurrent).values() for tensor in pair
+    ]
+    awake = tensors[0].untyped_storage().nbytes()
+    engine.suspend()
+    return awake / 2**30, sum(tensor.untyped_storage().nbytes() for tensor in tensors)
+
+
+@pytest.mark.parametrize("family", ["qwen3", "deepseek_v3", "qwen3_5_text"])
+def test_the_cache_takes_its_memory_and_gives_all_of_it_back(one_rank, checkpoints, family):
+    assert one_rank.run(_allocated, str(checkpoints[family])) == [(pytest.approx(0.01, rel=0.002), 0)]
+
+
+@pytest.mark.parametrize(
+    ("flags", "prefix_caching", "max_tokens"),
+    [
+        ("", True, 8192),
+        ("--disable-radix-cache --chunked-prefill-size 100", False, 100),
+        ("--deterministic --chunked-prefill-size -1", False, 512),
+        ("--rollout-prefix-cache --chunked-prefill-size 8 --max-running-requests 16", True, 16),
+    ],
+)
+def test_sglangs_flags_reach_the_engine(checkpoints, flags, prefix_caching, max_tokens):
+    engine = make_spec(parse(["--model-path", str(checkpoints["qwen3"]), *flags.split()])).engine
+    assert (engine.prefix_caching, engine.max_tokens) == (prefix_caching, max_tokens)
+
+
+def _sizes(rank, world):
+    from megatron_rollout.engine.cuda_graphs import graph_sizes
+
+    return graph_sizes(690, prefill=False), graph_sizes(64, prefill=False, multiple=8, most=4)
+
+
+def test_graph_sizes_pad_little_and_include_the_largest_batch(one_rank):
+    [(sizes, few)] = one_rank.run(_sizes)
+    assert sizes[:4] == [1, 2, 4, 8] and sizes[-1] == 690
+    assert all(larger - smaller <= max(8, smaller / 8) for smaller, larger in zip(sizes, sizes[1:], strict=False))
+    assert few == [16, 32, 48, 64]
