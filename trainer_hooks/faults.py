@@ -1,7 +1,7 @@
-"""Faults injected on purpose, each a line `MOMENT:HOW:SIDE:CELL@ROLLOUT`, and whether the run noticed them.
+"""Fault injection. A fault is written `MOMENT:HOW:SIDE:CELL@ROLLOUT`, where MOMENT names an injection point.
 
-A fault of a worker's moment is armed in the cell's processes when its rollout begins and breaks them when they come to
-that moment; one of the driver's moments breaks them while the driver stands there.
+A fault at a worker's point is armed when its rollout begins and fires when the worker reaches that point. A fault at
+one of the driver's points fires when the driver reaches it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from megatron_rollout.fault_injection import HOWS
 from trainer_hooks.cells.fleet import Cell
 from trainer_hooks.log import Event, EventLog
 
-#: What a trainer cell does to its gradient. An exception there is the vote 'discard': nobody dies of it.
+#: Points before the vote. An exception there discards the step without killing the cell.
 _VOTED = ("forward", "backward", "before_reduce", "in_reduce", "after_reduce", "before_vote")
 #: The moments of an optimizer step, in their order.
 STEP_MOMENTS = (*_VOTED, "before_step", "after_step")
@@ -27,7 +27,7 @@ TRAINER_MOMENTS = (*STEP_MOMENTS, "refit", "checkpoint", *_HEALS)
 ROLLOUT_MOMENTS = ("generate", "refit", "refit_stamp", "refit_colocated")
 #: Moments at which the driver breaks a cell of either side.
 DRIVER_MOMENTS = ("idle", "convert", "split")
-#: An exception there fails one refit, heal or checkpoint: nobody dies of it.
+#: An exception at these points fails one refit, heal or checkpoint without killing the cell.
 _REPORTED = (*ROLLOUT_MOMENTS[1:], *_HEALS, "checkpoint")
 #: Seconds that arming a process may take.
 _ARMED_S = 10.0
@@ -36,8 +36,9 @@ _LINE = re.compile(r"(\w+):(\w+):(trainer|critic|rollout):(\d+)@(-?\d+)")
 
 @dataclass(frozen=True, order=True)
 class Fault:
-    """side: "trainer" (the policy's cells), "critic" or "rollout". rollout: the one in which it happens. The faults of a
-    heal name the cell that is healed: heal_destination breaks its replacement, heal_source whoever gives it the state.
+    """One planned fault. `side` is "trainer" (the actor), "critic" or "rollout".
+
+    A fault in a heal names the cell being healed: heal_destination hits its replacement, and heal_source the sender.
     """
 
     moment: str
@@ -62,7 +63,7 @@ class Fault:
 
 
 def parse_fault(text: str) -> Fault:
-    """Raises ValueError saying what a fault looks like and what is wrong with this one."""
+    """Parse `MOMENT:HOW:SIDE:CELL@ROLLOUT`. Raises ValueError listing what is wrong."""
     match = _LINE.fullmatch(text)
     if match is None:
         raise ValueError(f"{text!r} is no fault: MOMENT:HOW:SIDE:CELL@ROLLOUT, as before_vote:SIGKILL:trainer:0@1")
@@ -82,11 +83,14 @@ def parse_fault(text: str) -> Fault:
 
 
 class FaultPlan:
-    """actors(side, cell): the processes of a cell that is there, [] if none. log: gets fault_injected and, when the
-    run's own events show that it noticed, fault_observed. rollout: the present one."""
+    """Injects faults, and logs `fault_observed` when the run's events show that one was detected.
+
+    `actors(side, cell)` returns the actors of a live cell, or [].
+    """
 
     def __init__(self, faults: Sequence[Fault], actors: Callable[[str, int], Sequence[Any]], log: EventLog) -> None:
-        self.faults = list(faults)
+        done = {event["fault"] for event in log.recovered if event.kind == "fault_injected"} if faults else set()
+        self.faults = [fault for fault in faults if str(fault) not in done]  # A resumed run does not repeat them.
         self.rollout = 0
         self._actors = actors
         self._log = log
@@ -105,19 +109,19 @@ class FaultPlan:
                 self.inject(fault)
 
     def point(self, moment: str) -> None:
-        """The driver is at `moment`."""
+        """Fire the faults that are due at the driver's injection point `moment`."""
         for fault in self._due():
             if fault.moment == moment:
                 self.inject(fault, "now")
 
     def healing(self, side: str, cell: Cell, source: Cell) -> None:
-        """`source` is about to give its state to `cell`, a replacement."""
+        """Arm the faults of the heal from `source` to `cell`."""
         for fault in self._due():
             if (fault.side, fault.cell) == (side, cell.index) and fault.moment in _HEALS:
                 self.inject(fault, cell=source.index if fault.moment == "heal_source" else cell.index)
 
     def _due(self) -> list[Fault]:
-        """What is to happen in this rollout and has not been injected. A heal may begin later than its rollout."""
+        """Return this rollout's pending faults, including earlier faults in heals that have not started yet."""
         return [
             fault
             for fault in self.faults
@@ -126,9 +130,7 @@ class FaultPlan:
         ]
 
     def inject(self, fault: Fault, moment: str | None = None, *, cell: int | None = None) -> None:
-        """Break a cell (the fault's, if no other is named) now or, armed, at the fault's own moment.
-
-        A cell that is down already cannot be broken: nothing is written, and who expects the fault misses it."""
+        """Arm a fault, optionally at another point or in another cell. Nothing happens if that cell is down."""
         where = fault.where | ({} if cell is None else {"cell": cell})
         actors = self._actors(fault.side, where["cell"])
         if not actors:
@@ -136,14 +138,14 @@ class FaultPlan:
         self._injected[str(fault)] = self._log.append(
             "fault_injected", fault=str(fault), **where, how=fault.how, kills=fault.kills, moment=fault.moment
         )
-        # one rank is enough: the cell is one failure unit; a rollout cell's moments are its leader's
+        # One rank fails the whole cell. A rollout cell's injection points are on its leader.
         target = actors[0] if fault.side == "rollout" else actors[-1]
         armed = target.arm_fault.remote(moment or fault.moment, fault.how)
         if moment is None:
             _wait_for(armed)
 
     def _observe(self, event: Event) -> None:
-        """An event of the run: does it show that a fault was noticed?"""
+        """Check whether an event shows that an injected fault was detected."""
         for name in self.unnoticed:
             if _shows(event, self._injected[name]):
                 self._observed.add(name)
@@ -165,11 +167,11 @@ def _shows(event: Event, injected: Event) -> bool:
 
 
 def sketch(tensors: Iterable[Any], size: int = 64) -> list[float]:
-    """A vector of any length as a few numbers that keep distances: to compare gradients of two runs from their logs.
+    """Compress tensors into a count sketch (Charikar, Chen and Farach-Colton 2002), to compare gradients across
+    runs.
 
-    They are sums of the elements of `tensors`, each with a sign, both drawn by position (a count sketch). The norm of a
-    difference of sketches is that of the vectors' difference to about 1 / sqrt(size), if every layout cuts the vectors alike
-    (Charikar, Chen, Farach-Colton 2002).
+    The distance between two sketches estimates that of the vectors with a relative error of about 1 / sqrt(size),
+    provided that both were sharded identically.
     """
     import torch
 

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.patches import patch
 from trainer_hooks.hosts.args import common_problems, group_problems
 from trainer_hooks.hosts.launch import Host, derive_actor, launch
 
@@ -22,14 +23,14 @@ TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
 
 
 def keeps_engines() -> bool:
-    """Whether slime is 0.4.0 or later: its engines have an owner of their own, and outlive a run that fails."""
+    """Return whether this is slime 0.4.0 or later, in which a separate actor owns the engines."""
     return importlib.util.find_spec("slime.ray.serving") is not None
 
 
 def use_servers(args: Any) -> None:
-    """The actor that owns slime's engines takes `slime_engine.MegatronEngine` for slime's own class."""
-    args.sglang_ep_size = 1  # else a colocated trainer sends each rank only the experts that it would have in SGLang
-    if args.deterministic:  # only then do slime's requests have seeds
+    """Make slime start `MegatronEngine` instead of its SGLang engine."""
+    args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
+    if args.deterministic:  # This makes slime send a seed with each request.
         args.sglang_enable_deterministic_inference = True
     if keeps_engines() and not args.rollout_external:
         derive_actor("slime.ray.serving", "ServingCluster", _prepared)
@@ -38,6 +39,11 @@ def use_servers(args: Any) -> None:
 
 
 def _prepared(owner: Any) -> Any:
+    if not keeps_engines() and importlib.util.find_spec("slime.backends.sglang_utils.server_control"):
+        from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
+
+        owner = with_engine_watch(owner)
+
     class Prepared(owner):
         def __init__(self, *given: Any, **named: Any) -> None:
             from slime.backends.sglang_utils import sglang_engine
@@ -45,7 +51,9 @@ def _prepared(owner: Any) -> Any:
 
             from trainer_hooks.hosts.slime_engine import MegatronEngine, check_engines
 
-            sglang_engine.SGLangEngine = rollout.SGLangEngine = MegatronEngine
+            patch(sglang_engine, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
+            if not keeps_engines() or hasattr(rollout, "SGLangEngine"):
+                patch(rollout, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
             check_engines(engine for server in self.servers.values() for engine in server.engines)
 
@@ -53,7 +61,7 @@ def _prepared(owner: Any) -> Any:
 
 
 def problems(args: Any) -> list[str]:
-    """What of these options Megatron cells do not do, a line each."""
+    """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
     if args.update_weight_mode != "full":
         found.append(f"--update-weight-mode {args.update_weight_mode}: cells take whole weights, use full")
@@ -73,7 +81,7 @@ def problems(args: Any) -> list[str]:
 
 
 def _group_problems(args: Any) -> Iterable[str]:
-    """Why cells cannot be the servers that --sglang-config asks for, a line each."""
+    """Yield one message for each unsupported setting in --sglang-config."""
     from slime.backends.sglang_utils.sglang_config import SglangConfig
 
     for model in SglangConfig.from_yaml(args.sglang_config).models:
@@ -86,10 +94,8 @@ def _group_problems(args: Any) -> Iterable[str]:
 
 
 def submit(options: str) -> None:
-    """slime's starters submit this launcher."""
+    """Make slime's Python launch scripts submit this launcher with the additional `options`."""
     from slime.utils.external_utils import command_utils
-
-    run = command_utils.exec_command
 
     def exec_command(command: str, *given: Any, **named: Any) -> Any:
         if "ray job submit" in command:
@@ -99,11 +105,11 @@ def submit(options: str) -> None:
             command = f"{job}{python}-m trainer_hooks.slime {script} {options}"
         return run(command, *given, **named)
 
-    command_utils.exec_command = exec_command
+    run = patch(command_utils, "exec_command", exec_command, reason="Launch scripts submit our launcher.")
 
 
 def _parsers() -> Iterable[argparse.ArgumentParser]:
-    """slime reads SGLang's options with a parser of their own."""
+    """Return the separate parser with which slime reads SGLang's options."""
     from slime.backends.sglang_utils.arguments import add_sglang_arguments
 
     parser = argparse.ArgumentParser(add_help=False)

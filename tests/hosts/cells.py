@@ -117,6 +117,7 @@ def cells_of(
     rollouts: int = ROLLOUTS,
     wait: bool = False,
     manager: Manager | None = None,
+    actor: type | None = None,
 ) -> Iterator[list[Any]]:
     """The host's train groups for the job in `directory`, the policy's first: `cells` cells of `size` data-parallel ranks
     each.
@@ -128,8 +129,7 @@ def cells_of(
     args = host.args
     parser = add_host_arguments(argparse.ArgumentParser())
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
-    given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), "--heartbeat-interval", "0.2", *injected]
-    given += ["--heartbeat-misses", "150"]  # on a busy machine a rank that lives may be silent for seconds
+    given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
     given += ["--on-cell-failure", "wait"] if wait else []
     for name, value in vars(parser.parse_args(given)).items():
         setattr(args, name, value)
@@ -138,14 +138,14 @@ def cells_of(
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(f"trainer_hooks.hosts.{HOST}_cells")
     module.use_trainer_cells(args)
-    module.Lock = SimpleNamespace(options=lambda **_: SimpleNamespace(remote=lambda: None))
+    module._new_lock = lambda: None
     kind = {"slime": "SlimeCells", "miles": "MilesCells"}[HOST]
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []
     with forked.cluster(str(directory / "ranks.log")):
         try:
             for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
-                given = dict(role=role, with_ref=args.use_kl_loss and role == "actor", actor_cls=TrainActor)
+                given = dict(role=role, with_ref=args.use_kl_loss and role == "actor", actor_cls=actor or TrainActor)
                 group = getattr(module, kind)(host.args_of(role), 1, cells * size, places, **given)
                 if without:
                     group.actor_class = _without(without, group.actor_class)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -59,3 +60,16 @@ def experts(tmp_path_factory: pytest.TempPathFactory) -> Path:
     from trainer_hooks.chaos.testbed.job import make_job
 
     return make_job(tmp_path_factory.mktemp("experts"), experts=8)
+
+
+@pytest.fixture(scope="session")
+def reference(dense: Path) -> Path:
+    """A reference model that differs from the policy, so that confusing the two changes the result."""
+    import torch
+    from safetensors.torch import load_file, save_file
+
+    path = shutil.copytree(dense / "hf", dense / "reference") / "model.safetensors"
+    rng = torch.Generator().manual_seed(0)
+    noisy = {name: t + 0.01 * torch.randn(t.shape, generator=rng) for name, t in sorted(load_file(path).items())}
+    save_file(noisy, path, metadata={"format": "pt"})
+    return path.parent

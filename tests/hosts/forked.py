@@ -88,7 +88,7 @@ def _serve(pipe: Any, make: bytes, log: str) -> None:
     with open(log, "a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    ray.get = ray.put = lambda value, **_: value
+    ray.get, ray.wait, ray.put = _get, _wait, lambda value, **_: value
     ray.get_gpu_ids = lambda: [0]
     ray.util.get_node_ip_address = lambda: "127.0.0.1"
     gc.freeze()  # the hosts collect garbage whenever they sleep: not what all processes have imported

@@ -181,10 +181,10 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
         (("--overlap-grad-reduce",), 2),
     ],
 )
-def test_options_of_the_host(dense: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
+def test_options_of_the_host(dense: Path, reference: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
     """A step of the second rollout counts, then a cell dies."""
     if "--use-kl-loss" in more:
-        more = (*more, "--ref-load", f"{dense}/hf")
+        more = (*more, "--ref-load", str(reference))
     run = train_in_cells(dense, tmp_path, *more, size=size, faults=["after_step:SIGKILL:trainer:1@1"])
     check(run, 2, dead=1)
     assert off(run, dense, tuple(word for word in more if word != "--overlap-grad-reduce")) < 1e-5

@@ -303,13 +303,16 @@ def test_servers_that_cells_cannot_be_are_refused(dense: Path, tmp_path: Path) -
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """Of two engines of a trainer cell one has died: the other would wait for its bucket as long as it may take."""
     from trainer_hooks.hosts.slime_actor import SlimeRank
+    from trainer_hooks.hosts.slime_weights import EngineGuard
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)
     with ThreadPoolExecutor(2) as pool:
         trainer, engine = pool.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, limit), range(2))
         waits = pool.submit(lambda: engine.broadcast(torch.zeros(1), 0).wait())
         updater = SimpleNamespace(_update_bucket_weights_from_distributed=None, _model_update_groups=trainer)
-        with pytest.raises(ConnectionError), object.__new__(SlimeRank)._watched(updater, {}):
+        rank = object.__new__(SlimeRank)
+        rank._guard, updater.update_weights = EngineGuard(updater), None
+        with pytest.raises(ConnectionError), rank._watched(updater, {}):
             raise ConnectionError("the other engine died")
         with pytest.raises(RuntimeError):
             waits.result(30)

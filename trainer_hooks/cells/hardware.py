@@ -42,6 +42,19 @@ class Hardware:
         """Undo `exclude` unless the cell has moved to a spare."""
 
 
+class SharedHardware(Hardware):
+    """A read-only view of hardware that another fleet manages."""
+
+    def __init__(self, owner: Hardware) -> None:
+        self._owner = owner
+
+    def available(self, cell: int) -> bool:
+        return self._owner.available(cell)
+
+    def describe(self, cell: int, ranks: Sequence[int]) -> str:
+        return self._owner.describe(cell, ranks)
+
+
 @dataclass(frozen=True)
 class Slot:
     """The place of one rank.
@@ -182,6 +195,15 @@ def live_nodes() -> dict[str, str]:
     import ray
 
     return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+
+
+def near_driver() -> Any:
+    """Return a scheduling strategy that prefers this node, for actors that should not be lost with a worker node."""
+    import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    node = ray.get_runtime_context().get_node_id()
+    return NodeAffinitySchedulingStrategy(node, soft=True, _spill_on_unavailable=True)
 
 
 def describe_gpus(slots: Iterable[Slot]) -> str:

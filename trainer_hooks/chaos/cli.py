@@ -1,17 +1,11 @@
-"""`python -m trainer_hooks.chaos`: breaks the real trainer at every moment, and proves from its log what became of it.
+"""Inject faults into real training runs and verify the recovery from their event logs.
 
-    --quick             eight named trials, on two cells
-    (no option)         a subset that covers every pair of (moment, kind, cell, cells, policy), at most 40 trials
-    --full              every trial
-    --soak ROLLOUTS     a long run that loses 20 cells of both sides at random, beside the same run without
-    --budget MINUTES    start no further session after so long
-    --resume FILE       results are kept here, a line a trial; what held before is not tried again
-    --host slime        in that trainer's own, unmodified script, without GPUs; --soak N then kills every third rollout
+By default, this runs at most 40 trials that cover all pairs of injection point, fault type, cell, cell count and
+policy. With --host slime, it also runs the cluster failures.
 
-A trial holds if its failures were injected and noticed, its steps were committed, the audit of its session's log is
-clean and, with the policy `wait`, the weights are bitwise those of the same run without failure; with `continue` the
-gradient of the session's first steps, from the same weights and samples, is the same to 1e-5. In a host the weights of
-every rollout are within 1e-5 of those that one undisturbed rank has. Exit status 0: all held.
+A trial passes if its faults were detected, its steps were committed, the audit is clean, and the result matches a
+fault-free baseline: bitwise weights with the policy `wait`, the first gradient within 1e-5 with `continue`, and
+weights within 1e-5 in slime. The exit status is 0 if all trials pass.
 """
 
 from __future__ import annotations
@@ -32,6 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos.cluster import ClusterChaos, cluster_sessions, cluster_trials
 from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, host_trials
 from trainer_hooks.chaos.trials import (
     Chaos,
@@ -48,9 +43,9 @@ from trainer_hooks.chaos.trials import (
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault
 from trainer_hooks.log import Event, read_events
 
-#: Of a soak, each in a rollout of its own.
+#: The number of kills in a soak test, at most one per rollout.
 KILLS = 20
-#: Where they strike: any moment of a rollout's work.
+#: Their injection points.
 _MOMENTS = {"trainer": (*DRIVER_MOMENTS, *STEP_MOMENTS, "refit"), "rollout": ("generate", "refit")}
 #: Difference of rewards, with and without failures, that chance explains: held out at the end, and on average over the run.
 REWARD_BAND = 0.1
@@ -60,7 +55,7 @@ _RUN = """--rollout-backend megatron --num-trainer-cells 2 --num-rollout-cells 2
 
 
 def random_kills(rollouts: int, seed: int) -> list[Fault]:
-    """Cells of both sides, at random moments of random rollouts. Raises ValueError: there are too few rollouts."""
+    """Plan kills of both sides at random points. Raises ValueError if there are too few rollouts."""
     if rollouts < KILLS + 2:
         raise ValueError(
             f"--soak {rollouts}: each of {KILLS} kills needs a rollout of its own, so give {KILLS + 2} or more"
@@ -74,10 +69,10 @@ def random_kills(rollouts: int, seed: int) -> list[Fault]:
 
 
 class BuiltIn(Chaos):
-    """The built-in trainer, which can also learn for long while cells of it are killed."""
+    """Adds a soak test of the built-in trainer."""
 
     def soak(self, rollouts: int) -> SoakResult:
-        """Raises SessionFailed if a run does not end, or leaves something behind; ValueError: see `random_kills`."""
+        """Compare the rewards of a run with random kills and a fault-free one. Raises SessionFailed or ValueError."""
         options = [*_RUN.split(), "--num-rollout", str(rollouts), "--seed", str(self.seed), *self.extra]
         faults = [word for fault in random_kills(rollouts, self.seed) for word in ("--inject-fault", str(fault))]
         outputs = self.directory / "undisturbed", self.directory / "killed"
@@ -127,7 +122,7 @@ def curve_distance(one: Sequence[float], other: Sequence[float], windows: int = 
 
 
 def _rewards(output: Path, name: str) -> list[float]:
-    """By rollout; of one that was done again, the last."""
+    """Return a metric by rollout. For a repeated rollout, the last value counts."""
     rows = [json.loads(line) for line in (output / "metrics.jsonl").read_text().splitlines()]
     found = {row["rollout_id"]: row[name] for row in rows if name in row}
     if not found:
@@ -140,18 +135,23 @@ _SESSION_S, _ROLLOUT_S = 1200.0, 15.0
 
 
 def chosen(options: argparse.Namespace) -> list[Trial]:
-    """The trials that the options ask for, without those that held before."""
+    """Return the requested trials, except those that --resume records as passed."""
     quick, everything = quick_trials(), all_trials()
     if options.host:
         quick, everything = host_trials(quick, policy="continue"), [*host_trials(everything), *SERVER_TRIALS]
-    if options.only:
-        trials = [t for t in dict.fromkeys(everything + quick) if t.name in options.only]
+    cluster = cluster_trials() if options.host else []
+    if getattr(options, "cluster", False):
+        if not cluster:
+            raise SystemExit("error: --cluster needs --host slime")
+        trials = cluster
+    elif options.only:
+        trials = [t for t in dict.fromkeys(everything + quick + cluster) if t.name in options.only]
         if missing := sorted(set(options.only) - {t.name for t in trials}):
             raise SystemExit(f"error: no trial is named {', '.join(missing)}")
     elif options.quick:
         trials = quick
     else:
-        trials = everything if options.full else covering(everything, seed=options.seed)
+        trials = (everything if options.full else covering(everything, seed=options.seed)) + cluster
     done = set()
     if options.resume and options.resume.exists():
         lines = [json.loads(line) for line in options.resume.read_text().splitlines()]
@@ -185,20 +185,21 @@ def main(argv: Sequence[str] | None = None) -> int:
         prog="python -m trainer_hooks.chaos", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--quick", action="store_true")
-    which.add_argument("--full", action="store_true")
-    which.add_argument("--soak", type=int, metavar="ROLLOUTS")
-    which.add_argument("--only", nargs="+", default=[], metavar="NAME", help="these trials")
-    parser.add_argument("--host", choices=["slime"])
-    parser.add_argument("--host-root", metavar="DIRECTORY", help="its checkout (default: $SLIME_ROOT)")
-    parser.add_argument("--host-python", metavar="PYTHON", help="of an environment for it (default: $SLIME_PYTHON)")
-    parser.add_argument("--budget", type=float, metavar="MINUTES")
-    parser.add_argument("--resume", type=Path, metavar="FILE")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--session-deadline", type=float, metavar="SECONDS", help="of one run of the trainer")
-    parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="keep the runs' output here")
-    parser.add_argument("--list", action="store_true", help="print the trials and do nothing")
-    parser.add_argument("extra", nargs="*", help="further options of the trainer, after --")
+    which.add_argument("--quick", action="store_true", help="Run eight trials on two cells")
+    which.add_argument("--cluster", action="store_true", help="Run only the cluster failures (needs --host slime)")
+    which.add_argument("--full", action="store_true", help="Run every trial")
+    which.add_argument("--soak", type=int, metavar="ROLLOUTS", help="Kill cells repeatedly during one long run")
+    which.add_argument("--only", nargs="+", default=[], metavar="NAME", help="Run these trials")
+    parser.add_argument("--host", choices=["slime"], help="Test this framework instead of the built-in trainer")
+    parser.add_argument("--host-root", metavar="DIRECTORY", help="slime's checkout (default: $SLIME_ROOT)")
+    parser.add_argument("--host-python", metavar="PYTHON", help="slime's interpreter (default: $SLIME_PYTHON)")
+    parser.add_argument("--budget", type=float, metavar="MINUTES", help="Start no new run after this time")
+    parser.add_argument("--resume", type=Path, metavar="FILE", help="Append results here, and skip trials that passed")
+    parser.add_argument("--seed", type=int, default=1, help="Seed of the trial selection and the runs")
+    parser.add_argument("--session-deadline", type=float, metavar="SECONDS", help="Time limit of one run")
+    parser.add_argument("--keep", type=Path, metavar="DIRECTORY", help="Keep the runs' output here")
+    parser.add_argument("--list", action="store_true", help="Only list the trials")
+    parser.add_argument("extra", nargs="*", help="Additional trainer options, after --")
     options = parser.parse_args(argv)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that goes on is ended first
     console = Console()
@@ -211,12 +212,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     output: Any = nullcontext(options.keep) if options.keep else tempfile.TemporaryDirectory(prefix="chaos-")
     with output as directory:
         deadline_s = options.session_deadline or (options.soak * _ROLLOUT_S if options.soak else _SESSION_S)
-        runs = Path(directory), options.seed, options.extra, deadline_s
+        runs = Path(directory).resolve(), options.seed, options.extra, deadline_s
         slime = Slime.find(options.host_root, options.host_python) if options.host else None
-        chaos = BuiltIn(*runs) if slime is None else SlimeChaos(slime, *runs)
+        chaos = BuiltIn(*runs) if slime is None else ClusterChaos(slime, *runs)
         if options.soak:
             return long_run(chaos, options.soak, console)
-        for setup, group in sessions(trials):
+        for setup, group in sessions(trial for trial in trials if trial.breaks) + cluster_sessions(trials):
             if options.budget is not None and time.monotonic() - began > options.budget * 60:
                 console.print(f"the budget of {options.budget:g} minutes is used up: {setup} and what follows is left")
                 break

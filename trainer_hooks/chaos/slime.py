@@ -1,7 +1,7 @@
-"""`python -m trainer_hooks.chaos --host slime`: the same failures in slime's own, unmodified `train.py`, without GPUs.
+"""Chaos trials in slime's unmodified `train.py`, on the CPU testbed.
 
-Rollout cells generate and get every version of the weights, but what is trained are samples made by hand: so every run can
-be compared with one rank that trains them undisturbed. What starts slime is in the project's `tests/hosts`.
+The engines generate and receive every weight version, but the trainer gets synthetic samples. Every run can
+therefore be compared with a fault-free baseline on one rank.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 import time
+import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,14 +23,14 @@ from trainer_hooks.chaos.trials import Chaos, SessionFailed, Setup, SoakResult, 
 from trainer_hooks.faults import Fault
 from trainer_hooks.log import Event, read_events
 
-#: Of a weight to the undisturbed rank's; and how far a run must move some weight at least, else it proves nothing.
+#: The tolerated difference from the baseline's weights, and how far the baseline must move a weight to be meaningful.
 DISTANCE, MOVED = 1e-5, 2e-3
 
 _RUN = """--use-fault-tolerance --rollout-health-check-interval 1
     --rollout-health-check-first-wait 0 --rollout-health-check-timeout 20
-    --enable-fault-injection --max-cell-restarts 20 --heartbeat-misses 40"""
+    --enable-fault-injection --max-cell-restarts 20"""
 
-#: Both sides in turn, at moments of generation, step and weight update; every third rollout of a soak.
+#: The faults that a soak test cycles through.
 _SOAK = (
     "before_vote:SIGKILL:trainer:0",
     "generate:SIGKILL:rollout:1",
@@ -38,20 +39,20 @@ _SOAK = (
     "after_step:SIGKILL:trainer:0",
 )
 _SOAK_EVERY = 3
-#: What a process that lives all the time may grow by from the first third of a soak to its end.
+#: The tolerated memory growth of long-lived processes over the last two thirds of a soak test.
 _GROWTH = 0.05
 
 
 @dataclass(frozen=True)
 class Slime:
-    """root: a checkout. python: of an environment that it runs in, made by tests/hosts/make_env.sh."""
+    """A checkout of slime and the Python interpreter of its environment."""
 
     root: Path
     python: str
 
     @staticmethod
     def find(root: str | None, python: str | None) -> Slime:
-        """By option or by variable. Raises SystemExit with everything that is missing."""
+        """Locate slime from options or environment variables. Raises SystemExit listing what is missing."""
         root, python = root or os.environ.get("SLIME_ROOT"), python or os.environ.get("SLIME_PYTHON")
         problems = []
         if root is None or not (Path(root) / "train.py").is_file():
@@ -68,7 +69,7 @@ class Slime:
         return Slime(Path(str(root)).resolve(), os.path.abspath(str(found)))
 
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
-        """tests/hosts/train_host.py with these options."""
+        """Start the testbed's program `runner` with these options."""
         paths, root = [Path(__file__).with_name("testbed") / "site"], Path(__file__).parents[2]
         if (root / "plugins/megatron_rollout").is_dir():  # Without a checkout, slime's environment has its own copy.
             paths += [root / "plugins", root]
@@ -76,6 +77,7 @@ class Slime:
             "PYTHONPATH": os.pathsep.join(map(str, paths)),
             "GLOO_SOCKET_IFNAME": "lo",
             "SLIME_HOST_IP": "127.0.0.1",
+            "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # Ray then listens only on the loopback interface.
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }
@@ -84,7 +86,7 @@ class Slime:
 
 
 class SlimeChaos(Chaos):
-    """slime: the host. The rest as `Chaos`."""
+    """Runs and judges sessions in slime."""
 
     def __init__(self, slime: Slime, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -92,14 +94,21 @@ class SlimeChaos(Chaos):
         self._undisturbed: Path | None = None
 
     def reference(self, setup: Setup) -> list[Event]:
-        """One rank trains the samples, once for all setups. There is no log: what counts are the weights that it saves."""
-        if self._undisturbed is None:
+        """Run the baseline. It has no event log, because trials are compared with the weights that it saves."""
+        self.baseline()
+        return []
+
+    def baseline(self) -> Path:
+        """Return the output of a fault-free run on one rank without cells. One that --keep has kept is reused."""
+        kept = self.directory / f"baseline-{zlib.crc32(repr((self.slime, self.longest, self.extra)).encode()):08x}"
+        if not kept.exists():
             output = self._run([], self.longest + 1)
             start, end = (weights(path) for path in (self.directory / "job" / "hf", output / f"weights-{self.longest}"))
             if (moved := distance(start, end)) < MOVED:
                 raise SessionFailed(f"the run without failure proves nothing: its weights moved by {moved:.1e}")
-            self._undisturbed = output
-        return []
+            output.rename(kept)
+        self._undisturbed = kept
+        return kept
 
     def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
         options = [*_RUN.split(), *setup.options, "--rollout-python", sys.executable]
@@ -129,8 +138,7 @@ class SlimeChaos(Chaos):
         return verdict if apart <= DISTANCE else replace(verdict, why=f"a weight is {apart:.1e} off")
 
     def soak(self, rollouts: int) -> SoakResult:
-        """A long run that generates what it trains, with a kill every third rollout. Raises SessionFailed if it does not
-        end, or leaves something behind."""
+        """Train on real rollouts with a kill in every third. Raises SessionFailed."""
         kills = [f"{_SOAK[n % len(_SOAK)]}@{r}" for n, r in enumerate(range(1, rollouts - 1, _SOAK_EVERY))]
         options = [*_RUN.split(), *Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
         options += [
@@ -170,8 +178,10 @@ SERVER_TRIALS = [
 
 
 def host_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
-    """Those of `trials` that can be in slime, as trials there. An exception in slime's own save or in an engine's server is
-    slime's to deal with: it ends the run, or asks again. policy: of all; None: as it is."""
+    """Convert the trials that apply to slime, optionally overriding their policy.
+
+    Exceptions and pauses in slime's checkpointing or in a server are left out, because slime handles them itself.
+    """
 
     def exists(broken: Fault) -> bool:
         own = broken.moment == "checkpoint" or broken.side == "rollout"
@@ -185,7 +195,7 @@ def host_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Tria
 
 
 def weights(directory: Path) -> dict[str, Any]:
-    """Of a Hugging Face checkpoint, by name."""
+    """Load the tensors of a Hugging Face checkpoint."""
     from safetensors.torch import load_file
 
     return {
@@ -203,7 +213,7 @@ def distance(one: dict[str, Any], other: dict[str, Any]) -> float:
 
 
 def _rollouts(events: Iterable[Event]) -> int:
-    """How many have been trained."""
+    """Count the trained rollouts."""
     return len({e["rollout_id"] for e in events if e.kind == "committed"})
 
 

@@ -1,9 +1,8 @@
-"""Which failures a chaos run tries, the runs that try them, and whether a trial held.
+"""Chaos trials: which faults to inject, how to run them, and how to judge the result.
 
-A *trial* is one failure in a position: moment, kind, cell, number of cells, policy. A *session* is one run of the real
-trainer that goes through several trials, one a rollout, so that the processes are started once. With the policy `wait`
-every version of the weights must be bitwise that of the session's reference, the same run without failure; with
-`continue` the first step's gradient must be the reference's but for rounding.
+A trial is one combination of injection point, fault type, cell, cell count and policy. A session is one real
+training run with one trial per rollout. With the policy `wait`, every weight version must equal the fault-free
+baseline's bitwise. With `continue`, the first step's gradient must match up to rounding.
 """
 
 from __future__ import annotations
@@ -32,26 +31,28 @@ from trainer_hooks.audit import audit
 from trainer_hooks.faults import DRIVER_MOMENTS, STEP_MOMENTS, Fault, relative_distance
 from trainer_hooks.log import Event, read_events
 
-#: Trials of one run: each costs a restart, and the run must end within minutes.
+#: The maximum number of trials per run.
 SESSION = 8
 
-#: Of a step that fewer cells redid, from the gradient of all, relative to its norm.
+#: The tolerated relative error of a gradient that fewer cells recomputed.
 GRADIENT_DISTANCE = 1e-5
 
-#: What a run can be like, as options of the trainer. "pairs": each trainer cell generates with its own weights.
+#: The trainer options of each kind of run.
 KINDS = {
     "plain": "--num-rollout-cells 1",
     "pairs": "--colocate",
     "two ranks": "--num-rollout-cells 1 --trainer-cell-size 2 --use-distributed-optimizer",
     "ppo": "--num-rollout-cells 1 --advantage-estimator ppo",
     "slime": "--check-weights",  # in slime's own trainer
-    "servers": "--servers",  # there, with slime's own engine actors before rollout cells that run already
+    "servers": "--servers",  # slime with external rollout servers
+    "colocated": "--colocate",  # This kind and the next are for the cluster trials in slime.
+    "separate": "--check-weights",
 }
 
 
 @dataclass(frozen=True, order=True)
 class Setup:
-    """What a session's run is started with. cells: trainer cells."""
+    """The number of trainer cells, the failure policy and the kind of run of a session."""
 
     cells: int
     policy: str = "wait"
@@ -67,7 +68,7 @@ class Setup:
 
 @dataclass(frozen=True, order=True)
 class Trial:
-    """What is broken in one rollout. breaks: faults whose rollout is not chosen yet."""
+    """The faults of one rollout. The session decides which rollout that is."""
 
     setup: Setup
     breaks: tuple[Fault, ...]
@@ -83,7 +84,7 @@ class Trial:
 
 
 def quick_trials() -> list[Trial]:
-    """Eight that reach every part: detection, vote, decision, optimizer, exception, stopped process, both sides."""
+    """Return eight trials that cover detection, voting, heals, checkpoints and refits on both sides."""
     return [
         Trial(Setup(2), breaks)
         for breaks in (
@@ -103,15 +104,14 @@ _POLICIES = ("wait", "continue")
 
 
 def all_trials() -> list[Trial]:
-    """Every combination that can exist: moment × kind of failure × cell 0 or the last × 2, 3, 4 cells × policy; and
-    the moments of a step and of generation in runs of other kinds."""
+    """Return every valid combination of injection point, fault type, cell, cell count, policy and kind of run."""
     trials: list[Trial] = []
     for setup in [Setup(n, policy) for n in (2, 3, 4) for policy in _POLICIES]:
         last = setup.cells - 1
         for how, cell in itertools.product(HOWS, (0, last)):
             moments = STEP_MOMENTS if how == "exception" else (*DRIVER_MOMENTS, *STEP_MOMENTS)
             trials += [Trial(setup, (Fault(moment, how, "trainer", cell),)) for moment in moments]
-            # who heals has to die first, at any moment
+            # A heal needs a death first.
             for moment, first in itertools.product(moments, ("SIGKILL", "SIGSTOP")):
                 if how == first or how == "exception":
                     killed = Fault(moment, first, "trainer", cell)
@@ -142,8 +142,7 @@ def all_trials() -> list[Trial]:
 
 
 def covering(trials: Sequence[Trial], *, seed: int, most: int = 40) -> list[Trial]:
-    """At most `most` trials that together hold as many pairs of (moment, kind of failure, cell, cells, policy) as can
-    be, chosen greedily."""
+    """Greedily choose at most `most` trials that cover as many pairs of conditions as possible."""
     shuffled = random.Random(seed).sample(trials, len(trials))
     pairs = {trial: pairs_of(trial) for trial in shuffled}
     missing = set().union(*pairs.values())
@@ -171,7 +170,7 @@ def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
 
 
 def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
-    """Trials of one setup together, `SESSION` a run at most."""
+    """Group trials by setup into sessions of at most `SESSION` trials."""
     by_setup = attrgetter("setup")
     groups = itertools.groupby(sorted(trials, key=by_setup), by_setup)
     return [(setup, run) for setup, group in groups for run in itertools.batched(group, SESSION)]
@@ -179,7 +178,7 @@ def sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
 
 @dataclass(frozen=True)
 class Verdict:
-    """why: empty if the trial held. seconds: from the fault until the run noticed it."""
+    """The result of a trial. `why` is empty if it passed, and `seconds` is the time to detect the fault."""
 
     trial: Trial
     why: str
@@ -191,8 +190,7 @@ class Verdict:
 
 
 def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
-    """What the log of a session says about the trial of its rollout `rollout`. reference: the log of the same run
-    without failure."""
+    """Judge the trial of one rollout from the session's log and the fault-free baseline's log, `reference`."""
     verdict = survived(trial, rollout, events)
     if not verdict.held:
         return verdict
@@ -209,7 +207,7 @@ def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequen
 
 
 def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
-    """Whether the trial's failures happened and were noticed, and its rollout was trained all the same."""
+    """Check that the trial's faults were injected and detected, and that its rollout was trained."""
     happened = {(event.kind, event.get("fault")): event for event in events}
     seconds = 0.0
     for fault in map(str, trial.faults(rollout)):
@@ -237,12 +235,12 @@ _GONE_S = 20.0
 _SHARED = "/dev/shm"
 
 
-#: What a soak finds: problems, none if the run ended as if nothing had happened to it; and figures.
+#: The problems and the measurements of a soak test.
 SoakResult = tuple[list[str], dict[str, Any]]
 
 
 class SessionFailed(RuntimeError):
-    """A run did not end with status 0, or left something behind; the message holds its last words."""
+    """A run timed out, exited with an error, or left processes or shared memory behind."""
 
 
 #: The built-in trainer.
@@ -250,8 +248,7 @@ BUILT_IN = (sys.executable, "-m", "trainer_hooks.trainer")
 
 
 class TrainerRun:
-    """output: directory of the run. options: of the trainer that `program` starts. environment: what is to be different in
-    its. Leaving the context ends the run if it goes on."""
+    """A training run in a session of its own, with `output` as its output directory. Leaving the context kills it."""
 
     def __init__(
         self,
@@ -279,7 +276,7 @@ class TrainerRun:
         threading.Thread(target=self._watch_shared_memory, daemon=True).start()
 
     def _watch_shared_memory(self) -> None:
-        """Other programs make such files, too, and whose one is can only be seen while its process lives."""
+        """Track the run's shared memory files, which can be attributed to a process only while it lives."""
         while process_stat(self.process.pid):
             self._note_shared_memory()
             time.sleep(1.0)
@@ -291,7 +288,7 @@ class TrainerRun:
                 self.shared_memory |= _owned_by(pid, new)
 
     def finish(self, deadline_s: float) -> None:
-        """Wait for the end. Raises SessionFailed: late, another status than 0, or something was left behind."""
+        """Wait for the run to end. Raises SessionFailed."""
         try:
             status = self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
@@ -343,8 +340,14 @@ RUN = """--rollout-backend megatron --rollout-batch-size 8 --n-samples-per-promp
 
 @dataclass
 class Chaos:
-    """directory: of the sessions' runs. seed: of the covering subset and of the runs. extra: further options of every
-    run. deadline_s: of one session. longest: trials of one."""
+    """Runs and judges sessions of the built-in trainer.
+
+    Attributes:
+        directory: Where the runs write their output.
+        extra: Additional options for every run.
+        deadline_s: The time limit of one session.
+        longest: The maximum number of trials in a session.
+    """
 
     directory: Path
     seed: int
@@ -355,7 +358,7 @@ class Chaos:
     _count: int = 0
 
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
-        """Run the trainer once through `trials`, one a rollout, and judge them. In the last rollout nothing breaks."""
+        """Run one trial per rollout, followed by a fault-free rollout, and judge the trials."""
         faults = [str(fault) for rollout, trial in enumerate(trials) for fault in trial.faults(rollout)]
         reference: list[Event] = []
         try:
@@ -374,7 +377,7 @@ class Chaos:
         return judge(trial, rollout, events, reference)
 
     def reference(self, setup: Setup) -> list[Event]:
-        """The run without failure, as long as a session can be."""
+        """Return the events of the fault-free baseline."""
         if setup not in self._references:
             events = self.run(setup, self.longest + 1, [])
             weights = weights_by_version(events)
@@ -384,7 +387,7 @@ class Chaos:
         return self._references[setup]
 
     def run(self, setup: Setup, rollouts: int, faults: Sequence[str]) -> list[Event]:
-        """One run of the trainer; its events. Raises SessionFailed."""
+        """Run the trainer once and return its events. Raises SessionFailed."""
         options = [*RUN.split(), *setup.options, "--num-rollout", str(rollouts), "--seed", str(self.seed), *self.extra]
         options += [word for fault in faults for word in ("--inject-fault", fault)]
         with TrainerRun(self._next_output(), options) as run:
@@ -393,6 +396,8 @@ class Chaos:
 
     def _next_output(self) -> Path:
         self._count += 1
+        while (self.directory / f"run-{self._count}").exists():  # A run would resume what an earlier one kept there.
+            self._count += 1
         self._output = self.directory / f"run-{self._count}"
         return self._output
 

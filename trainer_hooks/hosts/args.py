@@ -1,7 +1,6 @@
-"""What a host's options mean for its rollout cells. Pure: reads the host's parsed options, starts nothing.
+"""The options that the launcher adds to slime and Miles, and the validation of theirs.
 
-A host (Miles, slime) keeps its own options; those that have no meaning for a Megatron cell are refused here, all in one
-error, so that no run silently does something else than it says.
+All unsupported options are reported in one error, so that none is silently ignored.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.serve.args import model_problems, option_problems
-from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range, positive
+from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
 
 BACKEND = "megatron"
 
@@ -23,28 +22,37 @@ _READ_BY_HOSTS = ("config", "server-concurrency", "router-")
 
 
 def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    """What a launcher or a rollout function adds to its host's parser: the engine's options, and what
-    concerns trainer cells in the host's own trainer."""
+    """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
     add_engine_arguments(parser)
     add_cell_arguments(parser)
     if "--rollout-python" not in parser._option_string_actions:
         parser.add_argument(
             "--rollout-python",
-            help="interpreter of the environment that the cells run in, if it is not the trainer's: the cells need "
-            "another version of megatron-core than the trainer may have",
+            help="Python interpreter of the rollout servers, which may need a different megatron-core "
+            "(default: the trainer's)",
         )
         group = parser.add_argument_group("Trainer cells in this trainer")
         group.add_argument(
-            "--output-dir", help="where the log of a run with trainer cells goes (default: runs/HOST-DATE; must be new)"
+            "--output-dir",
+            help="Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)",
         )
         group.add_argument(
-            "--cell-start-timeout", type=positive, default=3600.0, help="seconds that a cell may take to start"
+            "--max-run-restarts",
+            type=natural,
+            default=3,
+            help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager",
+        )
+        group.add_argument(
+            "--cell-start-timeout",
+            type=positive,
+            default=3600.0,
+            help="Seconds that a cell or engine may take to start",
         )
         group.add_argument(
             "--cell-progress-timeout",
             type=positive,
             default=1200.0,
-            help="seconds in which a cell at work must finish a micro-batch, else it is taken to hang",
+            help="Seconds without a finished micro-batch after which a working cell counts as hung",
         )
     # The hosts change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
@@ -53,7 +61,7 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
 
 
 def smallest_cell(args: Any) -> int:
-    """Ranks that one replica of the trainer's model needs."""
+    """Return the number of ranks in one model replica."""
     layout = {name: getattr(args, f"{name}_model_parallel_size", None) or 1 for name in ("tensor", "pipeline")}
     ranks = layout["tensor"] * layout["pipeline"] * (getattr(args, "context_parallel_size", None) or 1)
     experts = (getattr(args, "expert_model_parallel_size", None) or 1) * layout["pipeline"]
@@ -62,7 +70,7 @@ def smallest_cell(args: Any) -> int:
 
 
 def trainer_cell_problems(args: Any) -> list[str]:
-    """What of these options a host's trainer cannot do in `--num-trainer-cells` cells, one line each."""
+    """Return one message for each option that trainer cells do not support."""
     cells, ranks = args.num_trainer_cells, smallest_cell(args)
     if problems := out_of_range(add_host_arguments(argparse.ArgumentParser()), args):
         return problems
@@ -113,12 +121,12 @@ def trainer_cell_problems(args: Any) -> list[str]:
 
 
 def wants_megatron(args: Any) -> bool:
-    """Whether the run's backend is ours."""
+    """Return whether the run uses `--rollout-backend megatron`."""
     return getattr(args, "rollout_backend", None) == BACKEND
 
 
 def common_problems(args: Any) -> list[str]:
-    """What both hosts offer and a Megatron cell does not do, one line each, naming the option."""
+    """Return one message for each option of both frameworks that Megatron rollouts do not support."""
 
     def given(name: str, *nothing: object) -> bool:
         return getattr(args, name, None) not in (None, False, 0, "", *nothing)
@@ -152,7 +160,7 @@ def common_problems(args: Any) -> list[str]:
 
 
 def group_problems(args: Any, group: Any) -> list[str]:
-    """The same of a group of servers of --sglang-config, whose defaults the host has filled in."""
+    """Validate one server group of --sglang-config, after the framework has filled in its defaults."""
     kind = getattr(group.worker_type, "value", group.worker_type)
     if kind == "placeholder":
         return []
@@ -172,7 +180,7 @@ def group_problems(args: Any, group: Any) -> list[str]:
 
 
 def setting_problems(settings: dict[str, Any]) -> list[str]:
-    """settings: by the names of SGLang's `ServerArgs`."""
+    """Validate settings that are named like the fields of SGLang's `ServerArgs`."""
     return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
 
 
@@ -181,6 +189,6 @@ def _flag(name: str) -> str:
 
 
 def raise_if(problems: list[str], what: str = f"--rollout-backend {BACKEND}") -> None:
-    """Raises ValueError with all `problems`, one line each."""
+    """Raise a ConfigError that lists `problems`, if there are any."""
     if problems:
         raise ConfigError(f"{what} cannot run this: {line}" for line in problems)

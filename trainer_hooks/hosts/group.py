@@ -1,7 +1,7 @@
-"""The train group that takes the place of a host's own (`RayTrainGroup`): the same surface, over independent cells.
+"""Trainer cells behind the interface of slime's or Miles' own train group (`RayTrainGroup`).
 
-Each cell is a train group of the host's on its own part of the GPUs, so that the host starts, feeds and saves it as ever.
-What the host's script calls returns when it counts.
+Each cell is one of the framework's train groups on a part of the GPUs, so the framework builds, trains and saves the
+model as usual.
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ import atexit
 import copy
 import functools
 import logging
-import threading
-import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import isfinite
 from numbers import Real
@@ -25,99 +23,22 @@ import ray
 from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells.fleet import RestartPolicy
-from trainer_hooks.cells.group import StoreServer
-from trainer_hooks.cells.health import CellTimeouts
-from trainer_hooks.cells.quorum import Arbiter, Step
-from trainer_hooks.cells.rank import CONCURRENCY
+from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.train_group import Share, TrainGroup
-from trainer_hooks.faults import FaultPlan, parse_fault
+from trainer_hooks.hosts.actor_start import RayWithThreads, starting
 from trainer_hooks.hosts.rank import CellData, CellPlace
-from trainer_hooks.log import EventLog
+from trainer_hooks.hosts.resume import load_own_checkpoint
+from trainer_hooks.hosts.run import Run, run_of
 
 logger = logging.getLogger(__name__)
 
 
-class Run:
-    """What all train groups of a driver share: where cells meet, the log of what happened, the faults of a test, and whose
-    turn the GPUs are."""
-
-    def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
-        path = Path(directory) / "events.jsonl"
-        if path.exists():
-            raise ValueError(f"--output-dir {directory}: it holds the log of another run; name a new directory")
-        self.store = StoreServer(ray.util.get_node_ip_address())
-        self.log = EventLog(path)
-        self.arbiter = Arbiter(self.log)
-        self.log.append(
-            "run_started",
-            run=uuid.uuid4().hex[:12],
-            trainer_cells=trainer_cells,
-            rollout_cells=0,
-            checksums=checksums,
-            generates=False,
-        )
-        self.accepted: set[tuple[int, str]] = set()
-        self.groups: dict[str, TrainGroup] = {}
-        self.engines: Callable[[], Sequence[Any]] = lambda: []
-        self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
-        # colocated engines leave no memory for a model that is built, but while the trainers have their turn
-        self.may_start = threading.Event()
-        self.may_start.set()
-        self.steering: Any = None
-        self._rollout_id = 0
-
-    def steer(self, args: Any) -> None:
-        """Start the control server."""
-        from trainer_hooks.control import ControlServer  # it needs httptools
-
-        def owner(side: str) -> TrainGroup:
-            if side == "rollout":
-                raise ValueError("the host replaces its engines itself")
-            return self.groups["actor"]
-
-        def facts() -> dict[str, Any]:
-            return {
-                "rollout_id": self._rollout_id,
-                "num_rollout": args.num_rollout,
-                "version": self.groups["actor"].version,
-                "tokens_per_s": None,
-                "rollout": [],
-            }
-
-        self.steering = ControlServer(args, self.faults, self.groups, owner, facts)
-
-    def begin(self, rollout_id: int) -> None:
-        """A rollout begins, and with it the faults that are planned for it: whoever is to break has to be there."""
-        self._rollout_id = rollout_id
-        if not self.faults.faults:
-            return
-        for group in self.groups.values():
-            group.gather(wait=self.may_start.is_set())
-        self.faults.rollout = rollout_id
-        self.faults.arm()
-
-    def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
-        """The actors of a cell that is there."""
-        if side == "rollout":
-            engines = self.engines()
-            return [engines[cell]] if cell < len(engines) and engines[cell] is not None else []
-        group = self.groups.get({"trainer": "actor"}.get(side, side))
-        found = None if group is None else group.cells.get(cell)
-        return found.actors if found is not None and found.alive else []
-
-    def close(self) -> None:
-        steering, self.steering = self.steering, None
-        if steering is not None:
-            steering.close()
-
-
-run_of = functools.cache(Run)
-
-
 class HostCells:
-    """Base of the group that stands in for the host's: a subclass starts the host's actors and cuts its batches.
+    """The base class of the frameworks' cell groups. A subclass starts the actors and builds the micro-batches.
 
-    num_nodes, num_gpus_per_node, pg, options: as the host's own group takes them.
+    It takes the arguments of the framework's own train group.
     """
 
     def __init__(
@@ -131,7 +52,10 @@ class HostCells:
         self._options = options
         self._manager: Any = None
         self._config: dict[str, Any] = {}
+        framework_timeout_s = 60.0 * getattr(args, "distributed_timeout_minutes", 10)
         self.timeouts = CellTimeouts(
+            last_cell_s=framework_timeout_s,
+            attempt_s=max(CellTimeouts.attempt_s, framework_timeout_s),
             heartbeat_s=args.heartbeat_interval,
             heartbeat_misses=args.heartbeat_misses,
             collective_s=args.cross_cell_timeout,
@@ -140,17 +64,19 @@ class HostCells:
             configure_s=args.cell_progress_timeout,
             transfer_stall_s=args.cell_progress_timeout,
             heal_s=max(args.cell_start_timeout, args.cell_progress_timeout),
-            checkpoint_s=args.cell_start_timeout,
+            checkpoint_s=max(args.cell_start_timeout, framework_timeout_s),
         )
         RayWithThreads.limit_s = self.timeouts.start_s
         self._starts: dict[int, list[Any]] = {}
+        self._places: dict[int, list[Slot]] = {}
         self.next_rollout = 0
 
     def create(self, rollout_manager: Any = None) -> list[Any]:
-        """Start all cells; returns the rollout with which each rank goes on, as the host's."""
+        """Start all cells, and return the first rollout ID of each rank."""
         self._manager = rollout_manager
         args = self.args
-        self.run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
+        self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
+        load_own_checkpoint(args, self.run.history)  # A role may have its own --load and --save.
         self.run.may_start.set()
         self.cells = TrainGroup(
             self.role,
@@ -163,6 +89,8 @@ class HostCells:
             log=self.run.log,
             restarts=RestartPolicy(max_restarts=args.max_cell_restarts),
             wait=args.on_cell_failure == "wait",
+            rebalance=not args.deterministic,
+            hardware=self._hardware(),
         )
         self.run.groups[self.role] = self.cells
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
@@ -172,10 +100,29 @@ class HostCells:
             self.run.steer(args)
         self._config = self._one("parallel_config")[0]
         self._give_gpus_back()
-        return [start for index in sorted(self._starts) for start in self._starts[index]]
+        starts = [start for index in sorted(self._starts) for start in self._starts[index]]
+        self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
+        if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
+            self.run.roll_back(self.next_rollout)
+        return starts
+
+    def _hardware(self) -> Hardware:
+        group, bundles, gpus = self._pg
+        if group is None:
+            return Hardware()
+        if self.run.slots is not None:  # The critic runs on the actor's GPUs.
+            return SharedHardware(self.run.slots)
+        slots = [Slot(group, bundle, gpu=int(gpu)) for bundle, gpu in zip(bundles, gpus, strict=True)]
+        self.run.slots = SlotTable(slots, self.size)
+        return self.run.slots
+
+    def _lost_place(self, index: int) -> bool:
+        """Return whether the GPUs on which a cell was started have since been lost or excluded."""
+        slots = self.run.slots
+        return slots is not None and (not slots.available(index) or slots.of_cell(index) != self._places[index])
 
     def _start(self, index: int) -> list[Any]:
-        """A train group of the host's, on its part of the GPUs. Raises what the host raises; its processes end then."""
+        """Start one cell and return its actors. If the start fails, they are killed."""
         args = copy.deepcopy(self.args)
         args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl")
         args.actor_num_nodes, args.actor_num_gpus_per_node = 1, self.size
@@ -187,28 +134,39 @@ class HostCells:
         self.run.may_start.wait()
         part = slice(index * self.size, (index + 1) * self.size)
         pg, bundles, gpus = self._pg
+        places = pg, bundles[part], gpus[part]
+        if self.run.slots is not None:
+            self._places[index] = slots = self.run.slots.of_cell(index)
+            places = slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
+
+        def check_place() -> None:
+            if self._lost_place(index):
+                raise RuntimeError("its node was lost")
+
         made: list[Any] = []
         try:
-            self._starts[index] = self.start_host(index, args, (pg, bundles[part], gpus[part]), made)
+            with starting(made, check_place):
+                self._starts[index] = self.start_host(index, args, places, made)
         except BaseException:
             kill_actors(made, [])
             raise
         return made
 
-    # -- a rollout --------------------------------------------------------------------------------------------------
-
     def async_train(self, rollout_id: int, rollout_data_ref: Any, external_data: Any = None) -> list[Any]:
-        """Train on a rollout; returns when all of its steps count, with references as the host's: of a critic's values."""
+        """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
         self.run.may_start.set()
         self.run.begin(rollout_id)
         self.run.faults.point("idle")
+        for cell in self.cells.live:
+            if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
+                self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
         self.cells.gather()
         batch = self.fetch(rollout_data_ref)
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
         if (rollout_id, self.role) not in self.run.accepted:
             self._accept(rollout_id, [row for rows in steps for row in rows], batch)
-        if self.args.offload_train:  # who sleeps has left the link to the other cells
+        if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
             self.cells.disconnect()
         self.cells.train(
             [Step(self.role, rollout_id, index) for index in range(len(steps))],
@@ -220,22 +178,27 @@ class HostCells:
         return _by_rank(self.cells.results, *_filler(batch))
 
     def fetch(self, rollout_data_ref: Any) -> dict[str, Any]:
-        """The whole batch, from what the host's rollout manager has handed over."""
+        """Fetch the whole batch from the rollout manager's reference."""
         batch: dict[str, Any] = ray.get(rollout_data_ref[0].inner)
         return batch
 
     def _give_gpus_back(self) -> None:
-        """Colocated engines have their turn, as soon as no replacement is on its way."""
-        if getattr(self.args, "colocate", False):
-            self.cells.gather(wait=True)
-            self.run.may_start.clear()
+        """Finish starting replacements before colocated engines take over the GPU memory. Do not wait for lost
+        nodes.
+        """
+        while getattr(self.args, "colocate", False) and self.run.may_start.is_set():
+            for group in self.run.groups.values():
+                group.gather(wait=True, soon=True)
+            with self.cells.changed:
+                if not self.cells.coming(soon=True):
+                    self.run.may_start.clear()
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Mapping[str, Any]) -> None:
         roles = ["actor"]
         if getattr(self.args, "use_critic", False):
             roles = ["critic"] if rollout_id < self.args.num_critic_only_steps else ["actor", "critic"]
         columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
-        # a user's own rewards may be anything
+        # Custom rewards need not be numbers.
         numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
         means = {name: fmean(column) for name, column in numbers.items() if column}
         self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
@@ -244,12 +207,14 @@ class HostCells:
             self.run.log.append("abandoned", rollout_id=rollout_id, samples=_ids(rollout_id, dropped), cause=cause)
         self.run.accepted.update((rollout_id, role) for role in roles)
 
-    def split(self, data: tuple[int, dict[str, Any]], cells: int) -> list[Share]:
-        """Each cell's part of a rollout, balanced by length; the host cuts it into micro-batches."""
+    def split(
+        self, data: tuple[int, dict[str, Any]], cells: int, weights: Sequence[float] | None = None
+    ) -> list[Share]:
+        """Split a rollout among cells by token count, equally or in proportion to `weights`."""
         rollout_id, batch = data
         options = copy.copy(self.args)
         options.balance_data = True
-        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells)
+        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights)
         ranks = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
         batch, filler = _with_filler(batch)
         steps = [[[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]] for shard in shards]
@@ -262,8 +227,10 @@ class HostCells:
             replace(part, parts=[count * cells / total for count, total in zip(part.counts, totals, strict=True)])
             for part in parts
         ]
+        tokens = [sum(len(batch["tokens"][row]) for row in shard[PARTITION]) for shard in shards]
         return [
-            Share(part, [_ids(rollout_id, rows) for rows in mine]) for part, mine in zip(weighed, steps, strict=True)
+            Share(part, [_ids(rollout_id, rows) for rows in mine], count)
+            for part, mine, count in zip(weighed, steps, tokens, strict=True)
         ]
 
     def cut(
@@ -273,15 +240,20 @@ class HostCells:
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        """The host's own schedule for one cell. steps: the rows of `batch` that it trains in each step, `filler` among them
-        where they are fewer than its ranks. global_batch_sizes: rollouts in each step, over all cells."""
+        """Build one cell's micro-batches with the framework's own schedule.
+
+        Args:
+            steps: The rows of `batch` that the cell trains in each step.
+            global_batch_sizes: The size of each step across all cells.
+            filler: The row of the padding sample, which is used when a step has fewer samples than ranks.
+        """
         raise NotImplementedError
 
-    # -- weights ---------------------------------------------------------------------------------------------------
-
     def _pairs(self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int]) -> dict[int, list[int]]:
-        """The engines of each live cell, by number: first those on its own GPUs, where they are colocated; the others one
-        after the other. counts, offsets: of each engine's GPUs."""
+        """Assign engines to live cells: colocated engines to the cell on their GPUs, and the rest round-robin.
+
+        `counts` and `offsets` describe each engine's GPUs. Each cell's list starts with its colocated engines.
+        """
         places = dict(enumerate(zip(counts, offsets, strict=True)))
         mine = {cell: [i for i, place in places.items() if self._offset(cell, *place) < self.size] for cell in live}
         left = sorted(places.keys() - {i for engines in mine.values() for i in engines})
@@ -290,13 +262,12 @@ class HostCells:
         return mine
 
     def _offset(self, cell: int, count: int, offset: int) -> int:
-        """Where an engine begins on the cell's own GPUs. To the hosts, one that begins behind them takes weights over the
-        network: those elsewhere, and those of a dead cell."""
+        """Return an engine's GPU offset within a cell, or the cell's size, which marks it as remote for the
+        framework.
+        """
         begin = offset - cell * self.size
         inside = self.args.colocate and begin >= 0 and begin + count <= self.size
         return begin if inside else self.size
-
-    # -- the rest of the host's surface -------------------------------------------------------------------------------
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
         return self._one("save_model", rollout_id, force_sync=force_sync)
@@ -315,61 +286,47 @@ class HostCells:
         return self._all("set_rollout_manager", rollout_manager)
 
     def _all(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
-        """By every live cell; answers by cell and rank."""
+        """Call a method on every live cell, and return the results in order of cell and rank."""
         found = self.cells.on_all(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)
         return [answer for cell in sorted(found) for answer in found[cell]]
 
     def _one(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
-        """By the first live cell, since all hold the same; answers by rank."""
+        """Call a method on the first live cell, and return the results by rank."""
         return self.cells.on_one(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)[
             1
         ]
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
-        """Start the host's own train actors on `places`; returns the rollout with which each goes on. made: takes the actors
-        as soon as they are there, so that whoever waits too long can end them."""
+        """Start the framework's train actors on `places`, and return the first rollout ID of each.
+
+        The actors must be put into `made` as soon as they exist, so that a failed start can kill them.
+        """
         raise NotImplementedError
 
     def _end(self) -> None:
-        """The script has ended."""
+        """Shut down at the end of the training script."""
         atexit.unregister(self._end)
-        if self.role == "actor":  # of the groups, the policy's ends the run
-            if self.next_rollout == self.args.num_rollout:
+        self.cells.close()
+        if self.role == "actor":  # The actor's group ends the run.
+            if self.next_rollout == self.args.num_rollout and self.cells.live:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
             self.run.close()
-        if ray.is_initialized():  # else they have ended with it
+        if ray.is_initialized():  # Otherwise the cells ended with Ray.
             self.cells.shutdown()
 
 
-class RayWithThreads:
-    """Ray for the module of a host that makes its train actors: they get threads beside the one that trains."""
-
-    #: how long each of its calls may wait: an actor for which there is no place never answers
-    limit_s: float | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(ray, name)
-
-    def get(self, references: Any) -> Any:
-        return ray.get(references, timeout=self.limit_s)
-
-    def remote(self, **options: Any) -> Any:
-        return ray.remote(**options, concurrency_groups=CONCURRENCY)
-
-
 def _counted(batch: dict[str, Any]) -> dict[str, Any]:
-    """What a batch is split by."""
+    """Return the columns that determine how a batch is split."""
     return {"rollout_ids": batch["rollout_ids"], "total_lengths": [len(tokens) for tokens in batch["tokens"]]}
 
 
 def _ids(rollout_id: int, rows: Sequence[int]) -> list[str]:
-    """Samples in the log: a host's own indices may repeat where a rollout has several segments."""
+    """Return sample IDs for the event log. The framework's own indices repeat for multi-segment rollouts."""
     return [f"{rollout_id}.{row}" for row in rows]
 
 
 def _with_filler(batch: dict[str, Any]) -> tuple[dict[str, Any], int]:
-    """The batch with one more sample, that no loss counts, and its row: where a step has fewer samples than a cell has
-    ranks, they still need one each."""
+    """Append a padding sample with a zero loss mask. Return the new batch and that sample's row."""
     filler, shortest = _filler(batch)
     more = {
         name: [*column, column[shortest]]
@@ -384,14 +341,16 @@ def _with_filler(batch: dict[str, Any]) -> tuple[dict[str, Any], int]:
 
 
 def _filler(batch: dict[str, Any]) -> tuple[int, int]:
-    """The row that `_with_filler` adds, and the one that it copies."""
+    """Return the row of the padding sample and the row that it copies."""
     lengths = [len(tokens) for tokens in batch["tokens"]]
     return len(lengths), lengths.index(min(lengths))
 
 
 def _by_rank(results: dict[int, list[Any]], filler: int, copied: int) -> list[Any]:
-    """References to what each rank's counterparts in all cells found, {row: value}: a critic's values. The policy may have
-    other cells than the critic had, and need a filler where it had none."""
+    """Merge a critic's values across cells, and return one reference to {row: value} per rank.
+
+    The padding sample always gets a value, because the actor may need it even if the critic did not.
+    """
     found: list[dict[int, Any]] = [{} for _ in next(iter(results.values()))]
     for ranks in results.values():
         for merged, result in zip(found, ranks, strict=True):

@@ -1,12 +1,8 @@
-"""Runs a host's own training script with rollout cells in the place of its engines.
+"""The launcher, which runs an unmodified slime or Miles script with Megatron rollouts or trainer cells.
 
-    python -m trainer_hooks.miles train.py --rollout-backend megatron …the host's own options
+    python -m trainer_hooks.miles train.py --rollout-backend megatron [framework options]
 
-The script stays as it is. What changes around it: the host's parser knows our options, and where the host would start
-`sglang.launch_server` it starts `megatron-rollout-server`. With `--rollout-backend sglang` nothing changes at all.
-
-A starter is a script that puts the options of a run together and submits the training script as a job. What stands behind
-`--` are further options of that run, which then starts by this launcher:
+It also accepts a Python launch script that submits the training script as a job. Options after `--` go to that job:
 
     python -m trainer_hooks.miles scripts/run_qwen3_4b.py train -- --rollout-backend megatron
 """
@@ -15,7 +11,9 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import copy
 import importlib.metadata
+import itertools
 import logging
 import os
 import runpy
@@ -29,21 +27,30 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.hosts.args import add_host_arguments, raise_if, trainer_cell_problems, wants_megatron
+from trainer_hooks.hosts.restart import fatal_loss, restart
+from trainer_hooks.hosts.resume import prepare_resume
 
 logger = logging.getLogger(__name__)
+
+#: The options of this process's run with trainer cells, once the script has parsed them.
+_cell_runs: list[Any] = []
 
 
 @dataclass(frozen=True)
 class Host:
-    """A trainer, and where in it our servers and trainer cells take the place of its own.
+    """Describes how the launcher hooks into an RL framework.
 
-    arguments: module that has `parse_args(add_custom_arguments=None)`. use_servers(args): lets it start our server where
-    it would start SGLang's. problems(args): what of the options a Megatron cell cannot do, a line each. parsers(): other
-    parsers that the host reads its command line with, if it ignores what none of them knows; None if it refuses unknown
-    options itself. cells: module that puts trainer cells into the host's trainer. submit(options): lets the host's
-    `execute_train`, which starters call, submit this launcher with these options besides. tested: the commit that all this
-    was tested with. read(parse): (all options in one namespace, what the script gets) of the host's `parse`.
+    Attributes:
+        arguments: The module with the framework's `parse_args(add_custom_arguments=None)`.
+        use_servers: Makes the framework start Megatron servers instead of SGLang.
+        problems: Returns one message for each option that Megatron rollouts do not support.
+        submit: Makes the framework's `execute_train` submit this launcher with additional options.
+        parsers: Returns the framework's other parsers. None if the framework rejects unknown options itself.
+        cells: The module that implements trainer cells for this framework.
+        tested: The tested commit of the framework.
+        read: Calls the framework's parser, and returns (all options in one namespace, what the script receives).
     """
 
     name: str
@@ -58,8 +65,7 @@ class Host:
 
 
 def launch(host: Host, argv: Sequence[str]) -> None:
-    """Run the script argv[0] with the rest as its options. Raises SystemExit for a call without a script, and for
-    one that starts its run out of our reach."""
+    """Run the script `argv[0]` with the remaining arguments. Raises SystemExit if it is missing or unsupported."""
     if not argv or not argv[0].endswith(".py"):
         raise SystemExit(f"usage: python -m trainer_hooks.{host.name} TRAIN_SCRIPT.py [options of {host.name}]")
     if not os.path.isfile(argv[0]):
@@ -78,13 +84,19 @@ def launch(host: Host, argv: Sequence[str]) -> None:
     else:
         with _explained(host):
             install(host)
-    runpy.run_path(argv[0], run_name="__main__")
+    try:
+        runpy.run_path(argv[0], run_name="__main__")
+    except Exception as error:
+        # A program that calls `launch` itself gets the exception instead of being run again.
+        is_command = ("-m", f"trainer_hooks.{host.name}") in itertools.pairwise(sys.orig_argv)
+        if _cell_runs and is_command and fatal_loss(error):
+            restart(_cell_runs[-1], error)
+        raise
 
 
 def install(host: Host) -> None:
-    """Let the host's `parse_args` take our options, and act on them."""
+    """Patch the framework's `parse_args` to accept and apply our options."""
     module: Any = importlib.import_module(host.arguments)
-    original = module.parse_args
 
     def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None, **more: Any) -> Any:
         seen: list[argparse.ArgumentParser] = []
@@ -111,11 +123,11 @@ def install(host: Host) -> None:
             logger.warning("this is %s; whole runs are tested with commit %s only", found, host.tested)
         return parsed
 
-    module.parse_args = parse_args
+    original = patch(module, "parse_args", parse_args, reason="The framework accepts our options.")
 
 
 def refuse_unknown(argv: Sequence[str], args: Any, parsers: Iterable[argparse.ArgumentParser], host: str) -> None:
-    """Raises ConfigError for options that the host would ignore without a word, a misspelt one of ours among them."""
+    """Raise a ConfigError for options that the framework would silently ignore, such as misspelled ones."""
     known = {option for parser in parsers for option in parser._option_string_actions}
     known |= {"--" + name.replace("_", "-") for name in vars(args)}
     given = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
@@ -125,12 +137,14 @@ def refuse_unknown(argv: Sequence[str], args: Any, parsers: Iterable[argparse.Ar
 
 
 def use_trainer_cells(host: Host, args: Any) -> None:
-    """Let the host's script train in `args.num_trainer_cells` cells. Raises ConfigError with all that cannot be done so."""
+    """Enable trainer cells, and resume the run in --output-dir if there is one. Raises ConfigError."""
     problems = trainer_cell_problems(args)
     if host.cells is None:
         problems = [f"{host.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{host.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    prepare_resume(args)
+    _cell_runs.append(copy.copy(args))
     with _explained(host):
         cells: Any = importlib.import_module(str(host.cells))
         cells.use_trainer_cells(args)
@@ -138,17 +152,17 @@ def use_trainer_cells(host: Host, args: Any) -> None:
 
 @contextlib.contextmanager
 def _explained(host: Host) -> Iterator[None]:
-    """Says so if a name of the host's is missing because it is another than the tested one."""
+    """Report a name that is missing from the framework as a version mismatch."""
     try:
         yield
-    except (AttributeError, ImportError) as error:
+    except (AttributeError, ImportError, PatchError) as error:
         if host.name not in str(error):  # a module that is not installed
             raise
         raise ConfigError([f"this {_version(host)} is not the tested commit {host.tested}: {error}"]) from error
 
 
 def _version(host: Host) -> str:
-    """The host's name, with its version and the commit of its checkout as far as they are known."""
+    """Return the framework's name with its version and commit, where known."""
     words = [host.name]
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         words.append(importlib.metadata.version(host.name))
@@ -160,11 +174,11 @@ def _version(host: Host) -> str:
 
 
 def derive_actor(module: str, name: str, derive: Callable[[Any], Any]) -> None:
-    """Replace the actor class `name`, which the host looks up in `module`, by one derived from it."""
+    """Replace the Ray actor class `name` in `module` with the subclass that `derive` returns."""
     import ray
 
     owner = importlib.import_module(module)
     upstream: Any = getattr(owner, name).__ray_actor_class__
     derived = derive(upstream)
     derived.__name__ = derived.__qualname__ = upstream.__name__
-    setattr(owner, name, ray.remote(derived))
+    patch(owner, name, ray.remote(derived), reason="The framework starts our subclass of its rollout manager.")

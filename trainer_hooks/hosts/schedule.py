@@ -1,4 +1,4 @@
-"""A cell's part of a rollout, cut into micro-batches by the host's own schedule: slime's and Miles' `build_dp_schedule`."""
+"""Build a cell's micro-batches with the `build_dp_schedule` function of slime or Miles."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from megatron_rollout.patches import patched
 from trainer_hooks.hosts.rank import CellData
 
 
@@ -16,13 +17,12 @@ def cut(
     global_batch_sizes: Sequence[int],
     filler: int,
 ) -> CellData:
-    """What `split()`, which finds the schedule in `module`, makes of these steps; the rest as in `HostCells.cut`."""
-    build = module.build_dp_schedule
+    """Run the framework's `split()`, which looks up the schedule in `module`, on these steps. See `HostCells.cut`."""
     counts: list[int] = []
     fillers: list[list[int]] = []
 
     def schedule(args: Any, config: Any, total_lengths: Any, *, rollout_indices: Any, **_: Any) -> Any:
-        """The host's, a step at a time: it would cut steps of one size."""
+        """Call the framework's schedule once per step, because it assumes that all steps have the same size."""
         partitions: list[list[int]] = [[] for _ in range(config["dp_size"])]
         batches: list[list[list[int]]] = [[] for _ in partitions]
         for rows in steps:
@@ -30,7 +30,7 @@ def cut(
             lengths = [total_lengths[row] for row in rows]
             options = _packing(args, config, len(rows))
             if options is not args:
-                lengths = [config["cp_size"]] * len(rows)  # the host multiplies the room by it
+                lengths = [config["cp_size"]] * len(rows)  # The framework multiplies the token budget by this.
             mine, own, num, _ = build(options, config, lengths, global_batch_size=len(set(ids)), rollout_indices=ids)
             for partition, batch, some, micro_batches in zip(partitions, batches, mine, own, strict=True):
                 start = len(partition)
@@ -40,17 +40,19 @@ def cut(
             fillers.append([sum(rows[i] == filler for i in some) for some in mine])
         return partitions, batches, counts, list(global_batch_sizes)
 
-    module.build_dp_schedule = schedule
-    try:
+    with patched(
+        module,
+        "build_dp_schedule",
+        schedule,
+        params=("total_lengths", "global_batch_size"),
+        reason="A cell's steps differ in size.",
+    ) as build:
         boxes = split()
-    finally:
-        module.build_dp_schedule = build
     return CellData(boxes, counts, fillers)
 
 
 def _packing(args: Any, config: Mapping[str, Any], samples: int) -> Any:
-    """`args`, or for --micro-batch-size where that does not divide a cell's samples: options by which the host packs up to
-    as many samples of length 1 into a micro-batch."""
+    """Return `args`, or dynamic batching options that emulate a --micro-batch-size that does not divide `samples`."""
     ranks = config["dp_size"] * (config["microbatch_group_size_per_vp_stage"] if (config["vpp_size"] or 1) > 1 else 1)
     if args.use_dynamic_batch_size or samples % (args.micro_batch_size * ranks) == 0:
         return args

@@ -10,32 +10,31 @@ from typing import Any
 
 import ray
 import torch
+from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
 from slime.utils.tensor_backper import TensorBackuper
 
-from megatron_rollout.distributed.cross_world import end_waits
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
+from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts import hooks
 from trainer_hooks.hosts.rank import HostRank, OverCells
-from trainer_hooks.hosts.slime_weights import EngineHandles, EngineLost
+from trainer_hooks.hosts.slime_weights import EngineGuard, EngineHandles, EngineLost, EngineProxy
+from trainer_hooks.slime import keeps_engines
 
 
 def install(rank: HostRank) -> None:
-    """slime's hooks, in the process of `rank`, before its model is built."""
+    """Patch slime in the process of `rank`, before its model is built."""
     from slime.backends.megatron_utils import actor, model
     from slime.observability import logging_utils, train_metric_utils
     from slime.utils import distributed_utils
-
-    forward_only = actor.forward_only
-    contribution = train_metric_utils.rollout_log_metric_contribution
-    reduce_log = train_metric_utils.gather_and_reduce_log_dict
 
     def contribution_over_cells(total: float, *, dp_size: int, **options: Any) -> Any:
         return contribution(total, dp_size=dp_size * rank.num_cells, **options)
 
     def reduce_log_over_cells(log: dict[str, Any], **options: Any) -> Any:
-        """Each metric is a (sum, count), or a value of which the mean is taken."""
+        """Reduce metrics, each of which is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
@@ -49,18 +48,30 @@ def install(rank: HostRank) -> None:
 
     hooks.install(rank, model)
     hooks.log_once(rank, logging_utils)
-    actor.forward_only = forward_over_cells
-    train_metric_utils.rollout_log_metric_contribution = contribution_over_cells
-    train_metric_utils.gather_and_reduce_log_dict = reduce_log_over_cells
-    train_metric_utils.dist = OverCells(rank, metrics=True)
-    distributed_utils.dist = OverCells(rank, metrics=False)  # advantage whitening
+    forward_only = patch(actor, "forward_only", forward_over_cells, reason="A critic's values survive its cell.")
+    contribution = patch(
+        train_metric_utils,
+        "rollout_log_metric_contribution",
+        contribution_over_cells,
+        params=("dp_size",),
+        reason="Rollout metrics are averaged over all cells.",
+    )
+    reduce_log = patch(
+        train_metric_utils,
+        "gather_and_reduce_log_dict",
+        reduce_log_over_cells,
+        reason="Rollout metrics are averaged over all cells.",
+    )
+    patch(train_metric_utils, "dist", OverCells(rank, metrics=True), reason="Training metrics cover all cells.")
+    patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Advantages are whitened over all cells.")
 
 
 class SlimeRank(HostRank):
-    """A rank of slime's trainer, and how it pushes weights to its own cell's engines only."""
+    """A rank of slime's trainer that sends weights only to its own cell's engines."""
 
     install = install
-    _holds = ()  # the engines that this cell's updater is connected with
+    #: The IDs of the engines that this cell's updater is connected to.
+    _holds: tuple[str, ...] = ()
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
         vars(args).setdefault("keep_old_actor", False)  # see `compute_log_prob`
@@ -71,6 +82,13 @@ class SlimeRank(HostRank):
             weights = functools.partial(named_params_and_buffers, self.args, self.model)
             create = getattr(TensorBackuper, "create", None)
             self.weights_backuper = create(weights, single_tag=None) if create else TensorBackuper(weights)
+        else:
+            # Without offloading, slime leaves the reference weights in the model. A heal would send them as the policy.
+            if self._active_model_tag != "actor":
+                self._switch_model("actor")
+            self._guard = EngineGuard(self.weight_updater)
+            if not keeps_engines():
+                self._guard.install()
         if not hasattr(self.weights_backuper, "copy"):
             self.weights_backuper.copy = self._copy_backup
         return start
@@ -80,7 +98,7 @@ class SlimeRank(HostRank):
             self.weights_backuper.get(dst_tag)[name].copy_(tensor)
 
     def compute_log_prob(self, *arguments: Any, **options: Any) -> Any:
-        """0.4.0 has no --keep-old-actor, by which `_first_policy` has old log-probs computed with the weights of then."""
+        """Emulate --keep-old-actor, which a retried rollout needs for its old logprobs and slime 0.4.0 lacks."""
         switches = self.args.keep_old_actor and self._active_model_tag == "actor"
         if switches:
             self._switch_model("old_actor")
@@ -90,8 +108,7 @@ class SlimeRank(HostRank):
         return found
 
     def set_rollout_manager(self, rollout_manager: Any) -> None:
-        """slime also tells it the layout, which `keep_batches_whole` does not need, and for which a replacement would wait
-        until the next rollout is generated (`train_async.py`)."""
+        """Store the handle. Calling the manager, as slime does, would block a replacement during async generation."""
         self.rollout_manager = rollout_manager
 
     def forget_attempt(self) -> None:
@@ -100,79 +117,103 @@ class SlimeRank(HostRank):
 
     def pass_over(self, iterators: Sequence[Any], num_microbatches: int) -> None:
         super().pass_over(iterators, num_microbatches)
-        for replay in RoutingReplay.all_routing_replays:  # of one router, an entry for each micro-batch
+        for replay in RoutingReplay.all_routing_replays:  # Each router has one entry per micro-batch.
             replay.forward_index += num_microbatches
             replay.backward_index += num_microbatches
-        if self.args.enable_mtp_training:  # slime logs this loss also where the process has never taken a step
+        if self.args.enable_mtp_training:  # slime logs the MTP loss even if this process has taken no step.
             from megatron.core.transformer.multi_token_prediction import MTPLossLoggingHelper
 
             none = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
             MTPLossLoggingHelper.tracker.setdefault("values", none)
 
     def push(self, version: int, engines: Sequence[Any], lock: Any, *columns: Sequence[Any]) -> dict[str, str]:
-        """slime's `update_weights`, which sees these engines and no others. version: the one before this update. columns:
-        of the engines: GPU counts, GPU offsets within the cell, parallel layouts. Returns checksums of what was sent, by
-        name, with --check-weights.
+        """Run slime's `update_weights` for the given engines, and leave them paused.
 
-        Raises EngineLost: an engine is dead, not this rank.
+        Args:
+            version: The weight version before this update.
+            engines: Engine handles, colocated ones first. A dead colocated engine is None.
+            lock: The lock that serializes the broadcasts of this cell's pipeline stages.
+            *columns: The engines' GPU counts, GPU offsets within the cell, and parallel configurations.
+
+        Returns:
+            With --check-weights, the checksum of each tensor that was sent.
+
+        Raises:
+            EngineLost: An engine failed.
         """
-        names = [engine._actor_id.hex() for engine in engines]
+        names = ["" if engine is None else engine._actor_id.hex() for engine in engines]
+        size = self.args.actor_num_gpus_per_node
+        remote = [engine for engine, offset in zip(engines, columns[1], strict=True) if offset >= size]
+        # With offloading, slime destroys every process group after the update, including that with remote engines.
+        leaving = remote if self.args.offload_train else []
         new = len(engines) if names != list(self._holds) else 0
         manager, updater = self.rollout_manager, self.weight_updater
-        kept, again = self.args.keep_old_actor, updater.weight_version > version  # another cell's push failed
-        self.args.keep_old_actor = kept and not again  # its copies have moved on already
+        kept, again = self.args.keep_old_actor, updater.weight_version > version  # `again` marks a retry.
+        self.args.keep_old_actor = kept and not again  # The first try already rotated the backups.
         updater.weight_version = version
-        found = (engines, lock, new, *columns)
-        if not engines:  # more cells than engines: slime still moves its --keep-old-actor copies on in there
+        found: tuple[Any, ...] = ([EngineProxy(engine) for engine in engines], lock, new, *columns)
+        if not engines:  # slime must still rotate its --keep-old-actor backups.
             found = ([None], lock, 0, *columns)
             self.weight_updater = SimpleNamespace(
                 update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None
             )
         self.rollout_manager = EngineHandles(found)
-        self._holds = ()  # an error in between: connect anew
+        self._holds = ()  # Reconnect after any error.
         checksums: dict[str, str] = {}
+        self._guard.error = None
         try:
-            with self.phase("refit"), self._watched(updater, checksums):
+            with self.phase("refit"), self._watched(updater, checksums, leaving):
                 self.update_weights()
+                torch.distributed.barrier(group=get_gloo_group())  # No rank may report a failure long before its peers.
         except ray.exceptions.RayActorError as error:
-            raise EngineLost(f"an engine of cell {self.cell} died in a weight update: {error}") from None
+            self._guard.error = error
         finally:
             self.rollout_manager, self.weight_updater = manager, updater
             self.args.keep_old_actor, updater.weight_version = kept, version
         updater.weight_version = version + 1
-        self._holds = tuple(names)
+        if self._guard.error is not None:
+            raise EngineLost(
+                f"an engine of cell {self.cell} failed in a weight update: {first_line(self._guard.error)}"
+            )
+        self._holds = () if leaving else tuple(names)
         return checksums
 
     def leave_engines(self) -> None:
-        """This end of the group with its engines. NCCL takes one down only when all ranks of a node do so."""
-        if (group := getattr(self.weight_updater, "_model_update_groups", None)) is not None:
-            self.weight_updater._model_update_groups = None
-            torch.distributed.destroy_process_group(group)
+        """Destroy this end of the process group with the engines, so that the next update reconnects."""
+        self._holds = ()
+        self._guard.disconnect()
 
     def set_weight_version(self, version: int) -> None:
         self.weight_updater.weight_version = version
 
     @contextmanager
-    def _watched(self, updater: Any, checksums: dict[str, str]) -> Iterator[None]:
-        """Each bucket is progress. After a failure, which may be of one engine, the others do not wait for the rest; over
-        NCCL they do, until their own time-out."""
-        # to colocated engines, or over the network
+    def _watched(self, updater: Any, checksums: dict[str, str], leaving: Sequence[Any] = ()) -> Iterator[None]:
+        """Count each bucket as progress, disconnect from `leaving` after the last, and unblock the engines on errors."""
         name = "_send_hf_params" if hasattr(updater, "_send_hf_params") else "_update_bucket_weights_from_distributed"
-        inner = getattr(updater, name)
 
-        def watched(chunk: Any, *arguments: Any, **options: Any) -> Any:
+        def send_bucket(chunk: Any, *arguments: Any, **options: Any) -> Any:
             self.moved()
             fault_point("refit")
             if self.args.check_weights:
                 checksums.update({name: tensor_checksum(tensor) for name, tensor in chunk})
-            return inner(chunk, *arguments, **options)
+            return send(chunk, *arguments, **options)
 
-        setattr(updater, name, watched)
-        try:
-            yield
-        except Exception:
-            if (group := getattr(updater, "_model_update_groups", None)) is not None:
-                end_waits(group)
-            raise
-        finally:
-            setattr(updater, name, inner)
+        def update_and_leave() -> None:
+            update()
+            if leaving:
+                self._guard.disconnect(leaving)
+
+        with (
+            patched(updater, name, send_bucket, reason="Each bucket of weights counts as progress.") as send,
+            patched(
+                updater,
+                "update_weights",
+                update_and_leave,
+                reason="Engines leave a process group before slime destroys it.",
+            ) as update,
+        ):
+            try:
+                yield
+            except Exception:
+                self._guard.abort()
+                raise

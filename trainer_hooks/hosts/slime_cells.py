@@ -1,41 +1,46 @@
-"""slime's own trainer in cells: its hooks, its micro-batches, and its weight updates, each cell to its own engines.
-
-For the commit in `slime.py`, and for 0.4.0.
-"""
+"""The driver side of trainer cells in slime: starting its actors, building micro-batches and updating the engines."""
 
 from __future__ import annotations
 
 import copy
 import functools
-from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 import ray
-from slime.ray import actor_group, placement_group
+from slime.ray import actor_group, placement_group, rollout
 from slime.ray.utils import Lock
 
+from megatron_rollout.patches import patch
 from megatron_rollout.refit.checksums import combined
+from trainer_hooks.cells.fleet import Cell
+from trainer_hooks.cells.hardware import near_driver
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts import schedule, slime_manager
 from trainer_hooks.hosts.group import HostCells, RayWithThreads
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.rank import CellData, cell_actor
 from trainer_hooks.hosts.slime_actor import SlimeRank
+from trainer_hooks.hosts.slime_engine_pool import Engine, EnginePool
 from trainer_hooks.slime import keeps_engines
 
-#: slime 0.4.0 lets a run take up the engines and batches of one that failed only if it finds its options unchanged. It does
-#: not see these: the first is new each time, the others may be why the run failed.
+#: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
+#: because they may legitimately change.
 _WITHHELD = (
     "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
+    "max_run_restarts",
 )  # fmt: skip
+#: Failed weight updates without any death after which the run ends.
+_UPDATE_TRIES = 3
+#: Seconds within which a server gives up a broadcast whose sender has vanished.
+_BROADCAST_EXIT_S = 150.0
 
 
 class SlimeCells(HostCells):
-    """In the place of slime's `RayTrainGroup`."""
+    """Replaces slime's `RayTrainGroup`."""
 
-    #: the values of `_WITHHELD`; the groups that have cells
+    #: The values of `_WITHHELD`, and the groups that are running.
     withheld: dict[str, Any] = {}
     created: list[SlimeCells] = []
 
@@ -49,31 +54,38 @@ class SlimeCells(HostCells):
         self.groups: dict[int, Any] = {}
         self._version = getattr(self.args, "update_weight_start_version", 0)
         self._locks: dict[int, Any] = {}
-        self._held: dict[int, list[str]] = {}
-        self._replaced: Counter[int] = Counter()
+        #: Each cell's incarnation and engines in its last update, or None if that failed.
+        self._connections: dict[int, tuple[int, list[str]] | None] = {}
 
     def create(self, rollout_manager: Any = None) -> list[Any]:
         if keeps_engines() and rollout_manager is not None:
-            # the checkpoint that this role goes on from. slime gets no actors to end: they come and go
+            # This returns the role's checkpoint. No actors are registered, because cells replace theirs.
             registered = rollout_manager.register_training_actors.remote(self.role, [], self.args)
             vars(self.args).update(ray.get(registered))
         starts = super().create(rollout_manager)
         self.created.append(self)
         if self.role == "actor":
-            self.run.engines = lambda: self._engines()[0]
+            self._version = max(self._version, self.run.history.version)
+            self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
         return starts
+
+    @functools.cached_property
+    def _pool(self) -> EnginePool:
+        return EnginePool(self.args, self._manager, None if keeps_engines() else self.run.slots, self.run.log)
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
-        class Group(actor_group.RayTrainGroup):
-            def _allocate_gpus_for_actor(self, *arguments: Any) -> None:
-                super()._allocate_gpus_for_actor(*arguments)
-                made[:] = self._actor_handlers
-
-        group = Group(args, 1, self.size, places, **self._options, actor_cls=self.actor_class)
+        group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options, actor_cls=self.actor_class)
         self.groups[index] = group
-        starts: list[Any] = group.create()  # with the manager, 0.4.0 waits for it while it generates
+        starts: list[Any] = group.create()  # Given the manager, slime 0.4.0 would wait for the current generation.
+        made[:] = group._actor_handlers
         group.set_rollout_manager(self._manager)
         return starts
+
+    def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
+        """Save the dataset position first. slime saves it last, and silently rewinds the data if it is missing."""
+        if self._manager is not None and not keeps_engines() and self.args.rollout_global_dataset:
+            ray.get(self._manager.save.remote(rollout_id))
+        return super().save_model(rollout_id, force_sync)
 
     def cut(
         self,
@@ -90,154 +102,144 @@ class SlimeCells(HostCells):
             self.created.remove(self)
         super()._end()
 
-    # -- weights --------------------------------------------------------------------------------------------------------
-
     def update_weights(self) -> None:
-        """Every live cell pushes the weights to its own engines, all at once. Raises RuntimeError, NoLiveCells."""
+        """Send the weights to all live engines, and retry if a cell or an engine dies meanwhile.
+
+        Raises:
+            NoLiveCells: No trainer cell is left.
+            NoLiveEngines: No engine is left.
+            RuntimeError: The update keeps failing although nothing dies.
+        """
         if self.args.debug_train_only:
             return
-        if self.args.update_weight_transport == "disk":
-            self._through_disk()
-            return
-        error: Exception | None = None
-        for _ in range(2 + len(self.cells.cells)):
-            if slime_manager.replaces_engines(self.args):
-                self._replace_engines()
-            error = self._push()
-            if error is None:
-                self._version = self.cells.version = self._version + 1
-                self.run.begin(self.next_rollout)
-                return
-        cause = first_line(error) if error else ""
-        raise RuntimeError(
-            f"the weights of version {self._version + 1} did not get into the engines: {cause}"
-        ) from error
+        send = self._through_disk if self.args.update_weight_transport == "disk" else self._push
+        unexplained = 0
+        while True:  # The restart budgets bound the number of deaths.
+            self._pool.repair(self.next_rollout)
+            self.cells.gather(wait=False)
+            cells = self.cells.live
+            if not cells:
+                continue
+            if (error := send(cells)) is None:
+                break
+            unexplained += all(cell.alive for cell in cells) and not self._pool.await_death()
+            if unexplained >= _UPDATE_TRIES:
+                raise RuntimeError(
+                    f"the engines did not accept weight version {self._version + 1}: {first_line(error)}"
+                ) from error
+        self._version = self.cells.version = self._version + 1
+        self.run.begin(self.next_rollout)
 
-    def _engines(self) -> Any:
-        """slime's engines (None for one that is dead), its lock, the number of new ones, and what else it knows of them."""
-        return ray.get(self._manager.get_updatable_engines_and_lock.remote())
+    def _push(self, cells: Sequence[Cell]) -> Exception | None:
+        """Let every cell send the weights to its own engines in parallel. Return the first error, if any."""
+        engines, limit_s = self._pool.engines(), self.timeouts.progress_s
+        assigned = self._assign(cells, engines)
+        if error := self._disconnect_changed(assigned):
+            return error
+        if self.args.colocate:  # slime pauses only the engines on the sender's own GPUs.
+            adopted = [engine for cell in cells for engine in assigned[cell] if self._is_remote(cell, engine)]
+            error = self._pool.call(adopted, lambda engine: engine.pause_generation.remote(), limit_s)
+            if error := error or self._pool.call(adopted, lambda engine: engine.flush_cache.remote(), limit_s):
+                return error
+        for cell in cells:
+            if cell.index not in self._locks:  # slime's single lock would serialize the cells.
+                self._locks[cell.index] = _new_lock()
 
-    def _replace_engines(self) -> None:
-        """By slime, before each push: a dead engine would cost the cell that feeds it."""
-
-        def log(kind: str, engine: int, **cause: str) -> None:
-            self.run.log.append(kind, side="rollout", cell=engine, incarnation=self._replaced[engine], **cause)
-
-        dead = ray.get(self._manager.find_dead_engines.remote())
-        for engine in dead:
-            log("cell_dead", engine, cause="slime found it dead")
-            self._replaced[engine] += 1
-        if dead:
-            ray.get(self._manager.replace_dead_engines.remote())
-        for engine in dead:
-            log("cell_restarted", engine)
-
-    def _push(self) -> Exception | None:
-        """One try; the first error if a trainer cell or an engine died of it or in it."""
-        engines, _, new, *columns = self._engines()
-        self.cells.gather(wait=False)
-        cells = self.cells.live
-        live = [cell.index for cell in cells]
-        mine = self._pairs(live, columns[0], columns[1])
-        first = not self._held
-        changed: list[int] = []
-        for cell in live:
-            held = [str(self.cells.cells[cell].incarnation), *(engines[i]._actor_id.hex() for i in mine[cell])]
-            if held != self._held.get(cell) and not first:
-                changed.append(cell)
-            self._held[cell] = held
-            if cell not in self._locks:  # the host's own lets one cell push at a time, and a dead one keeps it
-                self._locks[cell] = Lock.options(num_cpus=0).remote()
-        if changed:  # both ends at once
-            ends = [actor.leave_engines.remote() for cell in changed for actor in self.cells.cells[cell].actors]
-            self._disconnect([engines[i] for cell in changed for i in mine[cell]])
-            ray.wait(ends, num_returns=len(ends), timeout=self.args.cross_cell_timeout)
-        arguments = {
-            cell: (
+        def push(cell: Cell, actor: Any) -> Any:
+            own = assigned[cell]
+            return actor.push.remote(
                 self._version,
-                [engines[i] for i in mine[cell]],
-                self._locks[cell],
-                [columns[0][i] for i in mine[cell]],
-                [self._offset(cell, columns[0][i], columns[1][i]) for i in mine[cell]],
-                [columns[2][i] for i in mine[cell]],
+                [engine.handle for engine in own],
+                self._locks[cell.index],
+                [engine.gpu_count for engine in own],
+                [self._offset(cell.index, engine.gpu_count, engine.gpu_offset) for engine in own],
+                [engine.parallel_config for engine in own],
             )
-            for cell in live
-        }
-        results, failed = self.cells.by_cell(
-            cells,  # not who has come in their place since
-            lambda cell, actor: actor.push.remote(*arguments[cell.index]),
-            self.timeouts.checkpoint_s,
-        )
-        for cell in live:
-            if self.args.check_weights and cell in results:
-                self._log_weights(cell, results[cell], {number: engines[number] for number in mine[cell]})
-            for engine in mine[cell]:
-                cause = {} if cell in results else {"cause": first_line(failed[cell])}
-                self.run.log.append(
-                    "refit", version=self._version + 1, trainer_cell=cell, rollout_cell=engine, ok=not cause, **cause
-                )
-        for cell in failed:  # whoever pushes next connects anew; a new lock starts while the dead are replaced
-            self._held[cell] = ["?"]
-            self._locks[cell] = Lock.options(num_cpus=0).remote()
-        for cell, error in failed.items():
-            if self.cells.cells[cell].alive and not slime_manager.replaces_engines(self.args):
-                raise error
+
+        results, failed = self.cells.by_cell(cells, push, self.timeouts.checkpoint_s)
+        for cell in cells:
+            self._log_update(cell.index, assigned[cell], results.get(cell.index), failed.get(cell.index))
+        for index in failed:
+            self._connections[index] = None
+            del self._locks[index]  # A dead rank may still hold it.
         if failed:
             return next(iter(failed.values()))
-        if new:
-            ray.get(self._manager.clear_updatable_num_new_engines.remote())
+        ray.get(self._manager.clear_updatable_num_new_engines.remote())
+        return self._pool.call(engines, lambda engine: engine.continue_generation.remote(), limit_s)
+
+    def _is_remote(self, cell: Cell, engine: Engine) -> bool:
+        return self._offset(cell.index, engine.gpu_count, engine.gpu_offset) == self.size
+
+    def _assign(self, cells: Sequence[Cell], engines: Sequence[Engine]) -> dict[Cell, list[Engine]]:
+        """Assign engines to cells. A dead colocated engine keeps its place, because slime's gather groups are fixed."""
+        kept = [one for one in engines if one.handle is not None or not all(self._is_remote(c, one) for c in cells)]
+        counts, offsets = [one.gpu_count for one in kept], [one.gpu_offset for one in kept]
+        pairs = self._pairs([cell.index for cell in cells], counts, offsets)
+        return {cell: [kept[i] for i in pairs[cell.index]] for cell in cells}
+
+    def _disconnect_changed(self, assigned: dict[Cell, list[Engine]]) -> Exception | None:
+        """Destroy both ends of the process groups whose members have changed. slime reuses the groups' names."""
+        current = {
+            cell.index: (cell.incarnation, [one.handle._actor_id.hex() for one in engines if one.handle is not None])
+            for cell, engines in assigned.items()
+        }
+        # External engines outlive a driver, and may still be in the previous one's groups.
+        fresh = not self._connections and self.run.history.first is None
+        changed = [cell for cell in assigned if current[cell.index] != self._connections.get(cell.index)]
+        self._connections.update(current)
+        if fresh or not changed:
+            return None
+        limit_s = self.args.cross_cell_timeout + _BROADCAST_EXIT_S
+        ranks = [actor.leave_engines.remote() for cell in changed for actor in cell.actors]
+        engines = [engine for cell in changed for engine in assigned[cell]]
+        stages = range(self.args.pipeline_model_parallel_size)
+        names = ["slime"] if self.args.colocate else [f"slime-pp_{stage}" for stage in stages]
+        error = self._pool.call(engines, lambda one: list(map(one.destroy_weights_update_group.remote, names)), limit_s)
+        ray.wait(ranks, num_returns=len(ranks), timeout=limit_s)
+        return error
+
+    def _log_update(
+        self, cell: int, engines: Sequence[Engine], sent: Sequence[dict[str, str]] | None, error: Exception | None
+    ) -> None:
+        """Log the outcome of one cell's update and, with --check-weights, the checksums at both ends."""
+        log = functools.partial(self.run.log.append, version=self._version + 1)
+        live = [engine for engine in engines if engine.handle is not None]
+        if self.args.check_weights and sent and live:
+            checksums = {name: checksum for rank in sent for name, checksum in rank.items()}
+            log("weights", side="trainer", cell=cell, model="actor", checksum=combined(checksums))
+            for engine in live:
+                with suppress(ray.exceptions.RayError):  # The next call to the engine reports its death.
+                    checksums = ray.get(engine.handle.check_weights.remote(action="checksum"))["checksums"]
+                    log("weights", side="rollout", cell=engine.number, model="actor", checksum=combined(checksums))
+        cause = {} if error is None else {"cause": first_line(error)}
+        for engine in live:
+            log("refit", trainer_cell=cell, rollout_cell=engine.number, ok=error is None, **cause)
+
+    def _through_disk(self, cells: Sequence[Cell]) -> Exception | None:
+        """Let one cell write the weights for all engines, through slime's own train group."""
+        group = self.groups[cells[0].index]
+        group._disk_weight_version = self._version
+        try:
+            ray.get([actor.set_weight_version.remote(self._version) for actor in cells[0].actors])
+            group.update_weights()
+        except (ray.exceptions.RayActorError, ray.exceptions.RayTaskError) as error:
+            self.cells.died(cells[0])
+            return error
         return None
 
-    def _log_weights(self, cell: int, sent: Sequence[dict[str, str]], engines: dict[int, Any]) -> None:
-        """Checksums of what the ranks of a trainer cell have sent, and of what its engines hold, by number."""
 
-        def log(side: str, number: int, checksums: dict[str, str]) -> None:
-            checksum, version = combined(checksums), self._version + 1
-            self.run.log.append("weights", side=side, cell=number, model="actor", version=version, checksum=checksum)
+def _new_lock() -> Any:
+    return Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
 
-        if engines:  # else it has sent nothing
-            log("trainer", cell, {name: checksum for rank in sent for name, checksum in rank.items()})
-        for number, engine in engines.items():
-            with suppress(ray.exceptions.RayError):  # it has died since: the next update finds that
-                log("rollout", number, ray.get(engine.check_weights.remote(action="checksum"))["checksums"])
 
-    def _disconnect(self, engines: Sequence[Any]) -> None:
-        """They may still be in the group of another cell, dead or alive, which has the same name."""
-        names = [f"slime-pp_{stage}" for stage in range(self.args.pipeline_model_parallel_size)]
-        if self.args.colocate:
-            names = ["slime"]
-        leaving = [engine.destroy_weights_update_group.remote(name) for engine in engines for name in names]
-        done, hanging = ray.wait(leaving, num_returns=len(leaving), timeout=self.args.cross_cell_timeout)
-        if hanging:
-            raise RuntimeError(
-                f"{len(hanging)} engines hang in the weight update of a trainer cell that died: restart them "
-                f"(--use-fault-tolerance lets slime do so)"
-            )
+def _keep_manager_near_driver() -> None:
+    def near(**given: Any) -> Any:
+        return options(**{"scheduling_strategy": near_driver(), **given})
 
-    def _through_disk(self) -> None:
-        """By one cell, for all engines, as slime's own group does it."""
-        while True:
-            self.cells.gather(wait=False)  # with --colocate a replacement starts only when the trainers have their turn
-            if slime_manager.replaces_engines(self.args):
-                self._replace_engines()
-            cell = self.cells.live[0]
-            group = self.groups[cell.index]
-            group._disk_weight_version = self._version
-            try:
-                ray.get([actor.set_weight_version.remote(self._version) for actor in cell.actors])
-                group.update_weights()
-            except ray.exceptions.RayActorError:
-                if self.cells.died(cell):
-                    continue
-                raise
-            self._version += 1
-            return
+    options = patch(rollout.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager.")
 
 
 def _end_cells_first() -> None:
-    """0.4.0 gives the trainer's GPUs back before its script ends: cells would die of it, and be replaced."""
-    close = placement_group.RolloutStartup.close
-
     def close_after_cells(startup: Any, **options: Any) -> None:
         try:
             for group in SlimeCells.created[::-1]:
@@ -245,14 +247,20 @@ def _end_cells_first() -> None:
         finally:
             close(startup, **options)
 
-    placement_group.RolloutStartup.close = close_after_cells
+    close = patch(
+        "slime.ray.placement_group.RolloutStartup",
+        "close",
+        close_after_cells,
+        reason="slime 0.4.0 releases the GPUs before its script ends, which would look like the death of all cells.",
+    )
 
 
 def use_trainer_cells(args: Any) -> None:
-    """In the driver: slime's scripts make cells from now on."""
+    """Patch slime in the driver, so that its training scripts create trainer cells."""
     derive_actor("slime.ray.rollout", "RolloutManager", slime_manager.keep_batches_whole)
-    actor_group.ray = RayWithThreads()
-    placement_group.RayTrainGroup = SlimeCells
+    patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
+    patch(placement_group, "RayTrainGroup", SlimeCells, reason="slime's scripts train in cells.")
+    _keep_manager_near_driver()
     if keeps_engines():
         SlimeCells.withheld = {name: vars(args).pop(name) for name in _WITHHELD}
         _end_cells_first()

@@ -1,4 +1,4 @@
-"""slime's own `SGLangEngine`, which starts our server. Imported where slime is, by the name of this module."""
+"""A subclass of slime's `SGLangEngine` that starts a Megatron rollout server."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from typing import Any
 import ray
 from slime.backends.sglang_utils import sglang_engine as upstream
 
+from megatron_rollout.patches import patch
 from trainer_hooks.hosts.server import Server, check_backend, server_command
 
 
 class _Options(upstream.ServerArgs):
-    """What slime asks for, as it is: SGLang would adapt it to its own kernels, and looks for a GPU."""
+    """SGLang's server options without its post-processing, which needs a GPU."""
 
     def __post_init__(self) -> None: ...
 
 
 class MegatronEngine(upstream.SGLangEngine):
     def init(self, *given: Any, **named: Any) -> Any:
-        upstream.ServerArgs = _Options
-        upstream.launch_server_process = self._start
+        patch(upstream, "ServerArgs", _Options, reason="SGLang would adapt the options to its own kernels.")
+        patch(upstream, "launch_server_process", self._start, reason="slime starts Megatron servers.")
         return super().init(*given, **named)
 
     def _start(self, options: Any) -> Server:
@@ -38,11 +39,11 @@ class MegatronEngine(upstream.SGLangEngine):
         return server
 
     def arm_fault(self, moment: str, how: str) -> None:
-        """Break the cell at `moment`; tests only."""
+        """Arm an injected fault in the server."""
         self.process.arm_fault(moment, how)
 
 
 def check_engines(engines: Iterable[Any]) -> None:
-    """Raises RuntimeError if slime has started one that is not ours, as a slime newer than this module may."""
+    """Raise RuntimeError if slime started an engine that is not a Megatron server."""
     for url in ray.get([engine.get_url.remote() for engine in engines if engine is not None]):
         check_backend(url)

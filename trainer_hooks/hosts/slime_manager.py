@@ -1,8 +1,9 @@
-"""What trainer cells need of slime's rollout manager: whole batches, its way to cut them, new engines for dead ones."""
+"""slime's rollout manager for trainer cells: it returns unsplit batches and carries on without dead engines."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,9 +11,15 @@ import ray
 from slime.ray import rollout
 from slime.utils.misc import Box
 
+from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.hardware import Slot
+from trainer_hooks.cells.health import first_line
+from trainer_hooks.hosts.restart import NoLiveEngines
+from trainer_hooks.hosts.slime_engine_start import EngineStarter
+from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
 from trainer_hooks.slime import keeps_engines
 
-# `splitting` is the module in which `_split` finds slime's schedule
+# `splitting` is the module in which `_split` looks up slime's micro-batch schedule.
 if keeps_engines():
     from slime.data import batch_builder as splitting
 
@@ -24,51 +31,130 @@ else:
 
 
 def split(args: Any, config: dict[str, Any], batch: dict[str, Any]) -> Sequence[Any]:
-    """slime's own split of `batch` over the data-parallel ranks of a world with this layout."""
+    """Split `batch` over the data-parallel ranks of one cell with slime's own function."""
     boxes: Sequence[Any] = _split(SimpleNamespace(args=args, train_parallel_config=config), batch)
     return boxes
 
 
 def replaces_engines(args: Any) -> bool:
-    """Whether slime starts a new engine for a dead one."""
-    return not args.rollout_external if keeps_engines() else bool(args.use_fault_tolerance)
+    """Return whether dead engines are restarted in a run with trainer cells."""
+    return not args.rollout_external
 
 
 def keep_batches_whole(manager: Any) -> Any:
-    """The class of slime's rollout manager, which hands over whole batches: only the driver knows who is alive."""
+    """Derive the rollout manager class for trainer cells. The driver splits batches, since it knows the live cells."""
+    return _with_borrowed_engines(manager) if keeps_engines() else _with_own_engines(with_engine_watch(manager))
 
-    class Whole(manager):
+
+def _whole(data: Any) -> list[Any]:
+    return [Box(ray.put(data))]
+
+
+def _with_own_engines(manager: Any) -> Any:
+    for name in ("offload", "onload", "onload_weights", "onload_kv", "recover_updatable_engines", "_get_rollout_data"):
+        require(manager, name, reason="The rollout manager carries on without dead engines.")
+    require(rollout.ServerGroup, "start_engines", params=("port_cursors",), reason="Engines restart on spare GPUs.")
+
+    class CellManager(manager):
         def _split_train_data_by_dp(self, data: Any) -> Any:
-            return [Box(ray.put(data))]
+            return _whole(data)
 
-        def find_dead_engines(self) -> list[int]:
-            """Their numbers. Asks each engine, but those that are offloaded: slime itself asks only while it generates."""
+        def _get_rollout_data(self, rollout_id: int) -> Any:
+            try:
+                return super()._get_rollout_data(rollout_id)
+            except Exception as error:
+                if self.rollout_engines and not any(self.rollout_engines):
+                    raise NoLiveEngines(f"all rollout engines died in rollout {rollout_id}") from error
+                raise
+
+        def offload(self) -> None:
             self.health_monitoring_pause()
-            self._ask_engines()
-            engines, *_ = self.get_updatable_engines_and_lock()
-            return [number for number, engine in enumerate(engines) if engine is None]
+            self._on_colocated_engines("release_memory_occupation")
 
-        def _ask_engines(self) -> None:
+        def onload(self, tags: list[str] | None = None) -> None:
+            self._on_colocated_engines("resume_memory_occupation", tags=tags)
+
+        def onload_weights(self) -> None:
+            self.onload([rollout.GPU_MEMORY_TYPE_WEIGHTS])
+
+        def onload_kv(self) -> None:
+            self.onload([rollout.GPU_MEMORY_TYPE_KV_CACHE, rollout.GPU_MEMORY_TYPE_CUDA_GRAPH])
+
+        def _on_colocated_engines(self, method: str, **kwargs: Any) -> None:
+            engines = [one for group in self.engine_watch.groups if group.needs_offload for one in group.engines]
+            calls = {engine: getattr(engine, method).remote(**kwargs) for engine in filter(None, engines)}
+            for engine, call in calls.items():
+                try:
+                    ray.get(call, timeout=self.args.cell_progress_timeout)
+                except ray.exceptions.RayError as error:
+                    self.engine_watch.drop(engine, f"{method} failed: {first_line(error)}")
+
+        def get_updatable_engines_and_lock(self, with_dead: bool = False) -> Any:
+            """Hide dead engines, which are None, from slime's own callers."""
+            engines, lock, new, *columns = super().get_updatable_engines_and_lock()
+            kept = [index for index, engine in enumerate(engines) if with_dead or engine is not None]
+            return [engines[i] for i in kept], lock, new, *([column[i] for i in kept] for column in columns)
+
+        def recover_updatable_engines(self) -> None:
+            """Do nothing. The driver calls `replace_dead_engines` for those that have hardware."""
+
+        def find_dead_engines(self) -> dict[int, str]:
+            """Check the engines that receive weights, and return the cause of each death by engine number."""
+            self.health_monitoring_pause()
+            self.engine_watch.check()
             for monitor in self._health_monitors:
                 group = monitor._server_group
-                for number, engine in enumerate([] if group.needs_offload else group.engines):
-                    monitor._check_engine_health(number, engine)
+                for index, engine in enumerate([] if group.needs_offload else group.engines):
+                    monitor._check_engine_health(index, engine)
+            self.engine_watch.check()
+            return {
+                number: self.engine_watch.causes.get((id(group), index), "slime found it dead")
+                for number, (group, index) in enumerate(self._updatable())
+                if group.engines[index] is None
+            }
 
-        def replace_dead_engines(self) -> None:
-            self._get_updatable_server().recover()
+        def drop_engine(self, number: int, cause: str) -> None:
+            group, index = self._updatable()[number]
+            self.engine_watch.drop(group.engines[index], cause)
 
-    class Borrowing(Whole):
-        """0.4.0: the engines are those of the actor `serving`, and `servers` is only a copy."""
+        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]]) -> dict[int, str]:
+            """Start these engines in parallel, and return the cause of each failed start by engine number."""
+            starter, engines = EngineStarter(self.args.cell_start_timeout), self._updatable()
+            with ThreadPoolExecutor(len(places)) as pool:
+                starts = {number: pool.submit(starter.start, *engines[number], at) for number, at in places.items()}
+            self.engine_watch.check()
+            return {number: start.result() for number, start in starts.items() if start.result()}
 
-        def __init__(self, *given: Any, **named: Any) -> None:
-            super().__init__(*given, **named)
-            self.batch_builder.split_by_dp = self._split_train_data_by_dp
+        def _updatable(self) -> list[tuple[Any, int]]:
+            groups = getattr(self._get_updatable_server(), "server_groups", ())
+            return [(group, index) for group in groups for index in range(len(group.engines))]
 
-        def _ask_engines(self) -> None:
-            if not self.args.offload_rollout:  # it asks all, and ends those that do not generate
+    return CellManager
+
+
+def _with_borrowed_engines(manager: Any) -> Any:
+    """In slime 0.4.0, the actor `serving` owns and restarts the engines, and `servers` is only a copy."""
+
+    class CellManager(manager):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
+            patch(self.batch_builder, "split_by_dp", _whole, reason="The driver splits batches among live cells.")
+
+        def get_updatable_engines_and_lock(self, with_dead: bool = True) -> Any:
+            return super().get_updatable_engines_and_lock()
+
+        def find_dead_engines(self) -> dict[int, str]:
+            self.health_monitoring_pause()
+            if not self.args.offload_rollout:  # This check would kill offloaded engines.
                 self.servers = ray.get(self.serving.finish_rollout.remote())
+            engines, *_ = self.get_updatable_engines_and_lock()
+            return {number: "slime found it dead" for number, engine in enumerate(engines) if engine is None}
 
-        def replace_dead_engines(self) -> None:
+        def drop_engine(self, number: int, cause: str) -> None:
+            raise NoLiveEngines(f"rollout engine {number} is unusable: {cause}")
+
+        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]]) -> dict[int, str]:
             self.recover_updatable_engines()
+            return {}
 
-    return Borrowing if keeps_engines() else Whole
+    return CellManager

@@ -1,20 +1,35 @@
-"""Weight updates from slime's train actor to rollout engines that may fail."""
+"""The rank side of weight updates from slime's train actor to rollout engines that may die.
+
+In slime, a dead engine raises on the one rank that talks to it, and the other ranks then hang in a collective. Here that
+rank records the error, stops sending and completes the update with its peers. The driver then repeats the update.
+"""
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Sequence
+from concurrent.futures import wait
 from types import SimpleNamespace
 from typing import Any
 
 import ray
+import torch
+import torch.distributed as dist
+
+from megatron_rollout.device import on_gpu
+from megatron_rollout.distributed.cross_world import end_waits, in_thread, outlives_peers
+from megatron_rollout.patches import patch
+
+#: Seconds to wait for NCCL to abort a communicator.
+_ABORT_S = 5.0
 
 
 class EngineLost(RuntimeError):
-    """An engine died in a weight update."""
+    """A rollout engine failed during a weight update. The trainer cell is intact."""
 
 
 class EngineHandles:
-    """The rollout manager as slime's `update_weights` sees it: one cell's engines. What else it asks for, the driver has
-    done."""
+    """Stands in for the rollout manager in slime's `update_weights`, and reports only one cell's engines."""
 
     def __init__(self, found: Any) -> None:
         self._found = found
@@ -22,3 +37,133 @@ class EngineHandles:
     def __getattr__(self, name: str) -> Any:
         answer = self._found if name == "get_updatable_engines_and_lock" else None
         return SimpleNamespace(remote=lambda: ray.put(answer))
+
+
+class EngineProxy:
+    """An engine's handle for slime's weight updater. With `handle` None, it holds the place of a dead engine.
+
+    It drops `continue_generation`, which the driver sends once it knows that the update is complete.
+    """
+
+    def __init__(self, handle: Any) -> None:
+        self.handle = handle
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        if self.handle is None or name == "continue_generation":
+            return SimpleNamespace(remote=lambda *_, **__: ray.put(None))
+        return getattr(self.handle, name)
+
+
+class EngineGuard:
+    """Defers engine failures in slime's weight updater until the end of the update.
+
+    Attributes:
+        error: The first failure of the current update.
+    """
+
+    def __init__(self, updater: Any) -> None:
+        self._updater = updater
+        self.error: Exception | None = None
+
+    def install(self) -> None:
+        """Patch slime's updater modules in this process."""
+        from slime.backends.megatron_utils.update_weight import (
+            update_weight_from_distributed,
+            update_weight_from_tensor,
+        )
+
+        for updater_module in (update_weight_from_distributed, update_weight_from_tensor):
+            patch(
+                updater_module,
+                "ray",
+                SimpleNamespace(**vars(ray) | {"get": self._get}),
+                reason="A dead engine must not raise on one rank of a cell.",
+            )
+            patch(
+                updater_module,
+                "connect_rollout_engines_from_distributed",
+                functools.partial(self._connect, vars(updater_module).get("connect_rollout_engines_from_distributed")),
+                params=("args", "group_name", "rollout_engines"),
+                reason="The trainer must not wait for a dead engine to join its process group.",
+            )
+            patch(
+                updater_module,
+                "update_weights_from_distributed",
+                functools.partial(self._broadcast, vars(updater_module).get("update_weights_from_distributed")),
+                reason="Broadcasts stop when an engine has died.",
+            )
+        self._send = patch(
+            update_weight_from_tensor,
+            "_send_to_colocated_engine",
+            self._send_colocated,
+            params=("ipc_engine", "ipc_gather_group"),
+            reason="Tensors that are shared with a dead engine over CUDA IPC would never be freed.",
+        )
+
+    def abort(self) -> None:
+        """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
+        if (group := getattr(self._updater, "_model_update_groups", None)) is None:
+            return
+        if on_gpu() and "nccl" in group.name():
+            wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
+        else:
+            end_waits(group)
+
+    def disconnect(self, engines: Sequence[Any] = ()) -> None:
+        """Destroy the broadcast group on this rank and on `engines`. NCCL needs both ends to do so at the same time."""
+        if (group := getattr(self._updater, "_model_update_groups", None)) is None:
+            return
+        self._updater._model_update_groups = None
+        calls = [engine.destroy_weights_update_group.remote(self._updater._group_name) for engine in engines]
+        dist.destroy_process_group(group)
+        self._get(calls)
+
+    def _fail(self, error: Exception) -> None:
+        if self.error is None:
+            self.error = error
+            self.abort()
+
+    def _get(self, references: Any) -> Any:
+        if not isinstance(references, list):  # slime calls its lock one at a time, and its engines in lists.
+            return ray.get(references)
+        if self.error is None:
+            try:
+                return ray.get(references)
+            except ray.exceptions.RayError as error:
+                self._fail(error)
+        return None
+
+    def _connect(self, connect: Any, args: Any, name: str, engines: Sequence[Any], **kwargs: Any) -> Any:
+        with outlives_peers():
+            group = in_thread(lambda: connect(args, name, engines, **kwargs))
+            while self.error is None and not wait([group], 1.0).done:
+                pings = [engine.get_url.remote() for engine in engines]
+                self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
+        if not wait([group], 1.0).done:
+            return None
+        try:
+            return group.result()
+        except RuntimeError as error:
+            self._fail(error)
+            return None
+
+    def _broadcast(self, broadcast: Any, *args: Any, **kwargs: Any) -> Any:
+        if self.error is None:
+            try:
+                return broadcast(*args, **kwargs)
+            except RuntimeError as error:
+                self._fail(error)
+        return []
+
+    def _send_colocated(self, tensors: Any, *, ipc_engine: Any, ipc_gather_group: Any, **kwargs: Any) -> Any:
+        if ipc_engine is None:
+            # On a reconnect, slime would create gather groups on those ranks alone that have none.
+            self._updater._ipc_gather_group = dist.GroupMember.NON_GROUP_MEMBER
+            return [], None
+        failed = torch.tensor([int(self.error is not None or ipc_engine.handle is None)])
+        dist.all_reduce(failed, group=ipc_gather_group)
+        if failed.item():
+            return [], None
+        return self._send(tensors, ipc_engine=ipc_engine, ipc_gather_group=ipc_gather_group, **kwargs)

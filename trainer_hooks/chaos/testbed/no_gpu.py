@@ -20,7 +20,7 @@ from typing import Any
 
 import wrapt
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import patch, patched
 
 _find: Any = importlib.util.find_spec
 _slime = _find("slime")
@@ -28,6 +28,10 @@ _slime = _find("slime")
 HOST = "slime" if _slime and _slime.origin else "miles"
 #: The package miles-rl is Miles as of May 2026, without its scripts.
 PACKAGED = HOST == "miles" and not os.path.isdir(os.path.join(os.path.dirname(_find("miles").origin), "ray", "specs"))
+
+
+def _stand_in(owner: Any, name: str, replacement: Any) -> Any:
+    return patch(owner, name, replacement, reason="The chaos testbed runs the frameworks without GPUs.")
 
 
 def host_module(name: str) -> Any:
@@ -44,7 +48,7 @@ def on_gpu() -> bool:
 @wrapt.when_imported("torch")
 def compile_nothing(torch: Any) -> None:
     """Disable `torch.compile`, because loading the compiler doubles the start time of a process."""
-    torch.compile = lambda model=None, **options: (lambda f: f) if model is None else model
+    _stand_in(torch, "compile", lambda model=None, **options: (lambda f: f) if model is None else model)
 
 
 @wrapt.when_imported("megatron.core")
@@ -56,7 +60,7 @@ def stand_in_for_cuda(_: Any) -> None:
 
 @wrapt.when_imported(f"{HOST}.utils.misc")
 def stay_on_this_machine(misc: Any) -> None:
-    misc.get_current_node_ip = lambda: "127.0.0.1"
+    _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
 
 
 @wrapt.when_imported(f"{HOST}.utils.arguments")
@@ -74,7 +78,7 @@ def train_in_float32(arguments: Any) -> None:
         args.bf16, args.params_dtype = False, torch.float32
         return parsed
 
-    arguments.parse_args = parse_args
+    _stand_in(arguments, "parse_args", parse_args)
 
 
 @wrapt.when_imported("slime.utils.accelerator")
@@ -112,7 +116,7 @@ def register_cpu(accelerator: Any) -> None:
 @wrapt.when_imported("slime.utils.reloadable_process_group")
 def take_the_nccl_branch(module: Any) -> None:
     """Make slime destroy all process groups when it offloads, which it otherwise does only with NCCL."""
-    module._uses_accelerator_backend = lambda backend: True
+    _stand_in(module, "_uses_accelerator_backend", lambda backend: True)
 
 
 @wrapt.when_imported("slime.ray.actor_group")
@@ -120,7 +124,7 @@ def start_without_memory_saver(module: Any) -> None:
     """Do not preload torch_memory_saver into slime's train actors on a machine without a CUDA driver."""
     if ctypes.util.find_library("cuda") is None:
         add_defaults = module.add_default_ray_env_vars
-        module.add_default_ray_env_vars = lambda variables: add_defaults(variables | {"LD_PRELOAD": ""})
+        _stand_in(module, "add_default_ray_env_vars", lambda variables: add_defaults(variables | {"LD_PRELOAD": ""}))
 
 
 @wrapt.when_imported("slime.ray.rollout")
@@ -136,7 +140,7 @@ def wait_for_the_router(module: Any) -> None:
             time.sleep(0.2)
         return address
 
-    module._start_router = start_router
+    _stand_in(module, "_start_router", start_router)
 
 
 @wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")
@@ -160,20 +164,21 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
         for state in self.optimizer.state.values():
             state["step"] = torch.tensor(float(saved["optimizer"]["param_groups"][0]["step"]))
 
-    optimizer.sharded_state_dict, optimizer.load_state_dict = with_allocated_state, with_separate_counters
+    _stand_in(optimizer, "sharded_state_dict", with_allocated_state)
+    _stand_in(optimizer, "load_state_dict", with_separate_counters)
 
 
 @wrapt.when_imported("torch_memory_saver")
 def stand_in_for_memory_saver(module: Any) -> None:
     if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # how the real one starts
-        module.torch_memory_saver = Memory()
+        _stand_in(module, "torch_memory_saver", Memory())
 
 
 @wrapt.when_imported("torch_memory_saver.utils")
 def preload_nothing(utils: Any) -> None:
     """Do not preload torch_memory_saver into Miles' train actors on a machine without a CUDA driver."""
     if ctypes.util.find_library("cuda") is None:
-        utils.get_binary_path_from_package = lambda name: ""
+        _stand_in(utils, "get_binary_path_from_package", lambda name: "")
 
 
 class Memory:
@@ -206,7 +211,7 @@ def send_tensors_without_devices(patch_torch: Any) -> None:
     import torch
 
     if not on_gpu():
-        patch_torch.monkey_patch_torch_reductions = lambda: None
+        _stand_in(patch_torch, "monkey_patch_torch_reductions", lambda: None)
         torch.multiprocessing.set_sharing_strategy("file_system")
 
 
@@ -238,9 +243,9 @@ def say_what_is_given_back(module: Any) -> None:
 
         return wrapper
 
-    if path := os.environ.get("GPU_MEMORY_LOG"):
+    if path := os.environ.get("GPU_MEMORY_LOG", ""):
         for name in ("release_memory_occupation", "resume_memory_occupation"):
-            setattr(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)))
+            _stand_in(module.SGLangEngine, name, logged(getattr(module.SGLangEngine, name)))
 
 
 @wrapt.when_imported("miles.utils.http_utils")
@@ -254,8 +259,8 @@ def say_what_is_asked(_: Any) -> None:
             print(request.url.port, request.url.path, answer.status_code, file=log)
         return answer
 
-    if path := os.environ.get("REQUEST_LOG"):
-        send, httpx.AsyncClient.send = httpx.AsyncClient.send, logged
+    if path := os.environ.get("REQUEST_LOG", ""):
+        send = _stand_in(httpx.AsyncClient, "send", logged)
 
 
 @wrapt.when_imported("miles.utils.replay_base")
@@ -266,15 +271,15 @@ def replay_as_slime_does(replay_base: Any) -> None:
     from slime.utils import routing_replay
 
     manager = replay_base.routing_replay_manager
-    manager.register_to_module = lambda router, name: routing_replay.register_routing_replay(router)
-    manager.get_topk_fn = lambda topk, return_probs: routing_replay.get_routing_replay_compute_topk(topk)
+    _stand_in(manager, "register_to_module", lambda router, name: routing_replay.register_routing_replay(router))
+    _stand_in(manager, "get_topk_fn", lambda topk, return_probs: routing_replay.get_routing_replay_compute_topk(topk))
 
 
 @wrapt.when_imported("miles.utils.distributed_utils")
 def push_weights_over_gloo(distributed_utils: Any) -> None:
     """Use gloo for weight updates, for which Miles hard-codes NCCL."""
     join = distributed_utils.init_process_group
-    distributed_utils.init_process_group = lambda backend=None, **options: join(backend="gloo", **options)
+    _stand_in(distributed_utils, "init_process_group", lambda backend=None, **options: join(backend="gloo", **options))
 
 
 @wrapt.when_imported("sglang.srt.server_args")
@@ -282,7 +287,7 @@ def add_launch_gate(server_args: Any) -> None:
     """Add the options of Miles' unreleased SGLang fork to the released `ServerArgs`."""
     import dataclasses
 
-    released = server_args.ServerArgs
+    released: Any = server_args.ServerArgs
     sizes = dict(tensor="tp", pipeline="pp", data="dp", expert="ep", attention_context="attn_cp", moe_data="moe_dp")
     later = {f"{name}_parallel_size": f"{short}_size" for name, short in sizes.items()}
     if HOST != "miles" or hasattr(released, "gated_launch_port"):
@@ -294,7 +299,7 @@ def add_launch_gate(server_args: Any) -> None:
         cuda_graph_backend_prefill: str | None = None
 
         def __post_init__(self) -> None:
-            self.device = self.device or "cpu"
+            self.device: str = self.device or "cpu"
 
         @staticmethod
         def add_cli_args(parser: Any) -> None:
@@ -311,7 +316,7 @@ def add_launch_gate(server_args: Any) -> None:
         def from_cli_args(cls, args: Any) -> Any:
             return cls(**{field.name: getattr(args, field.name) for field in dataclasses.fields(cls)})
 
-    server_args.ServerArgs = ServerArgs
+    _stand_in(server_args, "ServerArgs", ServerArgs)
 
 
 @wrapt.when_imported("sglang.srt.entrypoints.openai")

@@ -1,0 +1,136 @@
+"""Resuming and restarting a slime or Miles run from the framework's checkpoint."""
+
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+import ray
+from dist_utils import wait_for
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.hosts import restart
+from trainer_hooks.hosts import run as host_run
+from trainer_hooks.hosts.resume import prepare_resume
+from trainer_hooks.log import EventLog, read_events
+
+LOSS = NoLiveCells("no cell is left")
+
+
+@pytest.fixture
+def args(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_run, "StoreServer", lambda host: None)
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    (tmp_path / "saved").mkdir()
+    return SimpleNamespace(
+        output_dir=str(tmp_path), save=str(tmp_path / "saved"), save_interval=2, load="initial", finetune=True,
+        start_rollout_id=0, no_load_optim=True, no_save_optim=False, no_save_rng=False, max_run_restarts=2,
+    )  # fmt: skip
+
+
+def drive(args, rollouts):
+    """Log what a driver with one cell logs when it trains these rollouts."""
+    run = host_run.Run(args.output_dir, 1, False, ())
+    with run.log as log:
+        quorum = run.arbiter.quorum_ids.get("actor", 0) + 1
+        run.roll_back(rollouts[0])
+        log.append("heal", cell=0, incarnation=1, source=None, version=0)
+        log.append("quorum", role="actor", quorum_id=quorum, members=[[0, 1]])
+        for rollout in rollouts:
+            samples = [f"{rollout}.0"]
+            log.append("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
+            attempt = run.arbiter.begin(Step("actor", rollout, 0), quorum, [0])
+            log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
+            run.arbiter.decide(attempt, {0: ""})
+            log.append("committed", **attempt.to_dict(), samples=samples)
+    return log.path
+
+
+def save(args, rollout, mtime=4e9):
+    with open(f"{args.save}/latest_checkpointed_iteration.txt", "w") as tracker:
+        tracker.write(str(rollout))
+    os.utime(tracker.name, (mtime, mtime))
+
+
+@pytest.mark.parametrize("drivers", [[(0, 1, 2), (2, 3), (2, 3, 4), (4, 5)], [(4, 5), (4,), (4, 5)]])
+def test_one_audit_spans_restarts(args, drivers):
+    for rollouts in drivers:
+        path = drive(args, rollouts)
+    with EventLog(path) as log:
+        log.append("run_finished", rollouts=6)
+    report = audit(read_events(path))
+    assert report.problems == []
+    assert report.counts["samples committed"] == 6 - drivers[0][0]
+
+
+def test_the_same_output_directory_loads_the_whole_checkpoint(args):
+    drive(args, (0, 1, 2))
+    save(args, 1)
+    prepare_resume(args)
+    assert (args.load, args.finetune, args.no_load_optim, args.start_rollout_id) == (args.save, False, False, None)
+
+
+@pytest.mark.parametrize(("rollout", "mtime"), [(1, 0), (7, 4e9)])
+def test_another_runs_checkpoint_is_not_loaded(args, rollout, mtime):
+    before = (path := drive(args, (0, 1, 2))).read_bytes()
+    save(args, rollout, mtime)
+    with pytest.raises(ConfigError, match="no checkpoint of this run.*name a new directory"):
+        prepare_resume(args)
+    assert path.read_bytes() == before
+
+
+def test_an_active_run_is_not_resumed(args):
+    with EventLog(drive(args, (0,))), pytest.raises(ConfigError, match="another process"):
+        prepare_resume(args)
+
+
+def test_without_a_checkpoint_one_message_names_the_loss_and_the_options(args):
+    drive(args, (0, 1, 2))
+    args.save = None
+    with pytest.raises(SystemExit, match="no cell is left.*rollouts 0 to 2 is lost. Set --save .* --save-interval"):
+        restart.restart(args, LOSS)
+
+
+def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
+    commands = []
+
+    def replace_process(command, variables):
+        commands.append(command)
+        monkeypatch.setenv(*variables.popitem())
+
+    monkeypatch.setattr(restart, "_replace_process", replace_process)
+    drive(args, (0, 1, 2, 3))
+    for checkpoint in (1, 1, 3, 3):
+        save(args, checkpoint)
+        restart.restart(args, LOSS)
+    assert commands[0][-2:] == ["--output-dir", args.output_dir]
+    with pytest.raises(SystemExit, match="restarted 2 times from the checkpoint of rollout 3"):
+        restart.restart(args, LOSS)
+
+
+def test_only_lost_processes_cause_a_restart():
+    assert restart.fatal_loss(ray.exceptions.RayTaskError("train", "", LOSS)) == "no cell is left"
+    assert "rollout manager" in restart.fatal_loss(ray.exceptions.ActorDiedError())
+    assert restart.fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
+    assert restart.fatal_loss(StepFailed("a gradient is not finite")) == ""
+
+
+def test_a_forked_checkpoint_writer_dies_with_its_rank():
+    code = """
+import os, time
+from megatron_rollout.process import kill_group_on_exit
+kill_group_on_exit()
+if child := os.fork():
+    print(child, flush=True)
+time.sleep(120)
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, start_new_session=True) as rank:
+        writer = int(rank.stdout.readline())
+        assert process_stat(writer) is not None
+        rank.kill()
+    wait_for(lambda: process_stat(writer) is None, 20)

@@ -1,0 +1,58 @@
+"""Engines that record their calls in files, and a train actor that can broadcast to them."""
+
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import ray
+import torch.distributed as dist
+from cells import Engine, Manager
+from worlds import TrainActor
+
+
+class RecordingEngine(Engine):
+    """With `dies_in`, every call fails from the first call of that method on."""
+
+    dies_in = None
+
+    def calls(self):
+        return self.path.read_text().split() if self.path.exists() else []
+
+    def __getattr__(self, name):
+        if name.startswith("__"):
+            raise AttributeError(name)
+
+        def remote(*_, **__):
+            with self.path.open("a") as file:
+                print(name, file=file)
+            result = Future()
+            if self.dies_in in self.calls():
+                result.set_exception(ray.exceptions.ActorDiedError())
+            else:
+                result.set_result(None)
+            return result
+
+        return SimpleNamespace(remote=remote)
+
+
+class ManagerWithoutSpares(Manager):
+    """Reports dead engines and fails to restart them."""
+
+    def _dead(self, *_):
+        self.engines = [(e if e and e.dies_in not in e.calls() else None, *place) for e, *place in self.engines]
+        return {number: "it died" for number, (engine, *_) in enumerate(self.engines) if engine is None}
+
+    find_dead_engines = replace_dead_engines = property(lambda self: SimpleNamespace(remote=self._dead))
+
+
+class BroadcastingActor(TrainActor):
+    """Its process group with the engines is real and registered with torch, but contains only this rank."""
+
+    def init(self, *args, **kwargs):
+        from slime.backends.megatron_utils.update_weight import update_weight_from_distributed as module
+
+        create = module.init_process_group
+        ray._private.services.get_node_ip_address = lambda: "127.0.0.1"
+        module.init_process_group = lambda group_name, **_: create(
+            backend="gloo", store=dist.HashStore(), world_size=1, rank=0, group_name=group_name
+        )
+        return super().init(*args, **kwargs)

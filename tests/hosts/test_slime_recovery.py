@@ -1,0 +1,76 @@
+"""slime's own train actor in the situations of a real cluster: adopted engines, dead engines and early heals."""
+
+from types import SimpleNamespace
+
+import pytest
+from cells import cells_of, whole_batch
+from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
+from worlds import distance
+
+from trainer_hooks.cells.health import DeathCause, DeathKind
+
+pytestmark = pytest.mark.only("slime")
+
+
+def train(group, rollout):
+    group.async_train(rollout, [SimpleNamespace(inner=whole_batch(group, rollout))])
+
+
+def colocated(job, output, engines, **layout):
+    manager = ManagerWithoutSpares([(engine, 1, gpu) for gpu, engine in enumerate(engines)])
+    return cells_of(job, output, "--colocate", manager=manager, actor=BroadcastingActor, **layout)
+
+
+@pytest.fixture
+def engines(tmp_path):
+    return [RecordingEngine(tmp_path / f"engine{number}") for number in range(2)]
+
+
+def test_engines_of_a_cell_that_dies_in_an_update_are_resumed(dense, tmp_path, engines):
+    with colocated(dense, tmp_path, engines) as (group,):
+        group.cells.cells[1].actors[0].arm_fault.remote("refit", "SIGKILL").result()
+        group.update_weights()
+    assert "update_weights_from_distributed" in engines[1].calls()
+    assert [engine.calls()[-1] for engine in engines] == ["continue_generation"] * 2
+
+
+def test_adopted_engines_reconnect_for_every_update(dense, tmp_path, engines):
+    with colocated(dense, tmp_path, engines) as (group,):
+        group.update_weights()
+        group.cells.suspend(1)
+        for rollout in range(2):
+            train(group, rollout)
+            engines[1].path.unlink()
+            group.update_weights()
+    assert [call for call in engines[1].calls() if call != "get_url"] == [
+        "pause_generation",
+        "flush_cache",
+        "init_weights_update_group",
+        "update_weights_from_distributed",
+        "destroy_weights_update_group",
+        "continue_generation",
+    ]
+
+
+def test_a_cell_of_two_ranks_survives_an_engine_that_dies_in_an_update(dense, tmp_path, engines):
+    engines[1].dies_in = "update_weights_from_tensor"
+    with colocated(dense, tmp_path, engines, cells=1, size=2) as (group,):
+        group.update_weights()
+        train(group, 0)
+        group.update_weights()
+        assert [cell.incarnation for cell in group.cells.live] == [1]
+    assert engines[0].calls()[-2:] == ["update_weights_from_tensor", "continue_generation"]
+    assert engines[0].calls().count("continue_generation") == 2, "an incomplete update must not be served"
+
+
+def test_a_heal_before_the_first_step_transfers_the_policy_and_not_the_reference(dense, reference, tmp_path):
+    def weights_after_a_rollout(heal):
+        options = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--ref-load", str(reference))
+        with cells_of(dense, tmp_path / str(heal), *options, rollouts=1) as (group,):
+            if heal:
+                group.cells.mark_dead(group.cells.cells[1], DeathCause(DeathKind.EXIT))
+                group.cells.gather(wait=True)
+            train(group, 0)
+            return group._all("weights")
+
+    assert list(map(distance, weights_after_a_rollout(False), weights_after_a_rollout(True))) == [0, 0]

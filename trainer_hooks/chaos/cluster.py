@@ -1,0 +1,79 @@
+"""Chaos trials of whole-cluster failures in slime: slow and lost nodes, and the loss of all cells or of the driver."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import DISTANCE, SlimeChaos, distance, weights
+from trainer_hooks.chaos.trials import SessionFailed, Setup, Trial, Verdict
+from trainer_hooks.log import read_events
+
+#: The scenarios of `testbed/scenarios.py` that share a run, and the rollouts by which each advances it.
+_RUNS = (
+    {"straggler": 3, "pause": 1, "server-killed": 1},
+    {"node-lost": 2, "node-joins": 2},
+    {"all-cells-lost": 2, "manager-killed": 2, "driver-killed": 2},
+)
+_ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
+
+
+@dataclass(frozen=True)
+class ClusterTrial(Trial):
+    scenario: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.scenario}/{self.setup.kind}"
+
+
+def cluster_trials() -> list[Trial]:
+    """Return every scenario, with colocated engines and with engines on separate GPUs."""
+    return [
+        ClusterTrial(Setup(2, "continue", kind), (), name) for kind in ("colocated", "separate") for name in _ROLLOUTS
+    ]
+
+
+def cluster_sessions(trials: Iterable[Trial]) -> list[tuple[Setup, Sequence[Trial]]]:
+    """Group the cluster trials among `trials` into runs."""
+    ours = [trial for trial in trials if isinstance(trial, ClusterTrial)]
+    return [
+        (setup, group)
+        for setup in sorted({trial.setup for trial in ours})
+        for run in _RUNS
+        if (group := [trial for trial in ours if trial.setup == setup and trial.scenario in run])
+    ]
+
+
+class ClusterChaos(SlimeChaos):
+    """Runs cluster trials in addition to injected faults."""
+
+    def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
+        names = [trial.scenario for trial in trials if isinstance(trial, ClusterTrial)]
+        if not names:
+            return super().session(setup, trials)
+        try:
+            self._run_scenarios(setup, ["node-lost", *names] if names[0] == "node-joins" else names)
+        except (SessionFailed, ValueError) as error:
+            progress = self._output / "scenarios.json"
+            passed = json.loads(progress.read_text()) if progress.exists() else {}
+            where = next((f"in {name}" for name in names if name not in passed), "at its end")
+            return [Verdict(trial, f"the run failed {where}: {error}", None) for trial in trials]
+        return [Verdict(trial, "", None) for trial in trials]
+
+    def _run_scenarios(self, setup: Setup, names: Sequence[str]) -> None:
+        """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
+        baseline = self.baseline()
+        output, last = self._next_output(), sum(_ROLLOUTS[name] for name in names) + (names[-1] in _RUNS[-1])
+        options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", sys.executable]
+        options += ["--save", str(output / "checkpoints"), "--save-interval", "2"]
+        options += ["--save-hf", str(output / "weights-{rollout_id}"), *setup.options, *self.extra]
+        with self.slime.start(self.directory / "job", output, options, "scenarios") as run:
+            run.finish(self.deadline_s)
+        if problems := audit(read_events(output / "events.jsonl")).problems:
+            raise SessionFailed(f"audit: {problems[0]} ({len(problems)} in all)")
+        if (gap := distance(weights(output / f"weights-{last}"), weights(baseline / f"weights-{last}"))) > DISTANCE:
+            raise SessionFailed(f"a weight differs from the baseline by {gap:.1e}")

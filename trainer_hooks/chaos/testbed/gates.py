@@ -1,0 +1,32 @@
+"""slime hooks through which `scenarios.py` holds a run between rollouts and slows a cell down. They use marker files."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.chaos.testbed import replayed
+
+
+def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
+    """Announce the rollout and the manager's process ID in the file `gate`, and generate once it has been removed."""
+    draft = Path(args.output_dir, "gate.tmp")
+    draft.write_text(f"{rollout_id} {os.getpid()}")
+    gate = draft.rename(draft.with_suffix(""))
+    while gate.exists():
+        time.sleep(0.1)
+    return replayed.generate_rollout(args, rollout_id, data_source, evaluation)
+
+
+def before_step(args: Any, *_: Any) -> None:
+    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does."""
+    if args.trainer_cell.index != 1:
+        return
+    if Path(args.output_dir, "slow").exists():
+        time.sleep(5.0)
+    if (pause := Path(args.output_dir, "pause")).exists():
+        pause.unlink()
+        os.kill(os.getpid(), signal.SIGSTOP)

@@ -1,0 +1,79 @@
+"""A Ray cluster of several nodes with simulated GPUs, on this machine's loopback interface."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterator
+from typing import Any
+
+import psutil
+from ray.cluster_utils import Cluster
+
+from megatron_rollout.patches import patched
+
+
+class Nodes:
+    """Starts and kills nodes with `gpus` GPUs each. The first one is the head."""
+
+    def __init__(self, gpus: int, directory: str) -> None:
+        self.cluster = Cluster()
+        self._gpus, self._directory = gpus, directory
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment in which a driver connects to this cluster."""
+        return os.environ | {"RAY_ADDRESS": self.cluster.address}
+
+    def add(self) -> Any:
+        options = {"include_dashboard": False, "no_monitor": True, "node_ip_address": "127.0.0.1"}
+        with patched(
+            "ray._private.utils",
+            "get_dashboard_dependency_error",
+            ImportError,
+            reason="The chaos testbed starts faster without Ray's dashboard.",
+        ):
+            return self.cluster.add_node(
+                num_cpus=self._gpus + 3,
+                num_gpus=self._gpus,
+                object_store_memory=100 << 20,
+                temp_dir=self._directory,
+                **options,
+            )
+
+    def kill(self, node: Any) -> None:
+        """Kill a node and every process on it without notice."""
+        for process in _processes(node):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        self.cluster.remove_node(node, allow_graceful=False)
+
+    def job_processes(self) -> list[psutil.Process]:
+        """Return the processes of all actors, with their descendants."""
+        found = []
+        for process in (one for node in self.cluster.list_all_nodes() for one in _processes(node)):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                title = " ".join(process.cmdline())
+                if title.startswith("ray::") and "IDLE" not in title and "Agent" not in title:
+                    found += [process, *process.children(recursive=True)]
+        return found
+
+
+def _processes(node: Any) -> list[psutil.Process]:
+    raylet = psutil.Process(node.all_processes["raylet"][0].process.pid)
+    return [raylet, *raylet.children(recursive=True)]
+
+
+@contextlib.contextmanager
+def local_nodes(gpus: int) -> Iterator[Nodes]:
+    """Yield a cluster with only a head node, and shut it down afterward."""
+    os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", RAY_enable_worker_prestart="0")
+    # The path must be short, because Ray creates Unix sockets in it.
+    with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
+        nodes = Nodes(gpus, directory)
+        try:
+            nodes.add()
+            yield nodes
+        finally:
+            nodes.cluster.shutdown()

@@ -1,0 +1,203 @@
+"""Run slime's `train.py` on two Ray nodes and inflict cluster failures on it from outside.
+
+Each node holds one trainer cell and one engine. The run uses slime's own router and the product's default timeouts.
+`chaos/cluster.py` starts this program and reads its results from OUTPUT_DIR/scenarios.json.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.chaos.testbed import gates
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes
+from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.log import Event, read_events
+
+_WAIT_S = 600.0
+
+
+class ScenarioFailed(RuntimeError):
+    """The run did not behave as the scenario requires."""
+
+
+def expect(what: str, found: Any, expected: Any) -> None:
+    if found != expected:
+        raise ScenarioFailed(f"{what}: expected {expected}, found {found}")
+
+
+class Scenarios:
+    """One method per scenario. Each starts and ends with the run held before the generation of `rollout`."""
+
+    def __init__(self, nodes: Nodes, command: list[str], output: Path) -> None:
+        self._nodes, self._command, self._output = nodes, command, output
+        self._worker = nodes.add()
+        self._first_event = 0
+        self.rollout = self._manager = 0
+        self.driver = subprocess.Popen(command, env=nodes.environment)
+
+    def run(self, name: str) -> None:
+        self._arrive()
+        self._first_event = len(read_events(self._output / "events.jsonl"))
+        getattr(self, name.replace("-", "_"))()
+
+    def finish(self) -> int:
+        """Let the run go to its end, and return its exit status."""
+        processes = self._nodes.job_processes()
+        while self.driver.poll() is None:
+            (self._output / "gate").unlink(missing_ok=True)
+            time.sleep(0.2)
+        self._expect_gone(processes)
+        return self.driver.returncode
+
+    def straggler(self) -> None:
+        (self._output / "slow").touch()
+        self._advance(3)
+        (self._output / "slow").unlink()
+        expect("stragglers", [event["cell"] for event in self._events("straggler")], [1])
+        shares = {event["cell"]: len(event["samples"]) for event in self._events("trained")}
+        expect(f"the smaller of the shares {shares}", min(shares, key=shares.__getitem__), 1)
+        expect("deaths", self._deaths(), [])
+
+    def pause(self) -> None:
+        (pid,) = self._cells()[1]["pids"]
+        (self._output / "pause").touch()
+        (self._output / "gate").unlink()
+        self._until(lambda: not (self._output / "pause").exists())
+        time.sleep(30.0)
+        os.kill(pid, signal.SIGCONT)
+        self._arrive()
+        expect("deaths", self._deaths(), [])
+        expect("decisions", {event["decision"] for event in self._events("decision")}, {"commit"})
+
+    def server_killed(self) -> None:
+        next(one for one in self._nodes.job_processes() if "megatron_rollout.serve" in one.cmdline()).kill()
+        killed = time.time()
+        self._advance()
+        expect("deaths", self._deaths(), ["rollout"])
+        expect("cells and engines", self._in_service(), (2, 2))
+        expect("stalled for a minute", self._events("accepted")[0].time - killed >= 60, False)
+
+    def node_lost(self) -> None:
+        self._nodes.kill(self._worker)
+        for _ in range(2):
+            self._advance()
+            expect("cells and engines", self._in_service(), (1, 1))
+
+    def node_joins(self) -> None:
+        self._worker = self._nodes.add()
+        # A colocated cell finishes starting during the next training phase.
+        state = "starting" if "--colocate" in self._command else "empty"
+        self._until(lambda: any(cell["state"] == state for cell in self._cells()))
+        self._advance(2)
+        expect("cells and engines", self._in_service(), (2, 2))
+
+    def all_cells_lost(self) -> None:
+        self._lose_everything(lambda: [pid for cell in self._cells() for pid in cell["pids"]])
+
+    def manager_killed(self) -> None:
+        self._lose_everything(lambda: [self._manager])
+
+    def driver_killed(self) -> None:
+        self._lose_everything(lambda: [self.driver.pid])
+
+    def _lose_everything(self, victims: Callable[[], list[int]]) -> None:
+        """Kill processes one rollout after a checkpoint, so that this rollout has to be trained again."""
+        self._advance(3)
+        lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        (self._output / "gate").unlink()
+        self._expect_gone(processes)
+        if self.driver.pid in pids:
+            self.driver.wait()
+            self.driver = subprocess.Popen(self._command, env=self._nodes.environment)
+        self._arrive()
+        expect("the first rollout after the restart", self.rollout, lost)
+        expect("rolled back", [event["lost_rollouts"][0] for event in self._events("restored")], [lost])
+
+    def _expect_gone(self, processes: list[Any]) -> None:
+        deadline = time.monotonic() + 120.0
+        while (left := [one for one in processes if process_stat(one.pid)]) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        expect("leftover processes", left, [])
+
+    def _advance(self, rollouts: int = 1) -> None:
+        for _ in range(rollouts):
+            (self._output / "gate").unlink()
+            self._arrive()
+
+    def _arrive(self) -> None:
+        self._until((self._output / "gate").exists)
+        self.rollout, self._manager = map(int, (self._output / "gate").read_text().split())
+
+    def _until(self, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + _WAIT_S
+        while not condition():
+            expect("the driver's exit status", self.driver.poll(), None)
+            if time.monotonic() > deadline:
+                raise ScenarioFailed(f"the run hung for {_WAIT_S:g} s in rollout {self.rollout}")
+            time.sleep(0.3)
+
+    def _cells(self) -> Any:
+        url = json.loads((self._output / "control.json").read_text())["url"]
+        return httpx.get(f"{url}/status", timeout=30.0, trust_env=False).json()["trainer"]
+
+    def _events(self, kind: str) -> list[Event]:
+        return [one for one in read_events(self._output / "events.jsonl")[self._first_event :] if one.kind == kind]
+
+    def _deaths(self) -> list[str]:
+        return [event["side"] for event in self._events("cell_dead")]
+
+    def _in_service(self) -> tuple[int, int]:
+        """Return how many cells took the last step, and how many engines received the last weights."""
+        refits = self._events("refit")
+        engines = {one["rollout_cell"] for one in refits if one["ok"] and one["version"] == refits[-1]["version"]}
+        return len(self._events("attempt")[-1]["cells"]), len(engines)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("job", type=Path)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("--output-dir", type=Path, required=True)
+    parser.add_argument("--scenarios", nargs="+", required=True)
+    args, more = parser.parse_known_args()
+    gpus_per_node = 1 if "--colocate" in more else 2
+    # The nodes share one address, so slime must allocate ports as if they were one node.
+    more += f"""--num-trainer-cells 2 --rollout-backend megatron --control-port 0 --num-gpus-per-node {2 * gpus_per_node}
+        --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
+        --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
+    command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
+    command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
+    passed: dict[str, float] = {}
+    with local_nodes(gpus_per_node) as nodes:
+        run = Scenarios(nodes, [*command, "--output-dir", str(args.output_dir)], args.output_dir)
+        try:
+            for name in args.scenarios:
+                began = time.monotonic()
+                run.run(name)
+                passed[name] = time.monotonic() - began
+                (args.output_dir / "scenarios.json").write_text(json.dumps(passed))
+            return run.finish()
+        except ScenarioFailed as failure:
+            print(f"error: {failure}", flush=True)
+            return 1
+        finally:
+            run.driver.kill()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
