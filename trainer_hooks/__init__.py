@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from megatron_rollout import __version__
 from megatron_rollout.compat import aliases as _aliases
 from megatron_rollout.lazy_exports import lazy_exports
+from trainer_hooks.compat import first_release as _first_release
 from trainer_hooks.compat import moved as _moved
 
 if TYPE_CHECKING:
@@ -37,4 +38,4 @@ __getattr__ = lazy_exports(
     },
 )
 
-_aliases.install(_moved.MODULES, _moved.NAMES)
+_aliases.install(_moved, _first_release)

@@ -6,6 +6,7 @@ The public API is `__all__`. Each name is imported on first use, so importing th
 from typing import TYPE_CHECKING
 
 from megatron_rollout.compat import aliases as _aliases
+from megatron_rollout.compat import first_release as _first_release
 from megatron_rollout.compat import moved as _moved
 from megatron_rollout.lazy_exports import lazy_exports
 
@@ -47,4 +48,4 @@ __getattr__ = lazy_exports(
     },
 )
 
-_aliases.install(_moved.MODULES, _moved.NAMES)
+_aliases.install(_moved, _first_release)

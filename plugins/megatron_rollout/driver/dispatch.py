@@ -250,6 +250,7 @@ class _Sample:
     request: GenerationRequest
     output: Future[GenerationOutput] = field(default_factory=Future)
     arrived: list[TokenDelta] = field(default_factory=list)
+    on_delta: Callable[[TokenDelta], None] | None = None
 
     def __post_init__(self) -> None:
         self.output.set_running_or_notify_cancel()  # Prevent cancellation, so that `set_result` always succeeds.
@@ -290,6 +291,7 @@ class Dispatcher:
         self.router = router
         self.cells: dict[int, RolloutCell] = {}
         self.may_recover = may_recover
+        self.answer_timeout_s = _SILENT_S
         self._first_cause = ""
         self.on_cell_down = on_cell_down
         self._keep_partial = keep_partial and isinstance(router, Router)
@@ -301,13 +303,15 @@ class Dispatcher:
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def submit(self, requests: Sequence[GenerationRequest]) -> list[Future[GenerationOutput]]:
+    def submit(
+        self, requests: Sequence[GenerationRequest], on_delta: Callable[[TokenDelta], None] | None = None
+    ) -> list[Future[GenerationOutput]]:
         """Queue requests and return their futures, which always resolve to an output. Callbacks must not block.
 
         Raises:
             NoCells: No cell is up, and none may come back.
         """
-        samples = [_Sample(request) for request in requests]
+        samples = [_Sample(request, on_delta=on_delta) for request in requests]
         with self._lock:
             if not self.router.up and not self.may_recover():
                 raise NoCells(self._no_cells())
@@ -324,7 +328,8 @@ class Dispatcher:
                 sample = self._samples.get(request.request_id)  # None if aborted but still part of a share.
                 by_cell.setdefault(cell, []).append(sample.request if sample else request)
             for cell, requests in by_cell.items():
-                self.cells[cell].submit(requests, stream=self._keep_partial)
+                streamed = any((one := self._samples.get(r.request_id)) and one.on_delta for r in requests)
+                self.cells[cell].submit(requests, stream=self._keep_partial or streamed)
 
     def abort(self, request_ids: Iterable[str]) -> None:
         """Abort requests. Queued ones resolve immediately, and running ones when their cell returns them."""
@@ -423,7 +428,7 @@ class Dispatcher:
     def _collect(self, cell: RolloutCell) -> None:
         while not self._closed and self.cells.get(cell.index) is cell:
             try:
-                items = cell.collect(_POLL_S, _SILENT_S)
+                items = cell.collect(_POLL_S, self.answer_timeout_s)
                 for item in items:
                     if isinstance(item, CellFailed):
                         raise CellDead(f"rollout cell {cell.index}: {item.cause}")
@@ -442,7 +447,11 @@ class Dispatcher:
             if self.cells.get(cell.index) is not cell or self.router.cell_of(item.request_id) != cell.index:
                 return
             if isinstance(item, TokenDelta):
-                self._samples[item.request_id].arrived.append(item)
+                sample = self._samples[item.request_id]
+                if self._keep_partial or sample.on_delta:
+                    sample.arrived.append(item)
+                if sample.on_delta:
+                    sample.on_delta(item)
                 return
             if not self.router.complete(item.request_id, cell.index):
                 return

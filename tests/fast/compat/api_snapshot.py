@@ -13,6 +13,8 @@ USER_FACING = {
     *(f"megatron_rollout.{name}" for name in "config generation nemo_rl packing placement sharding types".split()),  # noqa: SIM905
     *(f"trainer_hooks.{name}" for name in ("arguments", "audit", "log", "trainer.data")),
 }
+#: Modules of b584427 that defined parts of the above, and where its users imported their names from.
+DEFINED_ELSEWHERE = r"megatron_rollout\.(sharding(?=\.)|(?:requests|refit_calls|lifecycle_calls|policy_config)$)"
 
 
 def defined_names(tree):
@@ -24,6 +26,8 @@ def defined_names(tree):
         elif isinstance(node, ast.Assign | ast.AnnAssign):
             for target in getattr(node, "targets", None) or [node.target]:
                 names |= {n.id for n in ast.walk(target) if isinstance(n, ast.Name) and isinstance(n.ctx, ast.Store)}
+                if ast.unparse(target) == "__all__":
+                    names |= set(ast.literal_eval(node.value))
     return sorted(name for name in names if not name.startswith("_") and name != "logger")
 
 
@@ -67,6 +71,10 @@ def snapshot(checkout):
                 api["commands"].append(module.removesuffix(".__main__"))
             if module in USER_FACING:
                 api["signatures"][module] = dict(signatures(tree.body))
+            elif match := re.match(DEFINED_ELSEWHERE, module):
+                exported = api["modules"][match[0]].split()
+                found = {name: words for name, words in signatures(tree.body) if name.split(".")[0] in exported}
+                api["signatures"].setdefault(match[0], {}).update(found)
     return api
 
 

@@ -6,14 +6,29 @@ import importlib.util
 import inspect
 import json
 import pkgutil
+import tomllib
+import warnings
 from pathlib import Path
 
+import interface_snapshot
 import pytest
 from api_snapshot import defined_names
 
+from megatron_rollout.compat import first_release as rollout_tables
+from megatron_rollout.compat.http import _ALSO_BY_GET
+from trainer_hooks.compat import first_release as trainer_tables
 from trainer_hooks.compat import moved
 
-API = json.loads(Path(__file__).with_name("api_e1b3eb7.json").read_text())
+HERE = Path(__file__).parent
+RELEASES = ["b584427", "e1b3eb7"]
+FIRST, API = (json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES)
+#: b584427 neither documented these modules nor gave them an `__all__`.
+INTERNAL_THEN = {"megatron_rollout.packing", "trainer_hooks.trainer.data"}
+#: Adapters that take the old arguments at run time, which a signature does not show. test_adapters.py calls each of them.
+ADAPTED = {
+    *("LayoutConfig", "EngineConfig", "RolloutConfig", "Cluster.__init__", "Cluster.shutdown", "Normalisation"),
+    *("MegatronGeneration.__init__", "split_train_data_by_dp", "check_batch", "normalisation", "plan_steps"),
+}
 
 
 def source_of(module):
@@ -44,21 +59,61 @@ def test_classes_that_frameworks_load_by_path_exist(path):
     assert has_name(*path.rsplit(".", 1))
 
 
-@pytest.mark.parametrize("command", API["commands"])
+@pytest.mark.parametrize("command", sorted({*API["commands"], *FIRST["commands"]} - {"megatron_rollout.rank_process"}))
 def test_released_commands_have_an_entry_point(command):
     is_package = importlib.util.find_spec(command).submodule_search_locations
     assert 'if __name__ == "__main__":' in source_of(f"{command}.__main__" if is_package else command)
+
+
+def binds(target, words):
+    """Check that a call with all released parameters binds, and so does one with only the required ones."""
+    signature = inspect.signature(target)
+    positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
+    try:
+        signature.bind(**{word: word for word in words.split() if word.isidentifier()})
+        bound = signature.bind(*positional, **{word: word for word in keywords})
+    except TypeError:
+        return False
+    return bound.arguments == {word: word for word in positional + keywords}
 
 
 @pytest.mark.parametrize("module", API["signatures"])
 def test_released_calls_still_bind(module):
     for name, words in API["signatures"][module].items():
         target = pkgutil.resolve_name(f"{module}:{name}")
-        if words is None:
-            continue
-        signature = inspect.signature(target)
-        positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
-        bound = signature.bind(*positional, **{word: word for word in keywords})
-        assert bound.arguments == {word: word for word in positional + keywords}, name
-        required = [word for word in words.split() if word.isidentifier()]
-        signature.bind(*(w for w in positional if w in required), **{w: w for w in keywords if w in required})
+        assert words is None or binds(target, words), name
+
+
+@pytest.mark.parametrize("module", sorted(FIRST["signatures"].keys() - INTERNAL_THEN))
+def test_the_public_modules_of_the_first_release_are_complete(module):
+    assert [name for name in FIRST["modules"][module].split() if not has_name(module, name)] == []
+    for name, words in FIRST["signatures"][module].items():
+        if name != "Cluster.world_size":  # An instance attribute now.
+            target = pkgutil.resolve_name(f"{module}:{name}")
+            assert words is None or name in ADAPTED or binds(target, words), name
+
+
+@pytest.mark.parametrize("tables", [rollout_tables, trainer_tables])
+def test_every_alias_of_the_first_release_leads_somewhere(tables):
+    for module, names in tables.NAMES.items():
+        assert all(has_name(module, name) for name in names), module
+    for module, successors in tables.SPLIT_MODULES.items():
+        importlib.import_module(module)
+        assert not successors or any(has_name(module, name) for name in FIRST["modules"][module].split()), module
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_flags_choices_and_routes_exist(release):
+    current = interface_snapshot.snapshot()
+    current["routes"] += "".join(f" GET{path}" for path in _ALSO_BY_GET)  # See test_old_request_forms.py.
+    for name, words in json.loads((HERE / f"interface_{release}.json").read_text()).items():
+        assert set(words.split()) - set(current[name].split()) == set(), name
+
+
+@pytest.mark.parametrize("package", ["megatron_rollout", "trainer_hooks"])
+def test_the_declared_api_resolves_without_deprecation_warnings(package):
+    module = importlib.import_module(package)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "megatron_rollout|trainer_hooks", DeprecationWarning)
+        assert all(hasattr(module, name) for name in module.__all__)
+    assert module.__version__ == tomllib.loads((HERE.parents[2] / "pyproject.toml").read_text())["project"]["version"]

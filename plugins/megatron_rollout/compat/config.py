@@ -1,0 +1,134 @@
+"""The fields and properties that the configuration classes had in b584427."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from megatron_rollout.compat.deprecation import accept_old_order, accept_removed_fields, add_members, warn, wrap
+from megatron_rollout.compat.layout import CellGrid, ParallelLayout
+
+ATTENTION_BACKENDS = ("auto", "flash", "triton", "torch")
+DTYPES = ("float32", "bfloat16")
+LOGPROBS_MODES = ("processed_logprobs", "raw_logprobs")
+RELEASE_MODES = ("offload", "discard")
+TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")
+
+_LAYOUT_FIELDS = dict(
+    data_parallel_size=1, expert_model_parallel_size=1, expert_tensor_parallel_size=None, transformer_impl="local"
+)
+_ENGINE_FIELDS = dict(
+    inference_cuda_graph_scope="block", use_cuda_graphs_for_non_decode_steps=False, async_sched_mode="async"
+)
+_ROLLOUT_FIELDS = dict(
+    trainer_num_ranks=None,
+    update_weight_disk_dir=None,
+    keep_prefix_cache_on_refit=False,
+    release_weights_on_sleep="offload",
+)
+_LAYOUT_ORDER = """tensor_model_parallel_size pipeline_model_parallel_size context_parallel_size data_parallel_size
+    expert_model_parallel_size expert_tensor_parallel_size sequence_parallel transformer_impl"""
+_ENGINE_ORDER = """max_sequence_length max_requests max_tokens block_size_tokens buffer_size_gb kv_cache_management_mode
+    enable_prefix_caching cuda_graph_impl inference_cuda_graph_scope num_cuda_graphs use_cuda_graphs_for_non_decode_steps
+    async_sched_mode dtype attention_backend logprobs_mode deterministic true_on_policy"""
+_ROLLOUT_ORDER = """layout engine train_layout rollout_num_gpus num_rollout_cells trainer_num_ranks colocate expose_http host
+    token refit_transport refit_backend update_weight_disk_dir keep_prefix_cache_on_refit release_weights_on_sleep
+    max_failed_fraction skip_weight_load timeouts"""
+
+
+class _Transport(str):
+    """A removed transport. It carries its directory, which `dataclasses.replace` would otherwise lose."""
+
+    directory: str | None
+
+
+class _LayoutMembers:
+    @property
+    def parallel(self: Any) -> ParallelLayout:
+        return ParallelLayout(*(getattr(self, name) or 1 for name in _LAYOUT_ORDER.split()[:6]))
+
+    def differs_from(self: Any, training: Any) -> list[str]:
+        """Name the fields that keep a model with the layout `training` from generating in this layout."""
+        ignored = ("data_parallel_size", "sequence_parallel", "context_parallel_size")
+        names = [name for name in _LAYOUT_ORDER.split() if name not in ignored]
+        different = [name for name in names if (getattr(self, name) or 1) != (getattr(training, name) or 1)]
+        return different + ["context_parallel_size"] * (training.context_parallel_size > 1)
+
+    def rollout_problems(self: Any) -> list[str]:
+        """Return the reasons why a rollout cell cannot have this layout."""
+        remedies = {
+            "context_parallel_size": "generation has no context parallelism",
+            "data_parallel_size": "use more cells instead",
+            "expert_model_parallel_size": "experts are sharded across the TP ranks",
+            "expert_tensor_parallel_size": "experts are sharded across the TP ranks",
+        }
+        return [
+            f"{name} of a rollout cell must be 1, got {size}: {remedy}"
+            for name, remedy in remedies.items()
+            if (size := getattr(self, name)) not in (1, None)
+        ]
+
+
+class _RolloutMembers:
+    @property
+    def grid(self: Any) -> CellGrid:
+        return CellGrid(self.layout.parallel, self.num_cells)
+
+    @property
+    def transport(self: Any) -> str:
+        if self.colocate:
+            return "colocated"
+        return "reshard" if self.refit_transport in (None, "mcore") else str(self.refit_transport)
+
+    @property
+    def uses_native_refit(self: Any) -> bool:
+        return self.refit_transport in ("reshard", "mcore") or self.transport == "reshard"
+
+    @property
+    def blocks_training(self: Any) -> bool:
+        return self.colocate
+
+    @property
+    def wake_carries_weight_updates(self: Any) -> bool:
+        return self.colocate
+
+    @property
+    def recomputes_kv_cache(self: Any) -> bool:
+        return self.engine.kv_cache_management_mode == "recompute"
+
+    @property
+    def nvlink_span(self: Any) -> int:
+        return max(self.layout.parallel.nvlink_span, self.train_layout.parallel.nvlink_span if self.colocate else 1)
+
+
+def adapt(config: Any) -> None:
+    """Extend the classes of the module `megatron_rollout.config`."""
+
+    @wrap(config.RolloutConfig, "__init__")
+    def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        given = kwargs.get("refit_transport")
+        removed = given in ("colocated", "broadcast", "disk")
+        original(self, *args, **(kwargs | {"refit_transport": None} if removed else kwargs))
+        problems = _LayoutMembers.rollout_problems(self.layout)
+        if removed:
+            warn(f"RolloutConfig(refit_transport={given!r})")
+            transport = _Transport(given)
+            transport.directory = self.update_weight_disk_dir or getattr(given, "directory", None)
+            vars(self).update(refit_transport=transport, update_weight_disk_dir=transport.directory)
+            if self.colocate != (given == "colocated"):
+                problems.append(f"refit_transport {given} needs colocate={not self.colocate}")
+            if given == "disk" and not transport.directory:
+                problems.append("refit_transport disk needs update_weight_disk_dir")
+        if self.colocate and self.trainer_num_ranks not in (None, ranks := self.num_cells * self.ranks_per_cell):
+            problems.append(
+                f"colocate: trainer_num_ranks {self.trainer_num_ranks} must equal the {ranks} rollout ranks"
+            )
+        config.raise_if(problems)
+
+    accept_removed_fields(config.LayoutConfig, _LAYOUT_FIELDS)
+    accept_removed_fields(config.EngineConfig, _ENGINE_FIELDS)
+    accept_removed_fields(config.RolloutConfig, _ROLLOUT_FIELDS)
+    accept_old_order(config.LayoutConfig, _LAYOUT_ORDER, "data_parallel_size", (int,))
+    accept_old_order(config.EngineConfig, _ENGINE_ORDER, "inference_cuda_graph_scope", (str,))
+    accept_old_order(config.RolloutConfig, _ROLLOUT_ORDER, "trainer_num_ranks", (int, type(None)))
+    add_members(config.LayoutConfig, _LayoutMembers)
+    add_members(config.RolloutConfig, _RolloutMembers)
