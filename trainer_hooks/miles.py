@@ -1,4 +1,4 @@
-"""Miles with Megatron rollouts. Run with the commit `TESTED`; see docs/miles.md.
+"""Run a Miles training script with Megatron rollouts, trainer cells or both. See docs/miles.md.
 
 python -m trainer_hooks.miles train.py --rollout-backend megatron …
 """
@@ -10,56 +10,91 @@ import importlib
 import shlex
 import sys
 from typing import Any
-from unittest.mock import patch
 
+from megatron_rollout.config import ConfigError
+from megatron_rollout.patches import patch, patched
 from trainer_hooks.hosts.launch import Host, launch
-from trainer_hooks.hosts.miles_options import engine_command, is_typed, problems, read
+from trainer_hooks.hosts.miles_options import check_trainer_cells, engine_command, is_typed, problems, read
+from trainer_hooks.hosts.miles_version import has_rollout_manager, is_package
 from trainer_hooks.hosts.server import server_command
 
-#: radixark/miles, 2026-08-22
-TESTED = "14aca060a193"
+#: The tested development commit: the head of pull request 2542 of radixark/miles.
+TESTED = "688cf82b942b"
+#: Release v0.1.0, the package miles-rl, and a merge commit with the same files as `TESTED`.
+ALSO_TESTED = ("78527b9102b3", "miles 0.0.2", "14aca060a193")
 
 
 def use_servers(args: Any) -> None:
-    """The command lines that Miles starts its engines by are ours. Raises ImportError for a Miles that is neither as
-    `TESTED` nor as 0.2.0."""
-    command = server_command(args)
-    if is_typed():
-        from trainer_hooks.hosts.miles_engine import use_command
+    """Make Miles start Megatron servers. Raise ImportError or PatchError for an unsupported version."""
+    if has_rollout_manager():
+        importlib.import_module("trainer_hooks.hosts.miles_servers").use_servers()
+    elif is_typed():
+        importlib.import_module("trainer_hooks.hosts.miles_engine").use_command(server_command(args))
+    else:
+        _use_servers_as_workers(server_command(args))
 
-        use_command(command)
-        return
-    # what Miles' workers would miss much later
+
+def _use_servers_as_workers(command: list[str]) -> None:
+    # Miles' workers would notice only much later that these are missing.
     importlib.import_module("miles.backends.megatron_utils.update_weight.update_weight_from_distributed")
     from miles.ray.placement_group import _RetryableWeightUpdateError  # noqa: F401
     from miles.ray.specs import inference, train
 
-    inference.compute_engine_launch_cmd = functools.partial(
-        engine_command, inference.compute_engine_launch_cmd, command
-    )
-    inference.INFERENCE_CONTROLLER_WORKER_CLASS = "trainer_hooks.hosts.miles_controller.Controller"
-    train._TRAINER_ACTOR_CLASSES["megatron"] = "trainer_hooks.hosts.miles_weights.Actor"
+    launch_command = functools.partial(engine_command, inference.compute_engine_launch_cmd, command)
+    patch(inference, "compute_engine_launch_cmd", launch_command, reason="Start the Megatron server instead of SGLang.")
+    controller, actor = "trainer_hooks.hosts.miles_controller.Controller", "trainer_hooks.hosts.miles_weights.Actor"
+    patch(inference, "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason="Find dead servers around weight updates.")
+    patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Survive a server's death in a weight update.")
+
+
+def use_trainer_cells(args: Any) -> None:
+    """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
+    check_trainer_cells(args)
+    adapter = "miles_cells" if is_package() else "miles_release" if has_rollout_manager() else "miles_trainer"
+    importlib.import_module(f"trainer_hooks.hosts.{adapter}").use_trainer_cells(args)
 
 
 def submit(options: str) -> None:
-    """Miles' starters submit this launcher. On Kubernetes, where they name a script alone, Miles refuses our options."""
+    """Make Miles' launch scripts submit this launcher, with `options` appended."""
+    (_submit_by_shell if has_rollout_manager() else _submit_by_backend)(options)
+
+
+def _submit_by_shell(options: str) -> None:
+    from miles.utils.external_utils import command_utils
+
+    def exec_command(command: str, *given: Any, **named: Any) -> Any:
+        if "ray job submit" in command:
+            job, python, script = command.partition(" -- python3 ")
+            if not python:
+                raise ConfigError(["this Miles does not submit `python3 SCRIPT`; see docs/compatibility.md"])
+            command = f"{job}{python}-m trainer_hooks.miles {script} {options}"
+        return run(command, *given, **named)
+
+    name = "exec_command" if is_package() else "exec_command_cpu"
+    run = patch(command_utils, name, exec_command, reason="Launch scripts submit the launcher.")
+
+
+def _submit_by_backend(options: str) -> None:
     from miles.utils.external_utils.command_utils.base_backend import BaseCommandBackend
     from miles.utils.external_utils.command_utils.ray_backend import backend as on_ray
-
-    execute, execute_on_ray = BaseCommandBackend.execute_train, on_ray.RayCommandBackend._execute_train_inner
 
     def execute_train(backend: Any, train_args: str, *given: Any, **named: Any) -> None:
         execute(backend, f"{train_args} {options}", *given, **named)
 
     def submit_launcher(backend: Any, *, request: Any, **named: Any) -> None:
-        """Miles submits `python3 SCRIPT MODEL_OPTIONS OPTIONS`, in which SCRIPT is one word."""
-        model = on_ray.shell_safe_model_args
         script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
-        with patch.object(on_ray, "shell_safe_model_args", lambda kind: f"{script} {model(kind)}"):
+        with patched(
+            on_ray,
+            "shell_safe_model_args",
+            lambda kind: f"{script} {model(kind)}",
+            reason="Miles quotes the script as one word, so the launcher's name goes before the model options.",
+        ) as model:
             execute_on_ray(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
 
-    BaseCommandBackend.execute_train = execute_train
-    on_ray.RayCommandBackend._execute_train_inner = submit_launcher
+    execute = patch(BaseCommandBackend, "execute_train", execute_train, reason="Append the plugin's options.")
+    execute_on_ray = patch(
+        on_ray.RayCommandBackend, "_execute_train_inner", submit_launcher, reason="Launch scripts submit the launcher."
+    )
 
 
 HOST = Host(
@@ -68,9 +103,10 @@ HOST = Host(
     use_servers=use_servers,
     problems=problems,
     submit=submit,
-    cells="trainer_hooks.hosts.miles_trainer",
+    cells="trainer_hooks.miles",
     tested=TESTED,
     read=read,
+    also_tested=ALSO_TESTED,
 )
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.args import common_problems, group_problems
+from trainer_hooks.hosts.auth import authorize_rollout_functions, token_of
 from trainer_hooks.hosts.launch import Host, derive_actor, launch
 
 #: THUDM/slime, 2026-08-21
@@ -55,6 +56,7 @@ def _prepared(owner: Any) -> Any:
             if not keeps_engines() or hasattr(rollout, "SGLangEngine"):
                 patch(rollout, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
+            authorize_rollout_functions(getattr(self, "args", None))
             check_engines(engine for server in self.servers.values() for engine in server.engines)
 
     return Prepared
@@ -63,6 +65,8 @@ def _prepared(owner: Any) -> Any:
 def problems(args: Any) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
+    if token_of(args) and not args.rollout_external and keeps_engines():
+        found.append("--rollout-http-token: slime 0.4.0 would abort requests without it; leave it out")
     if args.update_weight_mode != "full":
         found.append(f"--update-weight-mode {args.update_weight_mode}: cells take whole weights, use full")
     if getattr(args, "update_weight_local_checkpoint_dir", None):

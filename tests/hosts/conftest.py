@@ -20,9 +20,12 @@ os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": 
 import pytest  # noqa: E402
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
+from trainer_hooks.hosts.miles_version import has_rollout_manager  # noqa: E402
 
 #: What this environment is for, by the names in the mark `only`.
 HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.HOST
+if HERE_IS == "miles" and has_rollout_manager():
+    HERE_IS = "miles-0.1"
 
 
 def pytest_configure(config: pytest.Config) -> None:

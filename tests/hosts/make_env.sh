@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # make_env.sh miles DIR [CHECKOUT] | make_env.sh slime DIR CHECKOUT
 # Makes DIR, a Python environment in which the host's own trainer runs without GPUs. CHECKOUT: of slime, commit 624b824a, or
-# of Miles, commit 14aca060; without one, Miles is the package miles-rl.
+# of Miles, v0.1.0 or commit 688cf82b; without one, Miles is the package miles-rl.
 # All want numpy 1 (so no newer pyarrow), and the megatron-core, megatron.training and sglang that the package miles-rl
 # brings; all else is as the project pins it.
 set -euo pipefail

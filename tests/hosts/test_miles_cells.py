@@ -27,7 +27,7 @@ def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
     return [weights(output / str(rollout)) for rollout in range(ROLLOUTS)]
 
 
-@pytest.mark.only("miles")
+@pytest.mark.only("miles", "miles-0.1")
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize(
     ("job", "asked", "moment", "more"),

@@ -8,6 +8,7 @@ MODULES = {
 
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
+    "trainer_hooks.hosts.miles_actor": dict.fromkeys(("MilesRank", "install"), "trainer_hooks.hosts.miles_rank"),
     "trainer_hooks.trainer.checkpoint": dict.fromkeys(
         ("check_checkpoints", "first_day", "goes_on", "loaded_state"), "trainer_hooks.trainer.checkpoint_files"
     ),

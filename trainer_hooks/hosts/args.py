@@ -14,6 +14,7 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
+from trainer_hooks.hosts.auth import NO_TOKEN, token_problems
 
 BACKEND = "megatron"
 
@@ -30,6 +31,11 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
             "--rollout-python",
             help="Python interpreter of the rollout servers, which may need a different megatron-core "
             "(default: the trainer's)",
+        )
+        parser.add_argument(
+            "--rollout-http-token",
+            default=NO_TOKEN,
+            help="bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",
         )
         group = parser.add_argument_group("Trainer cells in this trainer")
         group.add_argument(
@@ -131,7 +137,7 @@ def common_problems(args: Any) -> list[str]:
     def given(name: str, *nothing: object) -> bool:
         return getattr(args, name, None) not in (None, False, 0, "", *nothing)
 
-    problems = []
+    problems = token_problems(args)
     if given("sglang_dp_size", 1) and not given("sglang_enable_dp_attention"):
         hint = "a rollout cell is one replica; more GPUs (--rollout-num-gpus) make more cells"
         problems.append(f"--sglang-dp-size {args.sglang_dp_size}: {hint}")
@@ -139,21 +145,18 @@ def common_problems(args: Any) -> list[str]:
         ("prefill_num_servers", "cells prefill and decode in one engine"),
         ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
         ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
-        ("use_distributed_post", "its actors do not carry the cells' token; leave it out"),
         ("multimodal_keys", "cells see no images, only text"),
     ):
         if given(name):
             problems.append(f"{_flag(name)}: {hint}")
-    for role in ("tensor", "pipeline"):
-        if given(f"rollout_{role}_model_parallel_size"):
-            problems.append(
-                f"--rollout-{role}-model-parallel-size: use --rollout-num-gpus-per-engine and --sglang-pp-size"
-            )
     names = [option.removeprefix("--sglang-") for option in getattr(args, "given_sglang_options", ())]
     settings = {name: getattr(args, f"sglang_{name.replace('-', '_')}", None) for name in names}
     theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_HOSTS)}
     problems += [f"--sglang-{line}" for line in option_problems(theirs)]
     gpus, pp = getattr(args, "rollout_num_gpus_per_engine", None) or 1, getattr(args, "sglang_pp_size", None) or 1
+    pp = getattr(args, "rollout_pipeline_model_parallel_size", None) or pp
+    if (tp := getattr(args, "rollout_tensor_model_parallel_size", None) or max(1, gpus // pp)) * pp != gpus:
+        problems.append(f"--rollout-num-gpus-per-engine {gpus}: the rollout layout TP {tp} x PP {pp} needs {tp * pp}")
     return problems + model_problems(
         args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
     )

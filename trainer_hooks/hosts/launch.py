@@ -29,6 +29,7 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.hosts.args import add_host_arguments, raise_if, trainer_cell_problems, wants_megatron
+from trainer_hooks.hosts.auth import choose_token
 from trainer_hooks.hosts.restart import fatal_loss, restart
 from trainer_hooks.hosts.resume import prepare_resume
 
@@ -62,6 +63,8 @@ class Host:
     cells: str | None = None
     tested: str = ""
     read: Callable[[Callable[[], Any]], tuple[Any, Any]] = lambda parse: (args := parse(), args)
+    #: Further tested commits or versions.
+    also_tested: tuple[str, ...] = ()
 
 
 def launch(host: Host, argv: Sequence[str]) -> None:
@@ -115,11 +118,13 @@ def install(host: Host) -> None:
         has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
         if wants_megatron(args) and has_engines:
             with _explained(host):
+                choose_token(args)
                 raise_if(host.problems(args))
                 host.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(host, args)
-        if host.tested[:12] not in (found := _version(host)):
+        found = _version(host)
+        if not any(tested[:12] in found for tested in (host.tested, *host.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", found, host.tested)
         return parsed
 
@@ -164,8 +169,11 @@ def _explained(host: Host) -> Iterator[None]:
 def _version(host: Host) -> str:
     """Return the framework's name with its version and commit, where known."""
     words = [host.name]
-    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-        words.append(importlib.metadata.version(host.name))
+    for distribution in (host.name, f"{host.name}-rl"):
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found = importlib.metadata.distribution(distribution)
+            if distribution == host.name or found.locate_file(host.name).exists():
+                words.append(found.version)
     for package in list(getattr(sys.modules.get(host.name), "__path__", ()))[:1]:
         git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
         with contextlib.suppress(OSError, subprocess.SubprocessError):

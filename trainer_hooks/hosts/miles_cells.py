@@ -1,7 +1,4 @@
-"""Miles' own trainer in cells: its hooks and its micro-batches. Tested against the package miles-rl 0.0.2.
-
-Miles has trainer cells of its own, off by default, without a vote and for one step a rollout; these take their place.
-"""
+"""Trainer cells for the PyPI package miles-rl 0.0.2."""
 
 from __future__ import annotations
 
@@ -10,17 +7,21 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import ray
 import torch
 from miles.ray import actor_group, rollout
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
+from megatron_rollout.patches import patch, patched, require
 from trainer_hooks.hosts import hooks
-from trainer_hooks.hosts.group import HostCells, RayWithThreads
+from trainer_hooks.hosts.launch import derive_actor
+from trainer_hooks.hosts.miles_group import Engines, ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.hosts.miles_push import PushingRank
 from trainer_hooks.hosts.rank import CellData, HostRank, OverCells, cell_actor
 
 
 def install(rank: HostRank) -> None:
-    """Miles' hooks, in the process of `rank`, before its model is built."""
+    """Patch Miles in the process of `rank`. Call this before the model is built."""
     from megatron.core import parallel_state as mpu
     from miles.backends.megatron_utils import actor, model
     from miles.backends.training_utils import log_utils
@@ -30,7 +31,7 @@ def install(rank: HostRank) -> None:
     gather_log_data = log_utils.gather_log_data
 
     def micro_batches_of_cell(args: Any, model: Any, rollout_data: Any) -> Any:
-        """Miles cuts them in the trainer, and all ranks of its one world alike."""
+        """Miles would build the microbatches here, assuming that all ranks have equally many samples."""
         if rank.data is None:
             raise RuntimeError("a rollout came to this cell without its micro-batches")
         mine = rank.data.micro_batches[mpu.get_data_parallel_rank(with_context_parallel=False)]
@@ -45,19 +46,26 @@ def install(rank: HostRank) -> None:
 
     hooks.install(rank, model)
     hooks.log_once(rank, tracking_utils)
-    actor.get_data_iterator = micro_batches_of_cell
-    log_utils.gather_log_data = gather_over_cells
-    log_utils.dist = OverCells(rank, metrics=True)
-    distributed_utils.dist = OverCells(rank, metrics=False)  # advantage whitening
+    patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
+    patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
+    patch(log_utils, "dist", OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
+    patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
 
 
-class MilesRank(HostRank):
+class MilesRank(PushingRank):
     install = install
 
+    def push(self, version: int, engines: Engines, rollout_manager: Any) -> None:
+        """Send the weights as `version + 1`. Miles asks its manager for the engines, so it gets one that has only these."""
+        self.rollout_manager = SimpleNamespace(
+            get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(engines)),
+            clear_updatable_num_new_engines=rollout_manager.clear_updatable_num_new_engines,
+        )
+        with self.pushing(version):
+            self.update_weights()
 
-class MilesCells(HostCells):
-    """All trainer cells of a role. Miles' own train group is asynchronous; this one is not yet."""
 
+class MilesCells(ManagedCells):
     def __init__(self, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
         from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 
@@ -65,9 +73,10 @@ class MilesCells(HostCells):
         self.actor_class = cell_actor(MilesRank, actor_cls or MegatronTrainRayActor)
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
-        from miles.backends.megatron_utils import actor
-
-        actor.MegatronTrainRayActor = self.actor_class  # where Miles' group looks it up
+        args.use_fault_tolerance = False  # The driver replaces the engines.
+        patch(
+            actor_group, "ray", RayWithActorClass(self.actor_class), reason="Create the train actors as ranks of cells."
+        )
         group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options)
         made[:] = group._actor_handles
         calls = [one.init.remote(args, self.role, with_ref=self._options["with_ref"]) for one in made]
@@ -97,13 +106,11 @@ class MilesCells(HostCells):
                     batches.append(list(range(start, len(mine))))
         options = copy.copy(self.args)
         options.balance_data = True
-        balanced = rollout.get_seqlen_balanced_partitions
-        rollout.get_seqlen_balanced_partitions = lambda *_, **__: rows
-        try:
-            split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
+        split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
+        with patched(
+            rollout, "get_seqlen_balanced_partitions", lambda *_, **__: rows, reason="Split by the cell's schedule."
+        ):
             boxes = split(SimpleNamespace(args=options), batch, ranks)
-        finally:
-            rollout.get_seqlen_balanced_partitions = balanced
         return CellData(boxes, counts, fillers, micro_batches=micro_batches)
 
     def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
@@ -115,6 +122,17 @@ class MilesCells(HostCells):
         return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
 
 
+def _with_whole_batches(manager: Any) -> Any:
+    require(manager, "_split_train_data_by_dp", reason="Only the driver knows which cells are alive.")
+
+    class Manager(manager):
+        def _split_train_data_by_dp(self, data: dict[str, Any], dp_size: int) -> list[Any]:
+            return [rollout.Box(ray.put({"rollout_ids": list(range(len(data["tokens"]))), **data}))]
+
+    return Manager
+
+
 def use_trainer_cells(_: Any) -> None:
-    """In the driver: Miles' train groups make ranks of cells from now on."""
-    actor_group.ray = RayWithThreads()
+    """Make Miles train in cells. Call this in the driver."""
+    derive_actor("miles.ray.placement_group", "RolloutManager", _with_whole_batches)
+    use_group(MilesCells)

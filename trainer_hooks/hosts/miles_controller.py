@@ -1,4 +1,4 @@
-"""Miles' controller of its rollout servers, which looks at them around each weight update. Miles starts it by its name."""
+"""Inference controllers that check the servers around each weight update. Miles imports them by name."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from trainer_hooks.hosts.server import check_backend, listens, one_ends
 
 
 class CheckingController(InferenceController):
-    """All that Miles gets from 0.2.0 on."""
+    """Verifies that the engines are Megatron servers. Miles 0.2.0 and later use only this check."""
 
     _known_as_ours = False
 
@@ -24,7 +24,7 @@ class CheckingController(InferenceController):
         try:
             for client in () if self._known_as_ours else engines.rollout_engines:
                 await asyncio.to_thread(check_backend, client.server_url, client.api_key)
-        except Exception:  # whatever it is, Miles needs the update's lock to end the run
+        except Exception:  # Miles needs the update lock to shut down.
             await self._give_up()
             raise
         self._known_as_ours = True
@@ -35,8 +35,7 @@ class CheckingController(InferenceController):
 
 
 class Controller(CheckingController):
-    """For the commit in `trainer_hooks/miles.py`, which looks every ten seconds whether a server has died, and whose trainer
-    ends with the first that does not answer."""
+    """Also removes dead servers. Miles polls only every ten seconds, and its trainer fails on an unresponsive one."""
 
     async def start_update_weights(self, model_id: str | None = None) -> Any:
         """Raises RuntimeError also if all servers have died and Miles starts no new ones."""
@@ -47,14 +46,14 @@ class Controller(CheckingController):
         await self.abort_update_weights({})
 
     async def end_update_weights(self, snapshot_cell_id_to_hashes: dict[str, str]) -> None:
-        """Raises what lets Miles begin again if a server has died meanwhile: others may have got a part of the weights."""
+        """Make Miles retry if a server died meanwhile, because the others may have incomplete weights."""
         died, _ = await self._dead()
         await super().end_update_weights({} if died else snapshot_cell_id_to_hashes)
         if died:
             raise placement_group._RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
 
     async def wait_expected_num_cells(self, **options: Any) -> None:
-        """When the run starts; afterwards it goes on with the servers that live."""
+        """Wait only at startup. Later the run continues with the surviving servers."""
         if not await self.is_initialized():
             await super().wait_expected_num_cells(**options)
 
@@ -68,7 +67,7 @@ class Controller(CheckingController):
         await self._by_living(super().onload_kv)
 
     async def _by_living(self, call: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """Miles asks colocated servers all at once and ends with the first that does not answer."""
+        """Make a call to all servers, and repeat it without those that die during it."""
         await self._remove_dead()
         try:
             await call(*arguments)
@@ -87,7 +86,7 @@ class Controller(CheckingController):
         }
 
     async def _dead(self) -> tuple[dict[str, Any], bool]:
-        """Those whose servers have ended, and whether any other lives."""
+        """Return the cells whose servers have exited, and whether any server is still alive."""
         cells = self._cells()
         alive = await asyncio.gather(*(listens(cell.server_url) for cell in cells.values()))
         return {cell_id: cells[cell_id] for cell_id, lives in zip(cells, alive, strict=True) if not lives}, any(alive)
@@ -95,7 +94,7 @@ class Controller(CheckingController):
     async def _remove_dead(self) -> None:
         dead, others = await self._dead()
         if dead:
-            # those alone: Miles may have replaced one meanwhile
+            # Stop only these incarnations, because Miles may have replaced one meanwhile.
             incarnations = {cell_id: cell.meta.workers_hash for cell_id, cell in dead.items()}
             await self._engine_provider.stop_cells(cell_ids=list(dead), expected_workers_hashes=incarnations)
             for cell_id in dead:

@@ -1,4 +1,4 @@
-"""Miles' specifications of its engines and of their controller, from 0.2.0 on. Its workers import this by its name."""
+"""Engine specifications for Miles 0.2.0 and later. This has not been tested against a release."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Any
 
 from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSpec
 
+from megatron_rollout.patches import patch
 from trainer_hooks.hosts.miles_options import engine_command
 
 
 class MegatronEngineSpec(InferenceEngineSpec):
-    """server_command: what stands before SGLang's own words."""
+    """`server_command` replaces the part of the command line before SGLang's flags."""
 
     server_command: list[str]
 
@@ -20,10 +21,15 @@ class MegatronEngineSpec(InferenceEngineSpec):
 
 
 def use_command(command: Sequence[str]) -> None:
-    """In the driver: engines start by `command` from now on, and their controller looks whether they have."""
+    """Make Miles start its engines with `command`, and verify that it did. Call this in the driver."""
     engines, controller = InferenceEngineSpec.create, InferenceControllerSpec.create
     checking = {"worker_class": "trainer_hooks.hosts.miles_controller.CheckingController"}
-    InferenceEngineSpec.create = staticmethod(
-        lambda config: [MegatronEngineSpec(**dict(spec), server_command=list(command)) for spec in engines(config)]
-    )
-    InferenceControllerSpec.create = staticmethod(lambda config: controller(config).model_copy(update=checking))
+
+    def create_engines(config: Any) -> list[Any]:
+        return [MegatronEngineSpec(**dict(spec), server_command=list(command)) for spec in engines(config)]
+
+    def create_controller(config: Any) -> Any:
+        return controller(config).model_copy(update=checking)
+
+    patch(InferenceEngineSpec, "create", staticmethod(create_engines), reason="Start Megatron servers in Miles 0.2.0.")
+    patch(InferenceControllerSpec, "create", staticmethod(create_controller), reason="Verify the engines' backend.")

@@ -1,7 +1,7 @@
-"""Miles' options: how ours get through its parser, and what of its own our servers do not do.
+"""Pass the plugin's options through Miles' parser, and reject the Miles options that it does not support.
 
-From 0.2.0 on Miles makes a frozen, typed configuration of what it has parsed, and refuses options that have no field in it.
-So they are read before that, where they are one flat namespace in every version.
+Miles 0.2.0 freezes its options into a typed configuration without room for ours. They are therefore read before that
+step, while they are still a flat namespace.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import logging
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
-from unittest.mock import patch
 
 from megatron_rollout.model.families import FAMILIES
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.patches import patched, require
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.hosts.args import (
     add_host_arguments,
@@ -28,11 +28,13 @@ from trainer_hooks.hosts.args import (
     smallest_cell,
     wants_megatron,
 )
+from trainer_hooks.hosts.auth import token_of
+from trainer_hooks.hosts.miles_version import has_rollout_manager, is_package
 from trainer_hooks.hosts.server import replace_sglang
 
 logger = logging.getLogger(__name__)
 
-#: {what Miles has parsed: why it must not be set}
+#: Unsupported options, each with its error message.
 _REFUSED = {
     "rollout_external": "--rollout-external-engine-addrs: these addresses would replace the cells",
     "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
@@ -44,13 +46,20 @@ _REFUSED = {
     "use_output_store": "--use-output-store: cells put everything into their answers; leave it out",
     "rollout_routed_expert_format": "--rollout-routed-expert-format: cells keep experts in bfloat16; leave it out",
 }
-#: The same where the servers get an adapter.
+#: Options that are unsupported if the servers receive a LoRA adapter.
 _REFUSED_OF_LORA = {
     "multi_lora": "--multi-lora: one adapter is merged into a cell's weights; train one at a time",
     "lora_adapter_path": "--lora-adapter-path: a cell takes adapters from the trainer alone; merge this one into "
     "--hf-checkpoint",
     "check_lora_weight_equal": "--check-lora-weight-equal: an adapter is merged into the weights; leave it out",
 }
+#: Options of Miles that trainer cells restrict, with the supported values.
+_SUPPORTED_IN_CELLS: dict[str, tuple[Any, ...]] = {
+    "use_critic": (False,), "keep_old_actor": (False,), "multi_lora": (False,), "lora_rank": (0,),
+    "enable_witness": (False,), "check_weights": (False,), "rematerialize_param_from_master_weight": (False,),
+    "train_backend": ("megatron",), "worker_comm_backend": ("ray",), "update_weight_transfer_mode": ("broadcast",),
+    "control_server_port": (0,),
+}  # fmt: skip
 
 
 def is_typed() -> bool:
@@ -59,7 +68,7 @@ def is_typed() -> bool:
 
 
 def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
-    """(all options in one namespace, what Miles' script gets) of Miles' `parse`."""
+    """Call Miles' `parse`. Return a flat namespace of all options, and the value for Miles' script."""
     module: Any = importlib.import_module("miles.utils.arguments")
     first_check, last_check = module.miles_validate_args, module.sglang_validate_args
     given, flat = argparse.Namespace(), argparse.Namespace()
@@ -67,7 +76,7 @@ def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
     def before_checks(args: Any) -> None:
         nonlocal given
         given = copy.copy(args)
-        if wants_megatron(args) and args.deterministic:  # only then do Miles' requests have seeds
+        if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
             args.sglang_enable_deterministic_inference = True
         (_refuse_cells_that_die if is_typed() else _lead_to_our_cells)(args)
         first_check(args)
@@ -85,7 +94,10 @@ def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
             for name in vars(add_host_arguments(argparse.ArgumentParser()).parse_args([])):
                 delattr(args, name)
 
-    with patch.multiple(module, miles_validate_args=before_checks, sglang_validate_args=after_checks):
+    with (
+        patched(module, "miles_validate_args", before_checks, reason="Translate options before Miles validates them."),
+        patched(module, "sglang_validate_args", after_checks, reason="Read the SGLang options that Miles has derived."),
+    ):
         parsed = parse()
     if is_typed():
         flat.sglang = parsed.sglang
@@ -93,15 +105,15 @@ def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
 
 
 def _lead_to_our_cells(args: Any) -> None:
-    """`--ft-components train` makes our trainer cells; by default one for each replica of the model."""
-    if args.use_fault_tolerance and "train" in (args.ft_components or ()):
+    """Translate `--ft-components train` into trainer cells, by default one per model replica."""
+    if args.use_fault_tolerance and "train" in (getattr(args, "ft_components", None) or ()):
         args.ft_components = [name for name in args.ft_components if name != "train"]
         if args.num_trainer_cells is None:
             args.num_trainer_cells = args.actor_num_nodes * args.actor_num_gpus_per_node // smallest_cell(args)
 
 
 def _refuse_cells_that_die(args: Any) -> None:
-    """From 0.2.0 on. Before Miles' own checks, which would ask for a way for weights that is refused next."""
+    """Reject fault tolerance in Miles 0.2.0, before its own checks recommend an unsupported weight transport."""
     components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
     found = []
     if args.num_trainer_cells is not None:
@@ -117,8 +129,10 @@ def _refuse_cells_that_die(args: Any) -> None:
 
 
 def problems(args: Any) -> list[str]:
-    """What of these options Megatron cells do not do, a line each."""
+    """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
+    if token_of(args) and not has_rollout_manager():
+        found.append("--rollout-http-token: this version of Miles cannot send it; use Miles v0.1.0 or leave it out")
     if args.update_weight_transfer_mode not in ("broadcast", "broadcast_packed") and not args.colocate:
         found.append(f"--update-weight-transfer-mode {args.update_weight_transfer_mode}: use broadcast")
     for name in ("cluster_backend", "worker_comm_backend"):
@@ -143,18 +157,45 @@ def problems(args: Any) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def _group_problems(args: Any) -> Iterator[str]:
-    """Of the engines that --sglang-config and --eval-num-gpus ask for."""
-    from miles.backends.sglang_utils import sglang_config
+def check_trainer_cells(args: Any) -> None:
+    """Raise ConfigError listing the options that Miles' trainer does not support in cells."""
+    problems = [
+        f"--{name.replace('_', '-')} {value}: Miles' trainer does not do this in cells yet"
+        for name, fine in _SUPPORTED_IN_CELLS.items()
+        if (value := getattr(args, name, None)) not in (None, *fine)
+    ]
+    if getattr(args, "indep_dp", False):
+        problems.append("--indep-dp: these are Miles' own trainer cells; leave it out")
+    if args.offload_train and not args.colocate:
+        problems.append("--offload-train without --colocate: weights that are offloaded cannot be broadcast")
+    raise_if(problems, "--num-trainer-cells")
 
-    for model in (args.sglang if is_typed() else sglang_config.resolve_sglang_config(args)).models:
+
+def _group_problems(args: Any) -> Iterator[str]:
+    """Check the engine groups of --sglang-config and --eval-num-gpus."""
+    for model in _served_models(args):
         for group in model.server_groups:
             yield from (f"engines of {model.name}: {line}" for line in group_problems(args, group))
             if group.overrides.get("pp_size", 1) > 1 and not _counts_stages():
                 yield f"engines of {model.name}: pp_size: this Miles gives an engine GPUs for one stage; leave it out"
 
 
+def _served_models(args: Any) -> list[Any]:
+    from miles.backends.sglang_utils import sglang_config
+
+    if not has_rollout_manager():
+        return (args.sglang if is_typed() else sglang_config.resolve_sglang_config(args)).models
+    owner = importlib.import_module("miles.ray.rollout" if is_package() else "miles.ray.rollout.rollout_server")
+    models = require(owner, "_resolve_sglang_config", reason="Check the engine groups before they start.")(args).models
+    for model in models:
+        model.resolve(args)
+    return models
+
+
 def _counts_stages() -> bool:
+    """Return whether Miles gives an engine the GPUs of all its pipeline stages."""
+    if has_rollout_manager():
+        return True
     from miles.backends.sglang_utils.sglang_engine import compute_engine_launch_cmd
 
     return "pp_size" in inspect.signature(compute_engine_launch_cmd).parameters
@@ -165,12 +206,14 @@ def _joins_experts(checkpoint: str) -> bool:
     try:
         return read_architecture(checkpoint).family == FAMILIES["qwen3_5_moe"]
     except (ValueError, OSError):
-        return False  # `common_problems` has said so
+        return False  # `common_problems` reports it.
 
 
 def engine_command(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
-    """`replace_sglang`. Raises ValueError for an option that Miles adds by itself and that the server would end for: Miles
-    would go on waiting for it."""
+    """Call `replace_sglang`, and raise ValueError for unsupported flags that Miles has added.
+
+    The server would exit on such a flag, and Miles would keep waiting for it.
+    """
     line = replace_sglang(launch_command, command, *given, **named)
     names = [word[2:].partition("=")[0] for word in shlex.split(line) if word.startswith("--")]
     if found := option_problems(dict.fromkeys(names)):

@@ -1,8 +1,4 @@
-"""Trainer cells in Miles' trainer, where it has cells of its own (`--ft-components train`): the controller of its train
-actors is ours, Miles' workers are the ranks of the cells.
-
-Tested against the commit in `trainer_hooks/miles.py`.
-"""
+"""Trainer cells for the development version of Miles, whose worker manager starts the train actors."""
 
 from __future__ import annotations
 
@@ -12,7 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 import ray
-from miles.ray.rollout import train_data_conversion
 from miles.ray.specs import train
 from miles.utils import object_store
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
@@ -20,26 +15,18 @@ from miles.utils.workers.naming import compute_cell_id
 from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 
+from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.rank import CONCURRENCY
-from trainer_hooks.hosts import schedule
-from trainer_hooks.hosts.args import raise_if, wants_megatron
-from trainer_hooks.hosts.group import HostCells
-from trainer_hooks.hosts.rank import CellData
-
-#: Options of Miles that its trainer cannot have in cells yet, and the values that it can.
-_REFUSED: dict[str, tuple[Any, ...]] = {
-    "use_critic": (False,), "keep_old_actor": (False,), "multi_lora": (False,), "lora_rank": (0,),
-    "enable_witness": (False,), "check_weights": (False,), "rematerialize_param_from_master_weight": (False,),
-    "train_backend": ("megatron",), "worker_comm_backend": ("ray",), "update_weight_transfer_mode": ("broadcast",),
-}  # fmt: skip
+from trainer_hooks.hosts.args import wants_megatron
+from trainer_hooks.hosts.miles_batches import ObjectStoreCells
 
 
-class MilesCells(HostCells):
-    """In the place of Miles' `TrainerController`: an actor of its own, to which Miles' script speaks."""
+class MilesCells(ObjectStoreCells):
+    """Replaces Miles' `TrainerController`, the Ray actor that its training script calls."""
 
     def __init__(self, *, trainer_id: str, deployment_identity: Any, role: str, with_ref: bool, **_: Any) -> None:
-        """As Miles makes its own. The cells start in `init`, with which the options come."""
+        """Take the arguments of Miles' controller. The cells start in `init`, which receives the options."""
         self._pool = train.compute_trainer_pool_id(trainer_id)
         self._identity = deployment_identity
         self._wanted = dict(role=role, with_ref=with_ref)
@@ -55,14 +42,16 @@ class MilesCells(HostCells):
 
     def init(self, args: Any) -> list[Any]:
         object_store.init_instance(args, contribute_segment=False)
-        gpus = list(range(args.actor_num_nodes * args.actor_num_gpus_per_node))  # Miles knows which
+        gpus = list(
+            range(args.actor_num_nodes * args.actor_num_gpus_per_node)
+        )  # Placeholders: Miles places the workers.
         places = (None, gpus, gpus)
         super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
         return self.create()
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
         manager, cell = RayWorkerManager.get_handle(), compute_cell_id(pool_id=self._pool, cell_index=index)
-        if index in self._started:  # the first time Miles has done it
+        if index in self._started:  # Miles itself starts the first incarnation.
             ray.get(manager.stop_cells.remote([cell]))
             ray.get(manager.start_cells.remote([cell]))
         self._started.add(index)
@@ -70,7 +59,7 @@ class MilesCells(HostCells):
         made[:] = ray.get([manager.get_actor_handle.remote(w.name, expected_generation=w.generation) for w in workers])
         master = workers[0].self_addrs[MASTER_PORT_NAME]
         address = dict(master_addr=master.host.strip("[]"), master_port=master.port)
-        args.delay_split_train_data_by_dp = False  # it is split for the rank when it comes there
+        args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         alone = dict(indep_dp_info=IndepDPInfo.create_trivial(), indep_dp_store_addr=None)
         calls = []
         for actor in made:
@@ -83,29 +72,11 @@ class MilesCells(HostCells):
         self.async_train(rollout_id, rollout_data_pack)
         return []
 
-    def fetch(self, rollout_data: Any) -> dict[str, Any]:
-        batch: dict[str, Any] = object_store.get_instance().get(rollout_data.data_ref).value
-        return batch
-
-    def cut(
-        self,
-        batch: dict[str, Any],
-        steps: Sequence[Sequence[int]],
-        global_batch_sizes: Sequence[int],
-        filler: int,
-    ) -> CellData:
-        def split() -> list[Any]:
-            shards = train_data_conversion.split_train_data_by_dp_scheduled_raw(
-                self.args, batch, train_parallel_config=self._config
-            )
-            store, spec = object_store.get_instance(), train_data_conversion.ROLLOUT_DATA_VALUE_SPEC
-            return [store.put(value=shard, value_spec=spec) for shard in shards]
-
-        return schedule.cut(train_data_conversion, split, steps, global_batch_sizes, filler)
-
     def update_weights(self, info: Any, rollout_id: int | None = None) -> int | None:
-        """By the first live cell, to all engines. Colocated ones get them from the cell on their GPUs, those of a dead cell
-        over the network. Whatever it raises, Miles starts the engines anew and asks again."""
+        """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
+
+        The engines of a dead cell receive a broadcast. If this raises, Miles restarts the engines and retries.
+        """
         if self.args.debug_train_only:
             return None
         while True:
@@ -128,19 +99,19 @@ class MilesCells(HostCells):
         return self._version
 
     def _part(self, info: Any, cell: int, engines: Sequence[int]) -> Any:
-        """What the ranks of `cell` are told of the engines that they feed."""
+        """Narrow `info` to the engines that `cell` updates."""
         counts, offsets = info.engine_gpu_counts, info.engine_gpu_offsets
         return replace(
             info,
             rollout_engines=[info.rollout_engines[i] for i in engines],
             engine_gpu_counts=[counts[i] for i in engines],
             engine_gpu_offsets=[self._offset(cell, counts[i], offsets[i]) for i in engines],
-            # Miles connects anew when these change
+            # Miles reconnects when these change.
             snapshot_cell_id_to_hashes={**info.snapshot_cell_id_to_hashes, "fed by this cell": str(engines)},
         )
 
     def wait_until_update_weights_ready(self) -> None:
-        """Raises NoLiveCells."""
+        """Heal waiting replacements. Raise NoLiveCells if no cell has the weights."""
         self.cells.gather(wait=False)
         if not self.cells.live:
             raise NoLiveCells("no trainer cell holds the run's weights any more")
@@ -156,20 +127,13 @@ class MilesCells(HostCells):
 
 
 def use_trainer_cells(args: Any) -> None:
-    """In the driver: what Miles starts for its trainer is ours from now on. Raises ConfigError for what cells cannot do."""
-    problems = [
-        f"--{name.replace('_', '-')} {value}: Miles' trainer does not do this in cells yet"
-        for name, fine in _REFUSED.items()
-        if (value := getattr(args, name, None)) not in (None, *fine)
-    ]
-    if args.indep_dp:
-        problems.append("--indep-dp: these are Miles' own trainer cells; leave it out")
-    if args.offload_train and not args.colocate:
-        problems.append("--offload-train without --colocate: weights that are offloaded cannot be broadcast")
-    raise_if(problems, "--num-trainer-cells")
-    args.delay_split_train_data_by_dp = True  # only the controller knows who is alive
-    args.output_dir = os.path.abspath(args.output_dir)  # it has a working directory of its own
-    train.TRAINER_CONTROLLER_WORKER_CLASS = f"{__name__}.{MilesCells.__name__}"
-    train._TRAINER_ACTOR_CLASSES["megatron"] = "trainer_hooks.hosts.miles_actor.MilesActor"
-    train.TRAINER_CONCURRENCY_GROUPS.update(CONCURRENCY)
-    train.compute_trainer_num_cells = lambda args, *, role: args.num_trainer_cells
+    """Make Miles train in cells. Call this in the driver."""
+    args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
+    args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
+    patch(train, "TRAINER_CONTROLLER_WORKER_CLASS", f"{__name__}.MilesCells", reason="Train in independent cells.")
+    actor = "trainer_hooks.hosts.miles_actor.MilesActor"
+    patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Create the train actors as ranks of cells.")
+    require(train, "TRAINER_CONCURRENCY_GROUPS", reason="Ranks answer heartbeats while they train.").update(CONCURRENCY)
+    patch(
+        train, "compute_trainer_num_cells", lambda args, *, role: args.num_trainer_cells, reason="Set the cell count."
+    )

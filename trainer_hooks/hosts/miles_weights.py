@@ -1,8 +1,7 @@
-"""Miles' train actor gives weights to rollout servers of which any may die meanwhile. Miles starts it by its name.
+"""Weight updates that survive a server's death, for the development version of Miles.
 
-In Miles itself the first server that fails ends the trainer. Here every rank goes through the rest of the update, so that
-none waits for another. Then `miles_controller.py` finds who is dead, and lets Miles begin the update again.
-Tested against the commit in `trainer_hooks/miles.py`.
+In Miles, the first failing server ends the trainer. Here every rank finishes the update, so that none waits for
+another. `miles_controller.py` then finds the dead server and makes Miles retry.
 """
 
 from __future__ import annotations
@@ -23,18 +22,19 @@ from miles.utils import async_utils
 
 from megatron_rollout.device import on_gpu
 from megatron_rollout.distributed.cross_world import in_thread, outlives_peers
+from megatron_rollout.patches import patch
 from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.server import one_ends
 
-#: How long a server waits for a group and for a bucket; so long does the trainer.
+#: The timeout for the rendezvous and for each bucket. It equals the servers' timeout.
 _TIMEOUT_S = 120.0
-#: How long NCCL may take to abort before its communicator is left to itself.
+#: How long NCCL may take to abort before its communicator is abandoned.
 _ABORT_S = 5.0
 
 
 class Actor(MegatronTrainRayActor):
     _servers: Servers | None = None
-    #: the rollout after which weights were last given to servers
+    #: The rollout after which the last weight update ran.
     _given_after: Any = "none"
 
     def update_weights(self, info: UpdatableEngines) -> int | None:
@@ -44,7 +44,7 @@ class Actor(MegatronTrainRayActor):
             self._servers = Servers(self.weight_updater, ours=wants_megatron(self.args))
         self._servers.begin([engine.server_url for engine in info.rollout_engines])
         kept, again = self.args.keep_old_actor, self._given_after == self._last_rollout_id
-        self.args.keep_old_actor = kept and not again  # its copies have moved on already
+        self.args.keep_old_actor = kept and not again  # A retry must not rotate the old-actor backups again.
         self._given_after = self._last_rollout_id
         try:
             return super().update_weights(info)
@@ -53,45 +53,51 @@ class Actor(MegatronTrainRayActor):
 
 
 class Servers:
-    """Those that this rank gives weights to: stands in for the functions by which Miles' `updater` speaks to them.
+    """Wraps the functions through which Miles' `updater` reaches the servers.
 
-    ours: they are no SGLang, whose death remains an error.
+    A death is tolerated only with `ours`, which says that they are Megatron servers and not SGLang.
     """
 
     def __init__(self, updater: Any, *, ours: bool) -> None:
         self._updater = updater
         self._urls: Sequence[str] = ()
         self._one_is_dead = False
-        self._connect, updater.connect_rollout_engines = updater.connect_rollout_engines, self.connect
+        self._connect = patch(updater, "connect_rollout_engines", self.connect, reason="Reconnect to replaced servers.")
         self._gather = {name: value for name, value in vars(updater).items() if name.startswith("_ipc_gather_")}
         self._join = broadcast.init_process_group
         if ours:
-            async_utils.wait_futures = self.wait
-            broadcast.init_process_group = self.join
+            patch(async_utils, "wait_futures", self.wait, reason="Ignore the failed calls of a dead server.")
+            patch(broadcast, "init_process_group", self.join, reason="Bound the rendezvous with the servers.")
             send = functools.partial(self.send, broadcast.update_weights_from_distributed)
-            broadcast.update_weights_from_distributed = send
-            update_weight_from_tensor.update_weights_from_distributed = send
+            patch(broadcast, "update_weights_from_distributed", send, reason="Stop sending once a server is dead.")
+            patch(
+                update_weight_from_tensor,
+                "update_weights_from_distributed",
+                send,
+                reason="Stop sending once a server is dead.",
+            )
             if adapter := getattr(updater, "_update_lora_weight_implementation", None):
-                updater._update_lora_weight_implementation = functools.partial(self.send, adapter)
+                send = functools.partial(self.send, adapter)
+                patch(updater, "_update_lora_weight_implementation", send, reason="Stop sending once a server is dead.")
 
     def begin(self, urls: Sequence[str]) -> None:
         self._urls, self._one_is_dead = urls, False
 
     def connect(self, servers: Sequence[Any], **places: Any) -> None:
-        # While a colocated server is away Miles forgets the group of its ranks, and then makes it anew on these alone.
+        # Miles drops the gather group of a missing colocated server, and recreating it on some ranks would hang.
         vars(self._updater).update(self._gather)
         self._connect(servers, **places)
-        # Those with GPUs of their own would not hear where an update begins and ends.
+        # Otherwise servers on other GPUs are not told when an update begins and ends.
         self._updater.rollout_engines = servers
 
     def wait(self, futures: Sequence[Future[Any]]) -> list[Any]:
-        """The answers of those that live."""
+        """Return the responses of the surviving servers."""
         if errors := [error for future in futures if (error := future.exception())]:
             self._outlive(errors[0])
         return [future.result() for future in futures if not future.exception()]
 
     def join(self, **group: Any) -> Any:
-        """The group that weights are broadcast in; None if one died before it joined."""
+        """Create the broadcast group. Return None if a server died before joining it."""
         try:
             with outlives_peers():
                 return self._join(**group, timeout=timedelta(seconds=_TIMEOUT_S))
@@ -100,8 +106,10 @@ class Servers:
             return None
 
     def send(self, call: Callable[..., Any], *weights: Any, **options: Any) -> Any:
-        """A bucket or an adapter. Nothing more once one is dead: the others wait for no more than what they are at, and
-        without a group torch would broadcast to the trainer's own ranks."""
+        """Send a bucket or a LoRA adapter, unless a server has died.
+
+        The group is gone then, and torch would broadcast to the trainer's own ranks instead.
+        """
         if self._one_is_dead:
             return []
         try:
@@ -111,7 +119,7 @@ class Servers:
             return []
 
     def _outlive(self, error: BaseException) -> None:
-        """Go on without the group if a server has died. Otherwise raises `error`."""
+        """Abandon the broadcast group if a server has died. Otherwise raise `error`."""
         if self._one_is_dead:
             return
         if not async_utils.run(one_ends(self._urls)):
@@ -120,7 +128,7 @@ class Servers:
         group, self._updater._model_update_groups = self._updater._model_update_groups, None
         if group is None:
             return
-        if on_gpu():  # a broadcast that nobody takes would keep the GPU busy for ever
+        if on_gpu():  # A broadcast without a receiver would block the GPU forever.
             wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
-        with contextlib.suppress(ValueError):  # Miles was about to make another one
+        with contextlib.suppress(ValueError):  # Miles may have destroyed it already.
             torch.distributed.destroy_process_group(group)

@@ -1,4 +1,4 @@
-"""`megatron-rollout-server` where a host starts `sglang.launch_server`. What a host pickles refers to this module."""
+"""Start and check `megatron-rollout-server` where an RL framework would start `sglang.launch_server`."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from typing import Any
 import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from trainer_hooks.hosts.auth import token_of
 
 logger = logging.getLogger(__name__)
 
 _POLL_S = 0.5
 _CONNECT_S = 10.0
-#: Seconds after which a server has ended of which a rank is dead.
+#: A server exits within this many seconds after one of its ranks has died.
 _FOLLOWS_S = 10
 
 
 def server_command(args: Any) -> list[str]:
-    """What stands before SGLang's own words: our server, in its environment, with the settings that only it has."""
+    """Return the server's command line up to SGLang's flags: environment, interpreter and `--rollout-*` flags."""
     python = getattr(args, "rollout_python", None)
-    unset = [TOKEN_VARIABLE]  # hosts send none
-    unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # they lead to the host's packages
+    unset = [TOKEN_VARIABLE]
+    unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
+    command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
     command += [python or sys.executable, "-m", "megatron_rollout.serve", "--end-with-parent"]
     command += [
         "--rollout-kv-mode",
@@ -36,7 +38,7 @@ def server_command(args: Any) -> list[str]:
         "--rollout-attention-backend",
         args.rollout_attention_backend,
     ]
-    for option in ("--rollout-kv-cache-gb", "--rollout-max-requests"):
+    for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
         if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
             command += [option, str(value)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
@@ -44,9 +46,10 @@ def server_command(args: Any) -> list[str]:
 
 
 def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
-    """The host's shell command for an engine, with `command` instead of everything up to `sglang.launch_server`.
+    """Build the framework's shell command for an engine, with `command` in place of SGLang's launcher.
 
-    Raises ValueError if the host starts something else.
+    Raises:
+        ValueError: The framework does not start `sglang.launch_server`.
     """
     words = shlex.split(launch_command(*given, **named))
     if "sglang.launch_server" not in words:
@@ -57,8 +60,8 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
 
 
 def check_backend(url: str, api_key: str | None = None) -> None:
-    """Raises RuntimeError if the engine at `url` is not ours: a host must never run SGLang in silence."""
-    from megatron_rollout.device import nccl_version  # torch is the host's to load first
+    """Raise RuntimeError unless the engine at `url` is a Megatron server. Warn if its NCCL version differs."""
+    from megatron_rollout.device import nccl_version  # The framework must import torch first.
 
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
@@ -74,7 +77,7 @@ def check_backend(url: str, api_key: str | None = None) -> None:
 
 
 async def listens(url: str) -> bool:
-    """Whether the server's process lives; one that is busy may take long to say more."""
+    """Return whether the server accepts connections. Unlike a health check, this is quick on a busy server."""
     address = httpx.URL(url)
     try:
         async with asyncio.timeout(_CONNECT_S):
@@ -86,7 +89,7 @@ async def listens(url: str) -> bool:
 
 
 async def one_ends(urls: Sequence[str]) -> bool:
-    """Whether one of these servers is dead, after a call of them failed: where a rank has died, the others follow."""
+    """After a failed call, wait briefly and return whether one of these servers has exited."""
     for _ in range(_FOLLOWS_S):
         if not all(await asyncio.gather(*map(listens, urls))):
             return True
@@ -95,10 +98,10 @@ async def one_ends(urls: Sequence[str]) -> bool:
 
 
 class Server:
-    """A server as a process of this one, with which it ends. Has what hosts ask of a `multiprocessing.Process`."""
+    """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
 
     def __init__(self, command: Sequence[str], options: dict[str, Any]) -> None:
-        """options: SGLang's, by the names of its `ServerArgs`; only what differs from its defaults."""
+        """`options` has the fields of SGLang's `ServerArgs` that differ from their defaults."""
         words = [*command, "--faults-from-stdin"]
         for name, value in options.items():
             values = value if isinstance(value, list | tuple) else [] if value is True else [value]
@@ -110,7 +113,7 @@ class Server:
         return self._process.poll() is None
 
     def wait_until_healthy(self, url: str, api_key: str | None) -> None:
-        """Raises RuntimeError if it ends before."""
+        """Wait until the server generates. Raise RuntimeError if it exits first, as it does after its startup timeout."""
         headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
         with httpx.Client(base_url=url, headers=headers, timeout=30.0, trust_env=False) as client:
             while self.is_alive():
@@ -118,13 +121,29 @@ class Server:
                     if client.get("/health_generate").status_code == httpx.codes.OK:
                         return
                 except httpx.TransportError:
-                    pass  # it does not listen yet
+                    pass  # It is not listening yet.
                 time.sleep(_POLL_S)
         raise RuntimeError(
             f"the rollout server for {url} ended with status {self._process.returncode}; its output says why"
         )
 
     def arm_fault(self, moment: str, how: str) -> None:
-        """Break the cell at `moment`; tests only."""
+        """Arm a fault at the injection point `moment`, for chaos tests."""
         assert self._process.stdin is not None
         print(moment, how, file=self._process.stdin, flush=True)
+
+
+def start_server(args: Any, options: Any) -> Server:
+    """Start a server from SGLang's `ServerArgs`. On its first node, wait until it generates."""
+    defaults = type(options)(model_path="")
+    names = getattr(options, "__struct_fields__", None) or vars(options)  # SGLang 0.5.21 has no dataclass
+    asked = {
+        name: value
+        for name in names
+        if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
+    }
+    asked["host"] = str(options.host).strip("[]")
+    server = Server(server_command(args), asked)
+    if options.node_rank == 0:
+        server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
+    return server

@@ -9,7 +9,8 @@ import ray
 from slime.backends.sglang_utils import sglang_engine as upstream
 
 from megatron_rollout.patches import patch
-from trainer_hooks.hosts.server import Server, check_backend, server_command
+from trainer_hooks.hosts.auth import authorize_engine_actor
+from trainer_hooks.hosts.server import Server, check_backend, start_server
 
 
 class _Options(upstream.ServerArgs):
@@ -20,23 +21,13 @@ class _Options(upstream.ServerArgs):
 
 class MegatronEngine(upstream.SGLangEngine):
     def init(self, *given: Any, **named: Any) -> Any:
+        authorize_engine_actor(self.args)
         patch(upstream, "ServerArgs", _Options, reason="SGLang would adapt the options to its own kernels.")
         patch(upstream, "launch_server_process", self._start, reason="slime starts Megatron servers.")
         return super().init(*given, **named)
 
     def _start(self, options: Any) -> Server:
-        defaults = _Options(model_path="")
-        names = getattr(options, "__struct_fields__", None) or vars(options)  # SGLang 0.5.21 has no dataclass
-        asked = {
-            name: value
-            for name in names
-            if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
-        }
-        asked["host"] = str(options.host).strip("[]")
-        server = Server(server_command(self.args), asked)
-        if options.node_rank == 0:
-            server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
-        return server
+        return start_server(self.args, options)
 
     def arm_fault(self, moment: str, how: str) -> None:
         """Arm an injected fault in the server."""

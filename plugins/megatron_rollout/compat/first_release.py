@@ -4,6 +4,7 @@ ADAPTERS = {
     "megatron_rollout.config": "megatron_rollout.compat.config",
     "megatron_rollout.placement": "megatron_rollout.compat.placement",
     "megatron_rollout.sharding": "megatron_rollout.compat.sharding.adapters",
+    "megatron_rollout.types": "megatron_rollout.compat.types",
 }
 
 NAMES = {
@@ -80,7 +81,7 @@ SPLIT_MODULES = {
     "megatron_rollout.policy_config": ["megatron_rollout.compat.generation", "megatron_rollout.driver.nemo_rl_setup"],
     "megatron_rollout.ray_cluster": ["megatron_rollout.placement"],
     "megatron_rollout.refit_calls": ["megatron_rollout.compat.generation", "megatron_rollout.nemo_rl"],
-    "megatron_rollout.requests": ["megatron_rollout.types"],
+    "megatron_rollout.requests": ["megatron_rollout.types", "megatron_rollout.compat.types"],
     "megatron_rollout.routing": ["megatron_rollout.driver.dispatch"],
     "megatron_rollout.seeds": ["megatron_rollout.types"],
     "megatron_rollout.sharding.batches": ["megatron_rollout.compat.sharding.batches"],

@@ -132,10 +132,10 @@ class MegatronGeneration(_Current):
     def refitted(self, index: Any, version: int, *, resume: bool = True) -> None:
         if not isinstance(index, int):  # The base class passes the cell itself.
             super().refitted(index, version)
-        elif (cell := self._living.get(index)) is not None:
+        elif (cell := self.dispatcher.cells.get(index)) is not None:
             self.newest_version: int = max(self.newest_version, version)
             cell.version, cell.reason = version, ""
-            if resume and self._asked is State.SUSPENDED:
+            if resume and self.states[index].state is State.SUSPENDED:
                 self.resume_after_refit()
             elif resume:
                 super().refitted(cell, version)

@@ -63,6 +63,7 @@ def parser() -> argparse.ArgumentParser:
         default=1,
         help="pipeline-parallel size",
     )
+    add("--rollout-pipeline-model-parallel-size", type=int, help="rearrange the TP x PP ranks into this many stages")
     add("--context-length", "--max-context-length", type=int, help="maximum sequence length (default: the model's)")
     add(
         "--max-running-requests",
@@ -155,6 +156,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         problems.append(f"--dp-size {args.dp_size}: a rollout cell is one replica; start more servers")
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr must say where the machines meet")
+    if (stages := args.rollout_pipeline_model_parallel_size) is not None:
+        ranks = args.tp_size * args.pp_size
+        if stages < 1 or ranks % stages:
+            problems.append(f"--rollout-pipeline-model-parallel-size {stages} must divide the {ranks} ranks")
+        else:
+            args.tp_size, args.pp_size = ranks // stages, stages
     problems += model_problems(args.model_path, args.tp_size, args.pp_size, args.context_length)
     if problems:
         raise ConfigError(problems)

@@ -70,7 +70,8 @@ def binds(target, words):
     signature = inspect.signature(target)
     positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
     try:
-        signature.bind(**{word: word for word in words.split() if word.isidentifier()})
+        required = words.split()
+        signature.bind(*(w for w in positional if w in required), **{w: w for w in keywords if w in required})
         bound = signature.bind(*positional, **{word: word for word in keywords})
     except TypeError:
         return False

@@ -21,6 +21,7 @@ from megatron_rollout.serve.supervisor import run_cell
 from trainer_hooks import miles, slime
 from trainer_hooks.hosts import launch as host_launch
 from trainer_hooks.hosts.args import add_host_arguments, trainer_cell_problems
+from trainer_hooks.hosts.auth import choose_token
 from trainer_hooks.hosts.launch import Host, derive_actor, install, launch
 from trainer_hooks.hosts.server import replace_sglang, server_command
 
@@ -118,12 +119,32 @@ def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
     assert make_spec(args).engine.max_requests == 16
 
 
-def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints):
+def test_servers_get_a_token_only_if_the_run_asks_for_one(checkpoints, monkeypatch):
+    def token(*options, **more):
+        args = host_args(checkpoints["qwen3"], *options, **more)
+        choose_token(args)
+        return [word.partition("=")[2] for word in server_command(args) if word.startswith("MEGATRON_ROLLOUT_TOKEN=")]
+
+    monkeypatch.setenv("MEGATRON_ROLLOUT_TOKEN", "inherited")
+    assert token() == [] and token(rollout_external=True) == ["inherited"]
+    assert token("--rollout-http-token", "mine") == ["mine"]
+    assert token("--rollout-http-token", "auto") != token("--rollout-http-token", "auto")
+
+
+def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):
+    args = started(checkpoints["qwen3"], "--rollout-pipeline-model-parallel-size", "2", sglang="--tp 2")
+    assert (args.tp_size, args.pp_size) == (1, 2)
+    (problem,) = miles.problems(host_args(checkpoints["qwen3"], "--rollout-tensor-model-parallel-size", "4"))
+    assert "TP 4 x PP 1" in problem
+
+
+def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints, monkeypatch):
+    monkeypatch.setattr("trainer_hooks.hosts.miles_options.has_rollout_manager", lambda: True)
     wrong = dict(sglang_dp_size=2, use_distributed_post=True, multi_lora=True, update_weight_transfer_mode="p2p")
-    wrong |= dict(multimodal_keys={"image": "images"})
+    wrong |= dict(multimodal_keys={"image": "images"}, rollout_http_token="secret")
     found = miles.problems(host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
-        "--sglang-dp-size", "--use-distributed-post", "--multimodal-keys", "--update-weight-transfer-mode", "--multi-lora",
+        "--use-distributed-post", "--sglang-dp-size", "--multimodal-keys", "--update-weight-transfer-mode", "--multi-lora",
     ]  # fmt: skip
     assert miles.problems(host_args(checkpoints["qwen3"])) == []
     wrong = dict(update_weight_mode="delta", rollout_top_p=0.9, update_weight_local_checkpoint_dir="/nvme")

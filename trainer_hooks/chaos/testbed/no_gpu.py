@@ -21,13 +21,14 @@ from typing import Any
 import wrapt
 
 from megatron_rollout.patches import patch, patched
+from trainer_hooks.hosts.miles_version import is_package
 
 _find: Any = importlib.util.find_spec
 _slime = _find("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
 HOST = "slime" if _slime and _slime.origin else "miles"
 #: The package miles-rl is Miles as of May 2026, without its scripts.
-PACKAGED = HOST == "miles" and not os.path.isdir(os.path.join(os.path.dirname(_find("miles").origin), "ray", "specs"))
+PACKAGED = HOST == "miles" and is_package()
 
 
 def _stand_in(owner: Any, name: str, replacement: Any) -> Any:

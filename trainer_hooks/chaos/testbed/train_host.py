@@ -23,7 +23,7 @@ import httpx
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed import on_ray
 from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import HOST
+from trainer_hooks.chaos.testbed.no_gpu import HOST, PACKAGED
 
 WORDS = ["abc", "hello", "good day", "what", "where", "tree house", "lake", "mountain"]
 ROLLOUT_CELLS = 2
@@ -38,6 +38,7 @@ def main() -> None:
     parser.add_argument("--trainer-cell-size", type=int, default=1)
     parser.add_argument("--rollout-python")
     parser.add_argument("--servers", action="store_true")
+    parser.add_argument("--no-launcher", action="store_true", help="run the script directly")
     parser.add_argument("--script", default="train.py", help="the host's, in its checkout")
     args, more = parser.parse_known_args()
     job, gpus = args.directory.resolve(), max(1, args.num_trainer_cells) * args.trainer_cell_size
@@ -51,7 +52,7 @@ def main() -> None:
         on_ray.main(str(gpus), f"trainer_hooks.{HOST}", script, *options(job, *more, gpus=gpus))
         return
     with contextlib.ExitStack() as stack:
-        if HOST == "slime":  # gives its own less time to start than it needs on a busy machine
+        if HOST == "slime" or PACKAGED:  # gives its own less time to start than it needs on a busy machine
             port = stack.enter_context(router(args.rollout_python))
             more += ["--sglang-router-ip", "127.0.0.1", "--sglang-router-port", str(port)]
         if args.servers:
@@ -62,7 +63,8 @@ def main() -> None:
         generate, total = (gpus, gpus) if "--colocate" in more else (ROLLOUT_CELLS, gpus + ROLLOUT_CELLS)
         live = [*live_options(job, generate), "--num-gpus-per-node", str(total)]
         given = options(job, *live, *more, gpus=gpus, generates=True)
-        on_ray.main(str(total), f"trainer_hooks.{HOST}", script, *given)
+        program = [script] if args.no_launcher else [f"trainer_hooks.{HOST}", script]
+        on_ray.main(str(total), *program, *given)
 
 
 def live_options(job: Path, gpus: int = ROLLOUT_CELLS) -> list[str]:

@@ -1,0 +1,77 @@
+"""`--rollout-http-token`: protect the rollout servers with a bearer token, and make the RL framework send it."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from typing import Any
+
+import httpx
+
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.patches import patch
+
+NO_TOKEN = "none"
+#: The routes that rollout functions call on a server directly. Other requests, such as those to a reward model, must not
+#: receive the token.
+_DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache")
+
+
+def choose_token(args: Any) -> None:
+    """Resolve `args.rollout_http_token`. External servers use the token in the environment unless one is given."""
+    if getattr(args, "rollout_external", False) and args.rollout_http_token in ("auto", NO_TOKEN):
+        args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
+    elif args.rollout_http_token == "auto":
+        args.rollout_http_token = secrets.token_urlsafe(32)
+
+
+def token_of(args: Any) -> str | None:
+    token = getattr(args, "rollout_http_token", None)
+    return None if token in ("", NO_TOKEN) else token
+
+
+def token_problems(args: Any) -> list[str]:
+    """Return one message for each option that cannot be combined with a token."""
+    if (token := token_of(args)) is None:
+        return []
+    problems = [
+        f"--{name.replace('_', '-')}: its requests would lack --rollout-http-token; leave one of them out"
+        for name in ("use_distributed_post", "use_miles_router", "sglang_api_key", "sglang_admin_api_key")
+        if getattr(args, name, None)
+    ]
+    if not re.fullmatch("[!-~]+", token):
+        problems.append("--rollout-http-token must be printable ASCII without spaces")
+    return problems
+
+
+def authorize_engine_actor(args: Any) -> None:
+    """Send the token from an engine actor, which calls only its own server and the router."""
+    if (token := token_of(args)) is None:
+        return
+    import requests
+
+    def request(session: Any, method: str, url: str, **options: Any) -> Any:
+        if method.upper() == "POST" and url.endswith("/workers"):  # The router needs it to reach this server.
+            options["json"] = {**options["json"], "api_key": token}
+        else:
+            options["headers"] = {**(options.get("headers") or {}), "Authorization": f"Bearer {token}"}
+        return original(session, method, url, **options)
+
+    original = patch(requests.Session, "request", request, reason="The engine actors send no token to their servers.")
+
+
+def authorize_rollout_functions(args: Any) -> None:
+    """Send the token with the requests of this process that bypass the router."""
+    if (token := token_of(args)) is None:
+        return
+
+    def build_request(*given: Any, **named: Any) -> httpx.Request:
+        request = original(*given, **named)
+        if request.url.path in _DIRECT_ROUTES:
+            request.headers.setdefault("Authorization", f"Bearer {token}")
+        return request
+
+    original = patch(
+        httpx.AsyncClient, "build_request", build_request, reason="Rollout functions abort requests without a token."
+    )

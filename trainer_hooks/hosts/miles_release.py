@@ -1,0 +1,39 @@
+"""Trainer cells for Miles v0.1.0."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ray
+from miles.backends.megatron_utils.actor import MegatronTrainRayActor
+from miles.ray.train import actor_factory
+from miles.utils.ft_utils.indep_dp import IndepDPInfo
+
+from megatron_rollout.patches import patch
+from trainer_hooks.hosts.miles_batches import ObjectStoreCells
+from trainer_hooks.hosts.miles_group import ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.hosts.miles_rank import MilesRank
+
+
+class CellActor(MilesRank, MegatronTrainRayActor):
+    def push(self, version: int, info: Any, rollout_manager: Any = None) -> int:
+        self.rollout_manager = rollout_manager
+        super().push(version, info)
+        return version + 1
+
+
+class MilesCells(ManagedCells, ObjectStoreCells):
+    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+        args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
+        args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
+        share = self._options["num_gpus_per_actor"]
+        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, self.role, index)
+        options = dict(with_ref=self._options["with_ref"], indep_dp_info=IndepDPInfo.create_trivial())
+        return ray.get([actor.init.remote(args, self.role, **options) for actor in made], timeout=self.timeouts.start_s)
+
+
+def use_trainer_cells(args: Any) -> None:
+    """Make Miles train in cells. Call this in the driver."""
+    args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
+    patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
+    use_group(MilesCells)

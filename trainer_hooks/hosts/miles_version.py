@@ -1,0 +1,21 @@
+"""Tell the generations of Miles apart by their source layout. Their version numbers are not reliable."""
+
+from __future__ import annotations
+
+import importlib.util
+from pathlib import Path
+
+
+def _has(path: str) -> bool:
+    spec = importlib.util.find_spec("miles")
+    return spec is not None and any(Path(root, path).exists() for root in spec.submodule_search_locations or ())
+
+
+def is_package() -> bool:
+    """Return whether this is the PyPI package miles-rl 0.0.2."""
+    return _has("ray/rollout.py")
+
+
+def has_rollout_manager() -> bool:
+    """Return whether a `RolloutManager` actor owns the engines, as in v0.1.0 and miles-rl. Later, a worker manager does."""
+    return is_package() or _has("ray/rollout/server_group.py")
