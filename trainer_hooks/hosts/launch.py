@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout import __version__
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.hosts.args import add_host_arguments, raise_if, trainer_cell_problems, wants_megatron
@@ -69,6 +70,9 @@ class Host:
 
 def launch(host: Host, argv: Sequence[str]) -> None:
     """Run the script `argv[0]` with the remaining arguments. Raises SystemExit if it is missing or unsupported."""
+    if list(argv) == ["--version"]:
+        print(f"megatron-rollout {__version__}")
+        return
     if not argv or not argv[0].endswith(".py"):
         raise SystemExit(f"usage: python -m trainer_hooks.{host.name} TRAIN_SCRIPT.py [options of {host.name}]")
     if not os.path.isfile(argv[0]):
@@ -123,7 +127,7 @@ def install(host: Host) -> None:
                 host.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(host, args)
-        found = _version(host)
+        found = framework_version(host)
         if not any(tested[:12] in found for tested in (host.tested, *host.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", found, host.tested)
         return parsed
@@ -163,10 +167,12 @@ def _explained(host: Host) -> Iterator[None]:
     except (AttributeError, ImportError, PatchError) as error:
         if host.name not in str(error):  # a module that is not installed
             raise
-        raise ConfigError([f"this {_version(host)} is not the tested commit {host.tested}: {error}"]) from error
+        raise ConfigError(
+            [f"this {framework_version(host)} is not the tested commit {host.tested}: {error}"]
+        ) from error
 
 
-def _version(host: Host) -> str:
+def framework_version(host: Host) -> str:
     """Return the framework's name with its version and commit, where known."""
     words = [host.name]
     for distribution in (host.name, f"{host.name}-rl"):

@@ -11,11 +11,16 @@ import signal
 import sys
 from collections.abc import Sequence
 
+from megatron_rollout import __version__
+
 os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # Otherwise a late cell restart starts a second Ray node.
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    if list(sys.argv[1:] if argv is None else argv) == ["--version"]:
+        print(f"megatron-rollout {__version__}")
+        return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         from trainer_hooks.trainer.options import parse_args

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from megatron_rollout.compat.deprecation import add_members
+from megatron_rollout.compat.deprecation import accept_old_order, add_members
 
 FINISH_REASONS = ("stop", "length", "abort", "error")
 
@@ -25,3 +25,7 @@ class _OutputMembers:
 def adapt(types: Any) -> None:
     add_members(types.GenerationRequest, _RequestMembers)
     add_members(types.GenerationOutput, _OutputMembers)
+    order = """request_id prompt_ids output_ids logprobs finish_reason matched_stop weight_versions top_logprobs
+        prompt_logprobs cached_tokens error cell"""
+    accept_old_order(types.GenerationOutput, order, "error", (str,))
+    accept_old_order(types.GenerationOutput, order, "cell", (int,))

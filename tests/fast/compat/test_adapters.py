@@ -12,7 +12,7 @@ import ray
 import torch
 from generation_support import WAIT_S, config, local_ray, model_with_tokenizer
 
-from megatron_rollout import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, sharding
+from megatron_rollout import ConfigError, EngineConfig, GenerationOutput, LayoutConfig, RolloutConfig, sharding
 from megatron_rollout.placement import Cluster, start_ray
 from trainer_hooks.trainer import tiny_checkpoint
 
@@ -43,6 +43,8 @@ def test_positional_arguments_keep_the_meaning_of_their_release():
     shared = (LayoutConfig(), EngineConfig(), None, 2, 2)
     assert RolloutConfig(*shared, None, False, True) == RolloutConfig(*shared, False, True)
     assert sharding.Normalisation((0,), [1.0], 1.0, 1) == sharding.Normalisation([1.0], 1.0, 1)
+    shared = ("a", (1,), (), (), "error", None, (), (), None, 0)
+    assert GenerationOutput(*shared, "why", 3) == GenerationOutput(*shared, None, "why", 3)
 
 
 def test_the_disk_transport_survives_replace():

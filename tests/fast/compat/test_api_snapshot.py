@@ -26,6 +26,7 @@ FIRST, API = (json.loads((HERE / f"api_{release}.json").read_text()) for release
 INTERNAL_THEN = {"megatron_rollout.packing", "trainer_hooks.trainer.data"}
 #: Adapters that take the old arguments at run time, which a signature does not show. test_adapters.py calls each of them.
 ADAPTED = {
+    "GenerationOutput",
     *("LayoutConfig", "EngineConfig", "RolloutConfig", "Cluster.__init__", "Cluster.shutdown", "Normalisation"),
     *("MegatronGeneration.__init__", "split_train_data_by_dp", "check_batch", "normalisation", "plan_steps"),
 }

@@ -1,0 +1,69 @@
+"""Install the plugin beside slime or Miles without changing any of their packages.
+
+Run it with the Python of the training job. That environment receives the plugin and nothing else. The rollout servers get
+their own environment in DIRECTORY, with the tested versions of all dependencies. Run it again to upgrade.
+"""
+
+import argparse
+import importlib.util
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+SOURCE = Path(__file__).resolve().parent
+#: Marks an environment that this script created, and that it may therefore change.
+MARKER = ".megatron-rollout"
+
+
+def run(*words: object) -> None:
+    command = [str(word) for word in words]
+    print("+", shlex.join(command), flush=True)
+    if status := subprocess.run(command, cwd=SOURCE).returncode:  # In SOURCE, uv applies the pins of pyproject.toml.
+        sys.exit(f"error: the command above failed with status {status}")
+
+
+def find_uv(scratch: str) -> str:
+    """Return the path of uv. If there is none, download it into `scratch`."""
+    if found := shutil.which("uv"):
+        return found
+    if not importlib.util.find_spec("pip"):
+        sys.exit(f"error: {sys.executable} has no pip, and uv is not on PATH; install one of them")
+    run(sys.executable, "-m", "pip", "install", "--quiet", "--target", scratch, "uv")
+    return os.path.join(scratch, "bin", "uv")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("directory", type=Path, metavar="DIRECTORY", help="where to create the servers' environment")
+    parser.add_argument("--cpu", action="store_true", help="leave out FlashAttention")
+    parser.add_argument("--torch-backend", help="torch build for the servers, as in uv: auto, cu128, ...")
+    args = parser.parse_args()
+    directory = args.directory.resolve()
+    python = directory / "bin" / "python"
+    if sys.version_info < (3, 12):  # noqa: UP036
+        parser.error(f"the plugin needs Python 3.12 or later, but {sys.executable} is {sys.version.split()[0]}")
+    if directory.is_file() or (any(directory.glob("*")) and not (directory / MARKER).exists()):
+        parser.error(f"{directory} is not empty and was not created by this script; choose a new directory")
+
+    with tempfile.TemporaryDirectory() as scratch:
+        uv = find_uv(scratch)
+        run(uv, "venv", "--quiet", "--allow-existing", "--python", sys.executable, directory)
+        (directory / MARKER).touch()
+        install = [uv, "pip", "install", "--quiet", "--reinstall-package", "megatron-rollout"]
+        backend = ["--torch-backend", args.torch_backend] if args.torch_backend else []
+        # Another torch build needs other CUDA libraries than the pinned ones.
+        pins = ["--no-config"] if backend else []
+        run(*install, "--python", python, *backend, *pins, "." if args.cpu else ".[gpu]")
+        if importlib.util.find_spec("pip"):
+            run(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", ".")
+        else:
+            run(*install, "--python", sys.executable, "--no-deps", ".")
+    print(f"\nInstalled. Check it with:\n  {sys.executable} -m trainer_hooks.doctor --rollout-python {python}")
+
+
+if __name__ == "__main__":
+    main()

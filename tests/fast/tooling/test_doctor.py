@@ -1,0 +1,63 @@
+"""`doctor` names each problem of an installation together with its remedy."""
+
+import subprocess
+import sys
+
+import pytest
+
+from megatron_rollout import __version__
+from trainer_hooks.doctor import cli
+
+COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, gpus=8, cuda_works=True)
+HEALTHY = {
+    "server": {**COMMON, "unmet_pins": {}, "engine": "", "model": ""},
+    "framework": {
+        **COMMON,
+        "import": "",
+        "version": "slime",
+        "tested": True,
+        "rollouts": "",
+        "cells": "",
+        "dashboard": "",
+    },
+}
+
+
+@pytest.mark.parametrize(
+    ("probe", "facts", "status", "text"),
+    [
+        ("server", {}, 0, "2.28.9 in both"),
+        ("server", {"unmet_pins": {"megatron-core==0.20.1": "0.16.0"}}, 1, "(found: 0.16.0)"),
+        ("server", {"cuda_works": False}, 1, "--torch-backend auto"),
+        ("server", {"cuda_works": False, "gpus": 0}, 0, "run doctor on a GPU node"),
+        ("server", {"plugin": "0"}, 1, "Run install.py again"),
+        ("framework", {"nccl": 22705}, 1, "--python servers/python nvidia-nccl-cu13==2.27.5"),
+        ("framework", {"tested": False}, 0, "not a tested version"),
+        ("framework", {"cells": "train_one_step does not exist"}, 1, "train_one_step does not exist"),
+        ("framework", {"import": "No module named 'megatron'"}, 1, "PYTHONPATH"),
+    ],
+)
+def test_findings(probe, facts, status, text, monkeypatch, capsys):
+    monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name] | (facts if name == probe else {}))
+    assert cli.main(["--framework", "slime", "--rollout-python", "servers/python"]) == status
+    assert text in capsys.readouterr().out
+
+
+def test_a_missing_interpreter_is_an_error(tmp_path, capsys):
+    assert cli.main(["--rollout-python", str(tmp_path / "python")]) == 1
+    assert "No such file" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("gpus", "status", "text"), [(2, 0, "ok      model"), (7, 1, "error   model")])
+def test_this_environment_and_a_real_model(checkpoints, gpus, status, text, capsys):
+    assert (
+        cli.main(["--hf-checkpoint", str(checkpoints["qwen3"]), "--rollout-num-gpus-per-engine", str(gpus)]) == status
+    )
+    assert text in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("words", ["", "train", "serve", "slime", "miles"])
+def test_version(words):
+    command = [sys.executable, "-m", "trainer_hooks", *words.split(), "--version"]
+    assert subprocess.check_output(command, text=True, timeout=120) == f"megatron-rollout {__version__}\n"

@@ -1,0 +1,64 @@
+"""The package works outside the checkout, and install.py changes nothing else in the framework's environment."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Run commands outside the checkout. The slow tests need `uv` and a package index."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    if uv := os.environ.get("UV"):  # Set by `uv run`.
+        monkeypatch.setenv("PATH", os.path.dirname(uv), prepend=os.pathsep)
+    return lambda *words: subprocess.check_output([str(word) for word in words], text=True, timeout=800)
+
+
+def test_the_installer_rejects_an_existing_environment(tmp_path):
+    (tmp_path / "pyvenv.cfg").touch()
+    done = subprocess.run([sys.executable, ROOT / "install.py", tmp_path], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 2 and "choose a new directory" in done.stderr
+    assert os.listdir(tmp_path) == ["pyvenv.cfg"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("more", [[], ["pip"]])
+def test_the_installer_adds_only_the_plugin(run, more):
+    run("uv", "venv", "-q", "--python", sys.executable, "trainer")
+    run("uv", "pip", "install", "-q", "--python", "trainer", "--no-deps", "numpy<2", "megatron-core==0.19.2", *more)
+    before = run("uv", "pip", "freeze", "--python", "trainer").splitlines()
+    run("trainer/bin/python", ROOT / "install.py", "servers", "--cpu")
+    (added,) = set(run("uv", "pip", "freeze", "--python", "trainer").splitlines()) ^ set(before)
+    assert added.startswith("megatron-rollout")
+    assert "torch==" in run("uv", "pip", "freeze", "--python", "servers")
+    assert run("trainer/bin/megatron-rollout", "--version") == run("servers/bin/megatron-rollout", "--version")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_the_commands_run_from_an_installed_package(run, source):
+    requirement = f"git+{ROOT.as_uri()}@{run('git', '-C', ROOT, 'rev-parse', 'HEAD').strip()}"
+    if source == "wheel":
+        run("uv", "build", "-q", "--wheel", "--out-dir", "dist", ROOT)
+        (requirement,) = Path("dist").glob("*.whl")
+    run("uv", "venv", "-q", "--python", sys.executable, "env")
+    run("uv", "pip", "install", "-q", "--python", "env", requirement)
+    command = "env/bin/megatron-rollout"
+    short = "--num-rollout 2 --warmup-steps 2 --num-trainer-cells 1 --colocate --heartbeat-misses 60"
+    run(command, "train", "--rollout-backend", "megatron", *short.split())
+    assert "clean" in run(command, "audit", "runs/default/events.jsonl")
+    assert "ok      model" in run(command, "doctor", "--hf-checkpoint", "runs/default/task/checkpoint")
+    with subprocess.Popen([command, "view", "runs/default"], stdout=subprocess.PIPE, text=True) as view:
+        try:
+            assert "<title>" in httpx.get(view.stdout.readline().split()[0], trust_env=False, timeout=60).text
+        finally:
+            view.kill()

@@ -1,0 +1,1 @@
+"""`megatron-rollout doctor`: check an installation before spending GPU time on it."""

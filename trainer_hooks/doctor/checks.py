@@ -1,0 +1,81 @@
+"""Turn the facts from `probe.py` into findings that say what to change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+OK, WARNING, ERROR = "ok", "warning", "error"
+Facts = Mapping[str, Any]
+
+_INSTALL = "Create the servers' environment with `python3 install.py DIR`, and pass --rollout-python DIR/bin/python."
+_VERSIONS = "Use a version that docs/compatibility.md lists as tested."
+
+
+class Finding(NamedTuple):
+    level: str
+    subject: str
+    text: str
+    remedy: str = ""
+
+
+def _outcome(subject: str, failure: str, success: str, remedy: str, level: str = ERROR) -> Finding:
+    return Finding(level, subject, failure, remedy) if failure else Finding(OK, subject, success)
+
+
+def check_server(facts: Facts) -> Iterator[Finding]:
+    if "error" in facts:
+        yield Finding(ERROR, "servers", facts["error"], _INSTALL)
+        return
+    unmet = "; ".join(f"needs {pin} (found: {found})" for pin, found in facts["unmet_pins"].items())
+    yield _outcome("servers", unmet, f"megatron-rollout {facts['plugin']}, torch {facts['torch']}", _INSTALL)
+    if not unmet:
+        yield _outcome("engine", facts["engine"], "the engine and the HTTP server can be imported", _INSTALL)
+    yield _check_driver("server GPUs", facts)
+    if "model" in facts:
+        remedy = "Check the files, --rollout-num-gpus-per-engine, and the supported models in docs/models.md."
+        yield _outcome("model", facts["model"], "supported, and its weight files can be opened", remedy)
+
+
+def check_framework(facts: Facts) -> Iterator[Finding]:
+    if failure := facts.get("error") or facts["import"]:
+        yield Finding(ERROR, "framework", failure, "Run doctor with the Python and PYTHONPATH of your training job.")
+        return
+    untested = "" if facts["tested"] else f"{facts['version']} is not a tested version"
+    yield _outcome("framework", untested, facts["version"], _VERSIONS, WARNING)
+    yield _outcome("rollouts", facts["rollouts"], "the patches for --rollout-backend megatron apply", _VERSIONS)
+    yield _outcome("cells", facts["cells"], "the patches for --num-trainer-cells apply", _VERSIONS)
+    remedy = "For --control-port, run: pip install starlette uvicorn httptools orjson prometheus-client"
+    yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)
+    yield _check_driver("trainer GPUs", facts)
+
+
+def _check_driver(subject: str, facts: Facts) -> Finding:
+    if facts["cuda_works"]:
+        return Finding(OK, subject, f"{facts['gpus']} visible, and the driver supports CUDA {facts['cuda']}")
+    if facts["gpus"]:
+        remedy = "Upgrade the driver, or install a torch build for it (install.py --torch-backend auto)."
+        return Finding(ERROR, subject, f"the driver cannot run torch {facts['torch']} (CUDA {facts['cuda']})", remedy)
+    text = "none visible" if facts["cuda"] else f"torch {facts['torch']} is built without CUDA"
+    return Finding(
+        WARNING, subject, text, "Models would run on the CPU. To check the driver, run doctor on a GPU node."
+    )
+
+
+def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
+    """Check what must be equal in both environments. `python` is the servers' interpreter."""
+    if "error" in trainer or "error" in server:
+        return
+    if trainer["plugin"] != server["plugin"]:
+        text = f"the trainer has megatron-rollout {trainer['plugin']}, the servers have {server['plugin']}"
+        yield Finding(ERROR, "plugin", text, "Run install.py again, which updates both environments.")
+    if not (trainer["nccl"] and server["nccl"]):
+        yield Finding(WARNING, "NCCL", "its version could not be read", "Compare the output of NCCL_DEBUG=VERSION.")
+        return
+    wanted, found = (f"{v // 10000}.{v // 100 % 100}.{v % 100}" for v in (trainer["nccl"], server["nccl"]))
+    mismatch = (
+        "" if wanted == found else f"the trainer has {wanted} and the servers have {found}; broadcasts need the same"
+    )
+    package = f"nvidia-nccl-cu{str(server['cuda']).partition('.')[0]}=={wanted}"
+    remedy = f"Run: uv pip install --no-config --python {python} {package}"
+    yield _outcome("NCCL", mismatch, f"{wanted} in both environments", remedy)

@@ -1,0 +1,136 @@
+"""Collect facts about one Python environment: `python -m trainer_hooks.doctor.probe PROBE [ARGUMENT ...]`.
+
+Each probe runs in a process of its own, because it imports and patches large packages. It loads no model.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import metadata
+from typing import Any
+
+import megatron_rollout
+
+#: Marks the result among whatever the imported packages print.
+PREFIX = "doctor-probe "
+
+
+def _failure(action: Callable[..., object], *arguments: Any) -> str:
+    """Run `action`, and return its error as one line, or "" if it succeeds."""
+    try:
+        action(*arguments)
+    except Exception as error:  # A broken environment can raise anything.
+        return " ".join(f"{type(error).__name__}: {error}".split())
+    return ""
+
+
+def _environment() -> dict[str, Any]:
+    import torch
+
+    from megatron_rollout.device import nccl_version
+
+    return {
+        "plugin": megatron_rollout.__version__,
+        "torch": torch.__version__,
+        "cuda": torch.version.cuda,
+        "nccl": nccl_version(),
+        "gpus": torch.cuda.device_count(),  # This also counts GPUs whose driver is too old.
+        "cuda_works": torch.cuda.is_available(),
+    }
+
+
+def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
+    """Probe the environment of the rollout servers and, if one is given, the model."""
+    facts = _environment()
+    facts["unmet_pins"] = {}
+    for requirement in metadata.requires("megatron-rollout") or ():
+        name, _, pinned = requirement.partition("==")
+        if pinned and ";" not in requirement:
+            found = "not installed"
+            with suppress(metadata.PackageNotFoundError):
+                found = metadata.version(name)
+            if found.partition("+")[0] != pinned:
+                facts["unmet_pins"][requirement] = found
+    facts["engine"] = _failure(_import_engine)
+    if model:
+        facts["model"] = _failure(_read_model, model, int(gpus))
+    return facts
+
+
+def _import_engine() -> None:
+    from megatron_rollout import device
+
+    device.setup_process()
+    for name in ("engine.engine", "http.app", "rank.rollout_rank", "serve.cli"):
+        importlib.import_module(f"megatron_rollout.{name}")
+
+
+def _read_model(directory: str, gpus: int) -> None:
+    from megatron_rollout.config import raise_if
+    from megatron_rollout.model.checkpoint import HFReader
+    from megatron_rollout.serve.args import model_problems
+
+    raise_if(model_problems(directory, gpus, 1, None))
+    HFReader(directory)
+
+
+class _Defaults(argparse.Namespace):
+    """The plugin's default options. Every option of the framework is unset."""
+
+    def __getattr__(self, name: str) -> None:
+        if name.startswith("_"):
+            raise AttributeError(name)
+
+
+def framework(name: str) -> dict[str, Any]:
+    """Probe slime or Miles by applying the patches that a run would apply."""
+    from trainer_hooks.hosts import launch
+    from trainer_hooks.hosts.args import add_host_arguments
+
+    facts, host = _environment(), importlib.import_module(f"trainer_hooks.{name}").HOST
+    args = _Defaults(**vars(add_host_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
+    facts["import"] = _failure(importlib.import_module, host.arguments)
+    facts["version"] = launch.framework_version(host)
+    facts["tested"] = any(tested[:12] in facts["version"] for tested in (host.tested, *host.also_tested))
+    if not facts["import"]:
+        facts["rollouts"] = _failure(_patch_for_rollouts, host, args)
+        facts["cells"] = _failure(_patch_for_cells, host, args)
+    facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
+    return facts
+
+
+def _patch_for_rollouts(host: Any, args: Any) -> None:
+    from megatron_rollout.patches import require
+    from trainer_hooks.hosts.miles_version import has_rollout_manager
+
+    host.use_servers(args)
+    if host.name == "slime":
+        importlib.import_module("trainer_hooks.hosts.slime_engine")
+        require(
+            "slime.backends.sglang_utils.sglang_engine",
+            "launch_server_process",
+            reason="Start the Megatron server instead of SGLang.",
+        )
+    elif has_rollout_manager():
+        importlib.import_module("trainer_hooks.hosts.miles_servers").prepare_manager(args)
+    else:
+        importlib.import_module("trainer_hooks.hosts.miles_controller")
+
+
+def _patch_for_cells(host: Any, args: Any) -> None:
+    from trainer_hooks.hosts.miles_version import is_package
+    from trainer_hooks.hosts.rank import HostRank
+
+    importlib.import_module(host.cells).use_trainer_cells(args)
+    adapter = "slime_actor" if host.name == "slime" else "miles_cells" if is_package() else "miles_rank"
+    importlib.import_module(f"trainer_hooks.hosts.{adapter}").install(HostRank())
+
+
+if __name__ == "__main__":
+    probes: dict[str, Any] = {"server": server, "framework": framework}
+    print(f"\n{PREFIX}{json.dumps(probes[sys.argv[1]](*sys.argv[2:]))}", flush=True)
