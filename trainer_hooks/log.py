@@ -319,7 +319,9 @@ def _fits(value: Any, expected: Any) -> bool:
     if isinstance(expected, tuple):
         return any(_fits(value, one) for one in expected)
     if expected is SAMPLES:
-        return isinstance(value, list | tuple) and all(_fits(one, (int, str)) for one in value)
+        return isinstance(value, list | tuple) and all(
+            issubclass(kind, int | str) and kind is not bool for kind in set(map(type, value))
+        )
     if isinstance(value, bool):  # bool is a subclass of int.
         return expected is bool
     if expected is float:

@@ -82,13 +82,14 @@ def _submit_by_backend(options: str) -> None:
         execute(backend, f"{train_args} {options}", *given, **named)
 
     def submit_launcher(backend: Any, *, request: Any, **named: Any) -> None:
+        model = on_ray.shell_safe_model_args
         script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
         with patched(
             on_ray,
             "shell_safe_model_args",
             lambda kind: f"{script} {model(kind)}",
             reason="Miles quotes the script as one word, so the launcher's name goes before the model options.",
-        ) as model:
+        ):
             execute_on_ray(backend, request=request.model_copy(update={"train_script": "-m"}), **named)
 
     execute = patch(BaseCommandBackend, "execute_train", execute_train, reason="Append the plugin's options.")

@@ -178,7 +178,7 @@ def framework_version(host: Host) -> str:
     for distribution in (host.name, f"{host.name}-rl"):
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             found = importlib.metadata.distribution(distribution)
-            if distribution == host.name or found.locate_file(host.name).exists():
+            if distribution == host.name or os.path.exists(str(found.locate_file(host.name))):
                 words.append(found.version)
     for package in list(getattr(sys.modules.get(host.name), "__path__", ()))[:1]:
         git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import ray
 from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
@@ -29,7 +28,7 @@ class MilesCells(ManagedCells, ObjectStoreCells):
         share = self._options["num_gpus_per_actor"]
         made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, self.role, index)
         options = dict(with_ref=self._options["with_ref"], indep_dp_info=IndepDPInfo.create_trivial())
-        return ray.get([actor.init.remote(args, self.role, **options) for actor in made], timeout=self.timeouts.start_s)
+        return actor_factory.ray.get([actor.init.remote(args, self.role, **options) for actor in made])
 
 
 def use_trainer_cells(args: Any) -> None:

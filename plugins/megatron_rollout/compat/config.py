@@ -44,7 +44,8 @@ class _Transport(str):
 class _LayoutMembers:
     @property
     def parallel(self: Any) -> ParallelLayout:
-        return ParallelLayout(*(getattr(self, name) or 1 for name in _LAYOUT_ORDER.split()[:6]))
+        sizes: list[Any] = [getattr(self, name) or 1 for name in _LAYOUT_ORDER.split()[:6]]
+        return ParallelLayout(*sizes)
 
     def differs_from(self: Any, training: Any) -> list[str]:
         """Name the fields that keep a model with the layout `training` from generating in this layout."""
