@@ -42,7 +42,7 @@ def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
     ],
     ids=["dense", "experts"],
 )
-def test_cells_of_which_one_dies_take_the_steps_of_one_rank(
+def test_cells_match_a_single_rank_despite_a_death(
     job: str, asked: str, moment: str, more: list[str], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     directory = request.getfixturevalue(job)

@@ -102,7 +102,7 @@ def lives(server: Any) -> str:
     return f"http://127.0.0.1:{server.server_port}"
 
 
-def test_an_update_goes_to_those_that_live(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_update_skips_dead_servers(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = Servers(monkeypatch, [DEAD, lives])
     assert (servers.start(), servers.happened) == ([lives], ["0 stopped"])
     servers = Servers(monkeypatch, [DEAD, DEAD], "rollout")
@@ -111,7 +111,7 @@ def test_an_update_goes_to_those_that_live(lives: str, monkeypatch: pytest.Monke
         Servers(monkeypatch, [DEAD]).start()
 
 
-def test_an_update_is_made_again_if_a_server_died_in_it(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_update_is_retried_if_a_server_dies(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from miles.ray.placement_group import _RetryableWeightUpdateError
 
     servers = Servers(monkeypatch, [lives, DEAD])
@@ -122,7 +122,7 @@ def test_an_update_is_made_again_if_a_server_died_in_it(lives: str, monkeypatch:
     assert servers.happened[1:] == ["0 ready"]
 
 
-def test_an_update_that_is_made_again_leaves_the_old_actor_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_retried_update_keeps_the_old_actor(monkeypatch: pytest.MonkeyPatch) -> None:
     """With --keep-old-actor Miles copies weights from backup to backup after each update."""
     from trainer_hooks.hosts.miles_weights import Actor, MegatronTrainRayActor
 

@@ -85,7 +85,7 @@ def test_a_server_gets_the_chat_template_of_sessions(dense: Path) -> None:
     assert "<|im_start|>" in alone(started, dense, "--use-session-server --tito-model qwen3")["settings"].chat_template
 
 
-def test_what_would_end_a_server_is_refused_in_one_error(dense: Path, tmp_path: Path) -> None:
+def test_unsupported_server_options_are_rejected_in_one_error(dense: Path, tmp_path: Path) -> None:
     (config := tmp_path / "config.yaml").write_text("""
         sglang:
           - {name: actor, server_groups: [{worker_type: prefill, num_gpus: 1}]}
@@ -125,7 +125,7 @@ def without_its_updater(job: Path) -> None:
     parsed(job, "")
 
 
-def test_a_miles_between_the_two_is_refused(dense: Path) -> None:
+def test_an_unsupported_miles_version_is_rejected(dense: Path) -> None:
     assert f"is not the tested commit {miles.TESTED}" in alone(refusal, without_its_updater, dense)
 
 

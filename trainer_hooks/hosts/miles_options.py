@@ -40,16 +40,16 @@ _REFUSED = {
     "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
     "use --deterministic for samples that repeat",
     "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs kernels of SGLang's; leave it out",
-    "rollout_top_logprobs_num": "--rollout-top-logprobs-num: not tested with what cells answer; leave it out",
-    "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: cells compare checksums; "
+    "rollout_top_logprobs_num": "--rollout-top-logprobs-num: untested with Megatron servers; leave it out",
+    "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: the servers compare exact checksums; "
     "leave it out, and --check-weight-update-equal with it",
-    "use_output_store": "--use-output-store: cells put everything into their answers; leave it out",
+    "use_output_store": "--use-output-store: the servers return all outputs inline; leave it out",
     "rollout_routed_expert_format": "--rollout-routed-expert-format: cells keep experts in bfloat16; leave it out",
 }
 #: Options that are unsupported if the servers receive a LoRA adapter.
 _REFUSED_OF_LORA = {
     "multi_lora": "--multi-lora: one adapter is merged into a cell's weights; train one at a time",
-    "lora_adapter_path": "--lora-adapter-path: a cell takes adapters from the trainer alone; merge this one into "
+    "lora_adapter_path": "--lora-adapter-path: servers load adapters only from the trainer; merge this one into "
     "--hf-checkpoint",
     "check_lora_weight_equal": "--check-lora-weight-equal: an adapter is merged into the weights; leave it out",
 }
@@ -137,12 +137,10 @@ def problems(args: Any) -> list[str]:
         found.append(f"--update-weight-transfer-mode {args.update_weight_transfer_mode}: use broadcast")
     for name in ("cluster_backend", "worker_comm_backend"):
         if (value := getattr(args, name, None)) not in (None, "ray"):
-            found.append(f"--{name.replace('_', '-')} {value}: this launcher knows workers on Ray alone; use ray")
+            found.append(f"--{name.replace('_', '-')} {value}: the launcher supports only Ray workers; use ray")
     found += [line for name, line in _REFUSED.items() if getattr(args, name, None)]
     if hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0):
-        found.append(
-            "--rollout-top-p, --rollout-top-k: this Miles wants the nucleus of each token then; leave them out"
-        )
+        found.append("--rollout-top-p, --rollout-top-k: this Miles needs sampling masks for them; leave them out")
     if not getattr(args, "lora_train_only", False):
         found += [line for name, line in _REFUSED_OF_LORA.items() if getattr(args, name, None)]
         if getattr(args, "experts_shared_outer_loras", False) and _joins_experts(args.hf_checkpoint):

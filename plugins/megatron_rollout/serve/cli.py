@@ -16,14 +16,14 @@ from megatron_rollout.serve.supervisor import WATCH_S, CellEnded, run_cell
 
 
 def _end_with(parent: int) -> None:
-    """Watched, not left to the kernel's death signal: that one comes when the thread ends that started this process."""
-    while os.getppid() == parent != 1:  # 1 from the beginning: it died while this process loaded its modules
+    """Exit when the parent does. PR_SET_PDEATHSIG would already fire when the parent's spawning thread ends."""
+    while os.getppid() == parent != 1:  # A parent of 1 means that the real parent has already exited.
         time.sleep(WATCH_S)
-    os._exit(0)  # the ranks end with this process, also while they start
+    os._exit(0)  # The ranks exit with this process, even during startup.
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Ends with 0 at SIGINT or SIGTERM, returns 1 with one line on stderr if the cell did not start or has ended."""
+    """Serve until SIGINT or SIGTERM, then exit with 0. On failure, print one line and return 1."""
     parent = os.getppid()
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
     for number in (signal.SIGINT, signal.SIGTERM):

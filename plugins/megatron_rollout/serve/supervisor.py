@@ -26,17 +26,17 @@ from megatron_rollout.serve.args import make_settings, make_spec
 logger = logging.getLogger(__name__)
 
 WATCH_S = 1.0
-#: A large model loads for a long time.
+#: The startup timeout. Large models take long to load.
 _START_S = 1800.0
-#: Of a rank, where nothing else is set. NCCL's are as in SGLang: trainers count on it, and a group's ends must agree.
+#: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
 _ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
 
 
 def _check_gpus(needed: int) -> None:
-    """Raises ConfigError if this machine has GPUs, but not so many that can be used."""
+    """Raise ConfigError if this node has GPUs, but too few usable ones."""
     import torch
 
-    seen = torch.cuda.device_count()  # also those whose driver is too old
+    seen = torch.cuda.device_count()  # This also counts GPUs whose driver is too old.
     if seen and not torch.cuda.is_available():
         hint = 'install a build for their driver, or set CUDA_VISIBLE_DEVICES="" to compute on the CPU'
         raise ConfigError([f"torch {torch.__version__} cannot use the {seen} GPUs here: {hint}"])
@@ -45,8 +45,7 @@ def _check_gpus(needed: int) -> None:
 
 
 def wait_at_gate(host: str, port: int) -> None:
-    """Serve GET /health and POST /gate/activate until the latter has come: a trainer that shares the GPUs opens the gate
-    when its own memory is settled."""
+    """Block until POST /gate/activate, which a colocated trainer sends once it has freed its GPU memory."""
     opened = threading.Event()
 
     class Gate(BaseHTTPRequestHandler):
@@ -73,20 +72,23 @@ def wait_at_gate(host: str, port: int) -> None:
 
 
 class CellEnded(RuntimeError):
-    """The message has the rank and the first cause."""
+    """A rank failed to start or exited. The message names the rank and the cause."""
 
 
 class Rank:
-    """The process of rank `number`. It ends with this one, whatever ends that: only this one has the other end of its pipe.
+    """The process of one rank. It exits when its pipe closes, so it never outlives the supervisor.
 
-    index: among the ranks of this machine. task: what else `run_rank` needs.
+    Args:
+        number: The rank in the cell.
+        index: The rank on this node.
+        task: Further inputs of `run_rank`.
     """
 
     def __init__(self, args: argparse.Namespace, number: int, index: int, **task: Any) -> None:
         self.number = number
         self.pipe, theirs = Pipe()
-        gpu = args.base_gpu_id + index  # it sees all: a trainer may name the GPU of a tensor by its number
-        faults = args.faults_from_stdin and index == 0  # see `process`; tests only
+        gpu = args.base_gpu_id + index  # All GPUs stay visible, because CUDA IPC handles refer to them by index.
+        faults = args.faults_from_stdin and index == 0  # For chaos tests.
         code = (
             "import sys; from megatron_rollout.serve.supervisor import run_rank; sys.exit(run_rank(int(sys.argv[1])))"
         )
@@ -116,14 +118,14 @@ def run_cell(args: argparse.Namespace) -> None:
     if args.node_rank == 0:
         if not args.api_key and not is_loopback(args.host):
             logger.warning("--host %s without --api-key: whoever reaches this server can use and change it", args.host)
-        http, meeting = HeldPort(args.host, args.port), HeldPort(*store)  # held until this process ends
+        http, meeting = HeldPort(args.host, args.port), HeldPort(*store)  # Held until this process exits.
         store = meeting.host, meeting.port
         if args.gated_launch_port:
             wait_at_gate(args.host, args.gated_launch_port)
     elif args.gated_launch_port:
-        socket.getaddrinfo(*store)  # raises for a name that will never answer
+        socket.getaddrinfo(*store)  # Fail now if the host name is unknown.
         logger.warning("waiting for the cell's first machine at %s", args.dist_init_addr)
-        while not answers(store):  # the time for the start counts from when the gate opens
+        while not answers(store):  # The startup timeout begins when the gate opens.
             time.sleep(WATCH_S)
     task = dict(spec=spec, settings=settings, store=store, http_port=http.port if http else 0)
     ranks: list[Rank] = []
@@ -136,9 +138,9 @@ def run_cell(args: argparse.Namespace) -> None:
         while all(rank.process.poll() is None for rank in ranks):
             time.sleep(WATCH_S)
         ended = [rank for rank in ranks if rank.process.poll() is not None]
-        gone = min(ended, key=lambda rank: rank.process.returncode)  # one that was killed, not those that followed it
+        gone = min(ended, key=lambda rank: rank.process.returncode)  # A rank killed by a signal is the root cause.
         raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
-    finally:  # their memory is free afterwards, and the ports when this process ends
+    finally:  # Free the GPU memory before exiting.
         for rank in ranks:
             rank.process.kill()
         for rank in ranks:
@@ -163,8 +165,7 @@ def _wait_until_up(ranks: Sequence[Rank]) -> None:
 
 
 def run_rank(pipe: int) -> int:
-    """The process of one rank. store: (host, port) at which the ranks meet. Rank 0 serves it, and HTTP on `http_port`; the
-    owner holds both. gpu: which one of those that this process sees."""
+    """Run one rank, whose task arrives through `pipe`. Rank 0 also serves the rendezvous store and HTTP."""
     owner = Connection(pipe)
     task = owner.recv()
     threading.Thread(target=_end_with_owner, args=(owner,), name="owner", daemon=True).start()
@@ -181,19 +182,19 @@ def run_rank(pipe: int) -> int:
         worker.start_rollout(spec, cell=0, timeout_s=_START_S, seed=task["seed"])
         if rank == 0:
             worker.serve_http(task["settings"], port=task["http_port"])
-    except Exception as error:  # the owner has to hear of it, whatever it is
+    except Exception as error:  # The supervisor reports every startup error.
         traceback.print_exc()
         owner.send(f"{type(error).__name__}: {error}")
         return 1
     owner.send("")
     worker.wait()
-    time.sleep(WATCH_S)  # those who wait for an answer hear why
-    os._exit(1)  # hosts take a server that listens for one that lives; its groups may never close
+    time.sleep(WATCH_S)  # Let pending requests receive their error responses.
+    os._exit(1)  # Closing the process groups could hang, and an open port would make the server look alive.
 
 
 def _end_with_owner(owner: Connection) -> None:
     with contextlib.suppress(EOFError, OSError):
-        owner.recv()  # nothing more comes
+        owner.recv()  # Blocks until the supervisor exits.
     os._exit(1)
 
 

@@ -279,7 +279,7 @@ def test_checksums_can_be_declared_absent(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("dies", [True, False])
-def test_who_dies_right_after_its_refit_owes_no_proof(dies: bool, tmp_path: Path) -> None:
+def test_a_cell_that_dies_after_its_refit_needs_no_checksum(dies: bool, tmp_path: Path) -> None:
     with EventLog(tmp_path / "log") as log:
         log.append("run_started", run="r", trainer_cells=1, rollout_cells=1)
         log.append("refit", version=1, trainer_cell=0, rollout_cell=0, ok=True)
@@ -388,7 +388,7 @@ def test_an_empty_log_proves_nothing(tmp_path: Path) -> None:
     assert main([str(tmp_path / "log")]) == 1
 
 
-def test_events_that_do_not_fit_are_refused_whole(tmp_path: Path) -> None:
+def test_invalid_events_are_not_written(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log") as log:
         with pytest.raises(EventError, match="unknown kind of event 'voted'"):
             log.append("voted")
@@ -404,7 +404,7 @@ def test_events_that_do_not_fit_are_refused_whole(tmp_path: Path) -> None:
     assert all(kind.doc for kind in KINDS.values())
 
 
-def test_one_writer_a_file(tmp_path: Path) -> None:
+def test_a_log_has_only_one_writer(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log"), pytest.raises(LogInUse, match="another process"):
         EventLog(tmp_path / "log")
     with EventLog(tmp_path / "log") as log:
@@ -414,7 +414,7 @@ def test_one_writer_a_file(tmp_path: Path) -> None:
         log.append("run_finished", rollouts=0)
 
 
-def test_the_lock_goes_with_the_process(tmp_path: Path) -> None:
+def test_the_lock_is_released_when_the_writer_exits(tmp_path: Path) -> None:
     """F08's kind: what a process held is free when it was killed with SIGKILL."""
     code = (
         "import sys, os, signal\n"

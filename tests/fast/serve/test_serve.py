@@ -63,7 +63,7 @@ def model(tmp_path_factory) -> Path:
     return make_checkpoint(tmp_path_factory.mktemp("model"), characters="abcdefghij", kind="llama", tied=False)
 
 
-def test_trainer_on_external_servers_and_how_they_end(model, tmp_path):
+def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
     """`--rollout-backend sglang`, with two of our own servers in the place of SGLang's, one of them with TP 2."""
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"input": a + b}) + "\n" for a in "abcd" for b in "efgh"))
@@ -167,7 +167,7 @@ def test_a_cell_that_cannot_start_says_why_in_one_line(tmp_path):
     assert ended.stderr.splitlines()[-1].startswith("error: ") and str(tmp_path) in ended.stderr
 
 
-def test_samples_on_the_sglang_wire_and_back():
+def test_samples_round_trip_through_the_sglang_api():
     """A resumed sample sends what it has as part of its prompt, and only the rest is generated."""
     sampling = SamplingParams(temperature=0.5, max_new_tokens=8, seed=1 << 40, stop=("x",))
     request = GenerationRequest("r", (1, 2), sampling, output_ids=(3,), logprobs=(-0.5,), weight_versions=((0, 4),))
@@ -190,7 +190,7 @@ def test_samples_on_the_sglang_wire_and_back():
         output_of(request, {"meta_info": {"finish_reason": {"type": "stop"}}})
 
 
-def test_an_external_server_that_hangs_is_told_as_a_death(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_external_server_is_reported_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its connections stay open. One that is slow but well goes on."""
     monkeypatch.setattr(external, "_QUIET_S", 0.0)
     hangs, over = threading.Event(), threading.Event()

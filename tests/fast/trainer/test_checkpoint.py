@@ -104,7 +104,7 @@ class Run:
         return [int(p.name.split("-")[1]) for p in complete(Path(self.args.save))]
 
 
-def test_the_newest_are_kept_and_rollouts_from_the_oldest_of_them_on(tmp_path: Path) -> None:
+def test_retention_of_checkpoints_and_spill_files(tmp_path: Path) -> None:
     run = Run(tmp_path, num_rollout=5)
     for rollout_id in range(5):
         run.rollout(rollout_id)
@@ -115,13 +115,13 @@ def test_the_newest_are_kept_and_rollouts_from_the_oldest_of_them_on(tmp_path: P
     assert not list(tmp_path.glob("*.partial"))
 
 
-def test_what_a_dead_driver_had_begun_is_cleared_away(tmp_path: Path) -> None:
+def test_partial_checkpoints_are_removed_at_startup(tmp_path: Path) -> None:
     (tmp_path / "rollout-0000003.partial" / "actor").mkdir(parents=True)
     Run(tmp_path)
     assert not list(tmp_path.glob("*.partial"))
 
 
-def test_a_slow_one_does_not_hold_up_the_run(tmp_path: Path) -> None:
+def test_a_slow_save_does_not_block_training(tmp_path: Path) -> None:
     run = Run(tmp_path, save_interval=2)
     run.group.fast.clear()
     run.rollout(0)
@@ -133,7 +133,7 @@ def test_a_slow_one_does_not_hold_up_the_run(tmp_path: Path) -> None:
     assert run.names() == [1]
 
 
-def test_one_that_is_damaged_is_left_out(tmp_path: Path) -> None:
+def test_a_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
     run = Run(tmp_path, num_rollout=3)
     for rollout_id in range(3):
         run.rollout(rollout_id)
@@ -146,7 +146,7 @@ def test_one_that_is_damaged_is_left_out(tmp_path: Path) -> None:
     assert again.checkpoints.resume() == 2 and again.group.weight.tolist() == [2.0] * 4
 
 
-def test_one_that_fails_is_made_up_for_and_the_third_in_a_row_ends_the_run(
+def test_a_failed_save_is_retried_and_three_failures_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("megatron_rollout.fault_injection._armed", {})  # the last one stays armed
@@ -169,9 +169,7 @@ def test_one_that_fails_is_made_up_for_and_the_third_in_a_row_ends_the_run(
             run.written()
 
 
-def test_without_a_way_back_the_message_has_the_command_that_goes_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_unrecoverable_run_prints_its_resume_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["trainer", "--rollout-backend", "megatron", "--load", "old", "--seed", "3"])
     run = Run(tmp_path)
     with pytest.raises(RunLost, match=r"there is no checkpoint .*megatron --seed 3$"):

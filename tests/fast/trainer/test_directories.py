@@ -28,7 +28,7 @@ def test_only_what_was_published_is_removed(tmp_path: Path) -> None:
     assert visible(tmp_path) == {"index": "2", "part2": "new", "config": "c", "notes": "mine", "part2.1": "mine, too"}
 
 
-def test_a_save_that_did_not_end_leaves_the_one_before(tmp_path: Path) -> None:
+def test_an_interrupted_save_keeps_the_previous_files(tmp_path: Path) -> None:
     save(tmp_path, index="1", part1="old")
     stage(tmp_path)
     (tmp_path / STAGING / "part2").write_text("half")
@@ -37,7 +37,7 @@ def test_a_save_that_did_not_end_leaves_the_one_before(tmp_path: Path) -> None:
     assert visible(tmp_path) == {"index": "3", "part3": "new"}
 
 
-def test_a_directory_of_somebody_elses_is_refused(tmp_path: Path) -> None:
+def test_a_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()  # an empty disk
     claim(tmp_path)
     (tmp_path / "other").mkdir()

@@ -36,7 +36,7 @@ def sample(index: int, logprob: float = -0.1) -> Sample:
 
 @settings(deadline=None, max_examples=30)
 @given(st.floats(allow_nan=False, allow_infinity=False, max_value=0.0))
-def test_what_comes_back_is_what_went_in_to_the_last_bit(tmp_path_factory: object, logprob: float) -> None:
+def test_spilled_samples_round_trip_exactly(tmp_path_factory: object, logprob: float) -> None:
     spill = Spill(Path(tmp_path_factory.mktemp("spill")), args())  # type: ignore[attr-defined]
     samples = [sample(0, logprob), sample(1)]
     spill.write(3, samples)
@@ -44,7 +44,7 @@ def test_what_comes_back_is_what_went_in_to_the_last_bit(tmp_path_factory: objec
     assert spill.read(4) is None
 
 
-def test_it_is_not_taken_up_by_a_run_with_other_options(tmp_path: Path) -> None:
+def test_a_run_with_other_options_ignores_the_spill(tmp_path: Path) -> None:
     Spill(tmp_path, args()).write(0, [sample(0)])
     assert Spill(tmp_path, args(rollout_batch_size=4)).read(0) is None
     assert Spill(tmp_path, args()).read(0) == [sample(0)]
@@ -57,7 +57,7 @@ def test_what_json_cannot_hold_is_generated_again(tmp_path: Path) -> None:
     assert spill.read(0) is None
 
 
-def test_a_checkpoint_ends_it(tmp_path: Path) -> None:
+def test_rollouts_covered_by_a_checkpoint_are_deleted(tmp_path: Path) -> None:
     spill = Spill(tmp_path, args())
     for rollout_id in range(4):
         spill.write(rollout_id, [sample(rollout_id)])
