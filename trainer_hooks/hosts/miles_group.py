@@ -10,8 +10,9 @@ from miles.ray import placement_group
 from miles.ray.utils import Lock
 
 from megatron_rollout.patches import patch
+from trainer_hooks.hosts.actor_start import RayWithThreads
 from trainer_hooks.hosts.args import wants_megatron
-from trainer_hooks.hosts.group import HostCells, RayWithThreads
+from trainer_hooks.hosts.group import HostCells
 
 #: A server needs up to 130 s to leave a broadcast whose sender has died.
 _LEAVE_S = 150.0
