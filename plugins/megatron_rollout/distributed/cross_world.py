@@ -1,9 +1,7 @@
-"""A process group over ranks of several worlds, any of which may die: every wait has a deadline, and any thread can end it.
+"""A process group across several `torch.distributed` worlds, in which every wait has a deadline and can be aborted.
 
-Neither gloo nor NCCL returns from a wait because somebody wants it to, and a peer that was stopped instead of killed
-closes no connection. gloo has one thing that does: a wait whose own time is up closes every connection of its group,
-which ends the waits of all other threads here and of all peers. `abort` makes such a wait. NCCL is aborted as usual.
-What was received into before is undefined afterwards.
+A peer that is stopped or unreachable closes no connection, so waits must be ended locally. NCCL has an abort for this.
+gloo does not, but a wait that times out closes all connections of its group, so `abort` starts such a wait.
 """
 
 from __future__ import annotations
@@ -15,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,34 +23,41 @@ from torch.distributed import distributed_c10d
 from megatron_rollout.device import device, enter_thread, on_gpu, synchronize
 from megatron_rollout.patches.gloo import gloo_listens_on
 
-#: Tag of the receive that nobody answers, see `CrossWorldGroup.abort`.
+#: The tag of the receive that `end_waits` posts and no peer answers.
 _ABORT_TAG = 0x5EF1
-#: How long NCCL may take to abort before its communicator is left to itself.
+#: How long NCCL may take to abort before its communicator is abandoned.
 _ABORT_S = 5.0
 _POLL_S = 0.0005
-#: gloo counts milliseconds: its waits may end so much before their time.
+_SUPERVISE_S = 0.05
+#: How often a waiting rank checks that the store is still reachable.
+_PROBE_S = 1.0
+#: gloo rounds timeouts to milliseconds, so its waits can end this much early.
 _EARLY_S = 0.002
 
-#: What was posted: waits for it until the time that it is given is up.
+#: A posted operation. Calling it waits for completion, up to the given timeout.
 Posted = Callable[[timedelta], None]
 
 
 class TransferFailed(RuntimeError):
-    """An operation between cells did not complete. What it was to fill is undefined."""
+    """A transfer between cells failed. Its receive buffers are undefined."""
 
 
 class TransferTimeout(TransferFailed, TimeoutError):
-    """It was not done in time."""
+    """A transfer missed its deadline."""
 
 
 class CrossWorldGroup:
-    """This rank's end of a group of `world_size` ranks. Nothing happens before `join`; a group of one needs nobody.
+    """One rank of a group of `world_size` ranks. No connection is made before `join`.
 
-    host, port: of a TCP store that outlives every member, or `store` itself. name: used once; the store's keys are named
-    after it. timeout_s: for forming the group and for each operation after it, unless `within` says less.
-    backend: "nccl" or "gloo", which moves tensors of a GPU through the host's memory; None: NCCL on GPUs, else gloo.
-    address: of this machine, on which gloo listens; by default as torch chooses it.
-    Raises ValueError for a backend that does not work here.
+    Args:
+        name: A unique name, which prefixes the group's keys in the store.
+        host, port: The address of the TCP store, unless `store` is given.
+        timeout_s: The deadline for the rendezvous and for each later transfer, unless `within` overrides it.
+        backend: "nccl", or "gloo", which moves GPU tensors through CPU memory. The default is NCCL on GPUs.
+        address: The local address on which gloo listens. By default torch chooses it.
+
+    Raises:
+        ValueError: The rank is out of range, or the backend is unavailable.
     """
 
     def __init__(
@@ -82,39 +88,38 @@ class CrossWorldGroup:
         self._backend = backend or ("cpu:gloo,cuda:nccl" if on_gpu() else "gloo")
         self._address = address
         self._lock = threading.Lock()
-        self._end: Future[str] = Future()  # why
-        self._abort: threading.Thread | None = None  # of NCCL
+        self._end: Future[str] = Future()  # Holds the reason.
+        self._abort: threading.Thread | None = None  # Runs NCCL's abort.
         self._group: Any = None
+        self._has_broadcast = False
+        self._probe: Future[Any] | None = None
         self.within()
 
     def __str__(self) -> str:
         host, port = self._where
         return f"group {self.name}{f' at {host}:{port}' if host else ''}, rank {self.rank} of {self.world_size}"
 
-    # -- life ---------------------------------------------------------------------------------------------------
-
     def join(self, within_s: float | None = None) -> None:
-        """Meet the other ranks. Raises TransferFailed."""
+        """Rendezvous with the other ranks, or raise TransferFailed."""
         self.within(within_s)
         if self.world_size == 1:
             self.check()
             return
         with self._explained("meeting the other ranks"):
-            formed = in_thread(self._form)  # which nothing can interrupt: it may be left to its own deadline
+            formed = in_thread(self._form)  # This cannot be interrupted, but it has its own timeout.
             first: tuple[Future[Any], ...] = (formed, self._end)
             wait(first, self._left_s(), FIRST_COMPLETED)
             self.check()
             formed.result(0)
 
     def _form(self) -> None:
-        """In a thread of its own."""
         limit = timedelta(seconds=self.timeout_s)
         store = self._store
         if store is None:
-            # a trainer of another project, which serves it, goes on when so many clients have said their number
-            store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
+            # A framework's trainer serves this store, and waits until `world_size` clients have connected.
+            store = self._store = dist.TCPStore(*self._where, self.world_size, is_master=False, timeout=limit)
         gloo_listens_on(self._address)
-        # torch's public constructors know only ranks of the default world; this is what its own helpers use
+        # torch's public constructors accept only ranks of the default world.
         with outlives_peers():
             group, _ = distributed_c10d._new_process_group_helper(
                 self.world_size,
@@ -134,7 +139,7 @@ class CrossWorldGroup:
             self.close()
 
     def abort(self, reason: str) -> None:
-        """End whatever is in flight, from any thread; peers get an error too. Does not wait. The first reason stays."""
+        """Make running operations fail. Any thread may call this, and it does not block. The first reason is kept."""
         with self._lock:
             if self._end.done():
                 return
@@ -150,7 +155,7 @@ class CrossWorldGroup:
             self._abort.start()
 
     def close(self) -> None:
-        """Leave the group. Safe after a failure, and to call again. Where peers may be at something: `abort` first."""
+        """Leave the group. This is idempotent. Call `abort` first if peers may be inside an operation."""
         with self._lock:
             if not self._end.done():
                 self._end.set_result("it was left")
@@ -162,33 +167,32 @@ class CrossWorldGroup:
                 dist.destroy_process_group(group)
 
     def check(self) -> None:
-        """Raises TransferFailed if the group has ended."""
+        """Raise TransferFailed if the group has ended."""
         if self._end.done():
             raise TransferFailed(f"{self}: aborted: {self._end.result()}")
 
-    # -- time ---------------------------------------------------------------------------------------------------
-
     def within(self, seconds: float | None = None) -> None:
-        """What follows has to be done within `seconds` from now; None: `timeout_s`."""
+        """Set the deadline of the following operations to `seconds` from now, by default `timeout_s`."""
         self._limit_s = self.timeout_s if seconds is None else seconds
         self._deadline = time.monotonic() + self._limit_s
+        self._next_probe = time.monotonic() + _PROBE_S
 
     def _left_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())
 
     def check_time(self, what: str) -> None:
-        """Raises TransferFailed if the group has ended, TransferTimeout if `what` should have been done by now."""
+        """Raise TransferFailed if the group has ended, or TransferTimeout if the deadline has passed."""
         self.check()
         if time.monotonic() > self._deadline - _EARLY_S:
             raise TransferTimeout(f"{self}: {what}: not done within {self._limit_s:g} s")
 
     @contextlib.contextmanager
     def _explained(self, what: str) -> Iterator[None]:
-        """Turns the backend's error into one of ours; afterwards the group is of no use."""
+        """Convert backend errors to TransferFailed, and abort the group."""
         try:
             self.check()
             yield
-        except (RuntimeError, ValueError, TimeoutError) as error:  # what c10d and gloo raise, and we
+        except (RuntimeError, ValueError, TimeoutError) as error:
             try:
                 if isinstance(error, TransferFailed):
                     raise
@@ -197,10 +201,8 @@ class CrossWorldGroup:
             finally:
                 self.abort(f"{what} failed")
 
-    # -- operations ---------------------------------------------------------------------------------------------
-
     def exchange(self, mine: Any) -> list[Any]:
-        """Every rank's object, in rank order. Collective."""
+        """All-gather one Python object per rank."""
         everyone: list[Any] = [mine] * self.world_size
         if self.world_size > 1:
             with self._explained("exchanging what each rank has"):
@@ -208,32 +210,38 @@ class CrossWorldGroup:
         return everyone
 
     def agree(self, version: int, objection: str = "") -> None:
-        """Go on only if all ranks are at the same version and none objects. Collective. Raises TransferFailed, or ValueError
-        with the objections."""
+        """Check collectively that all ranks refit the same version and that none objects.
+
+        Raises:
+            ValueError: A rank objects.
+            TransferFailed: The versions differ, or the exchange failed.
+        """
         said = self.exchange((version, objection))
         if objections := sorted({words for _, words in said if words}):
             raise ValueError("; ".join(objections))
-        if {number for number, _ in said} != {version}:  # somebody came late, for an older refit
+        if {number for number, _ in said} != {version}:  # A rank is still in an older refit.
             reason = f"the ranks refit different versions: {[number for number, _ in said]}"
             self.abort(reason)
             raise TransferFailed(f"{self}: {reason}")
 
     def post_broadcast(self, tensor: torch.Tensor, root: int = 0) -> Posted:
-        """Post the broadcast of a contiguous tensor. Collective; the result goes to `wait`."""
+        """Start broadcasting a contiguous tensor. Pass the result to `wait`."""
         with self._explained("posting a broadcast"):
-            return _posted(dist.broadcast(tensor, src=root, group=self._group, async_op=True), tensor)
+            start = partial(dist.broadcast, tensor, src=root, group=self._group, async_op=True)
+            first, self._has_broadcast = not self._has_broadcast, True
+            return _posted(self._connect(start) if first else start(), tensor)
 
     def post(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> list[Posted]:
-        """Post (contiguous tensor, peer) both ways; what is returned goes to `wait`. Order counts, peer by peer."""
+        """Start sending and receiving (contiguous tensor, peer) pairs, matched in order. Pass the result to `wait`."""
         with self._explained("posting"):
             if self._backend != "gloo" and any(tensor.is_cuda for tensor, _ in (*sends, *receives)):
-                # group ranks: there is no world in which these peers have a global one
+                # These peers have no global rank, so they are addressed by group rank.
                 operations = [dist.P2POp(dist.irecv, t, group=self._group, group_peer=peer) for t, peer in receives]
                 operations += [dist.P2POp(dist.isend, t, group=self._group, group_peer=peer) for t, peer in sends]
-                works = dist.batch_isend_irecv(operations)
-                return [_posted(work, operations[0].tensor) for work in works]  # NCCL's may be one for all
+                works = self._connect(partial(dist.batch_isend_irecv, operations))
+                return [_posted(work, operations[0].tensor) for work in works]  # NCCL may return a single work.
             posted = []
             for target, peer in receives:
                 buffer = torch.empty_like(target, device="cpu") if target.is_cuda else target
@@ -244,29 +252,69 @@ class CrossWorldGroup:
             return posted
 
     def wait(self, posted: Sequence[Posted], what: str = "moving weights") -> None:
-        """Until it is done; on CUDA until the current stream will see it as done (see `settle`)."""
+        """Wait for posted operations. On CUDA this only makes the current stream wait, so call `settle` afterwards."""
         with self._explained(what):
             for done in posted:
                 done(timedelta(seconds=self._left_s()))
 
     def settle(self, what: str = "moving weights") -> None:
-        """On CUDA: until everything posted has really happened. `wait` has done so on the CPU."""
+        """Block until the current CUDA stream has finished its transfers, or until the deadline."""
         if not on_gpu():
             return
         with self._explained(what):
             done = torch.cuda.Event()
             done.record()
             while not done.query():
-                self.check_time(what)
+                self._supervise(what)
                 time.sleep(_POLL_S)
-            self.check()  # an abort ends what was posted, too
+            self.check()  # An abort also completes the event.
+
+    def _connect[T](self, start: Callable[[], T]) -> T:
+        """Start an operation that may have to connect to peers first, without escaping the deadline.
+
+        torch creates an NCCL communicator in its first operation, and that call blocks until every peer makes it too. It
+        cannot be interrupted, so it runs on another thread, which is abandoned if a peer never arrives.
+        """
+        group, inference = self._group, torch.is_inference_mode_enabled()
+        stream = torch.cuda.current_stream() if on_gpu() else None
+
+        def run() -> T:
+            if stream is not None:
+                torch.cuda.set_device(stream.device)
+                torch.cuda.set_stream(stream)
+            with torch.inference_mode(inference), torch.no_grad():
+                return start()
+
+        started = _in_daemon_thread(run)
+        try:
+            while wait([started], _SUPERVISE_S).not_done:
+                self._supervise("connecting to the other ranks")
+        except RuntimeError:
+            # If the peer does arrive later, the operation must not stay on the GPU.
+            started.add_done_callback(lambda _: self._interrupt(group))
+            raise
+        return started.result()
+
+    def _supervise(self, what: str) -> None:
+        """Raise if the deadline has passed, the group was aborted, or the process that serves the store has died.
+
+        NCCL does not notice a dead peer on the same node. A framework's trainer serves the store itself, so a closed
+        store connection reveals its death long before the deadline.
+        """
+        self.check_time(what)
+        if self._probe is not None and self._probe.done():
+            probe, self._probe = self._probe, None
+            probe.result()
+        if self._probe is None and self._store is not None and time.monotonic() > self._next_probe:
+            self._next_probe = time.monotonic() + _PROBE_S
+            self._probe = _in_daemon_thread(self._store.num_keys)
 
 
 def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None) -> Posted:
-    """tensor: what is read or written, kept until it has been. target: of a receive, where it belongs."""
+    """Wrap `work`, keep its buffer `tensor` alive, and copy the buffer to `target` once it has been received."""
 
     def wait(limit: timedelta) -> None:
-        if tensor.is_cuda:  # NCCL's wait only orders streams
+        if tensor.is_cuda:  # NCCL's wait only orders the streams.
             work.wait()
             return
         work.wait(limit)
@@ -277,21 +325,28 @@ def _posted(work: Any, tensor: torch.Tensor, target: torch.Tensor | None = None)
 
 
 def end_waits(group: Any) -> None:
-    """Close every connection of a gloo group, which ends all waits in it, those of its peers too."""
-    for peer in set(range(group.size())) - {group.rank()}:  # the first one may be who died: nobody waits for it
-        with contextlib.suppress(RuntimeError, ValueError):  # the time-out that this is for, or closed already
+    """Close every connection of a gloo group, which ends all waits on this rank and on its peers."""
+    for peer in set(range(group.size())) - {group.rank()}:  # Try every peer, since any of them may be dead.
+        with contextlib.suppress(RuntimeError, ValueError):  # The intended timeout, or a closed connection.
             group.recv([torch.zeros(1)], peer, _ABORT_TAG).wait(timedelta(milliseconds=1))
 
 
-_QUIET = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
+_QUIET = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    # After an error the watchdog sleeps four times this long, and destroying the group waits for the watchdog.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "10",
+}
 _quiet_lock = threading.Lock()
-_quiet_before: list[dict[str, str | None]] = []  # the environment before each thread that is inside
+_quiet_before: list[dict[str, str | None]] = []  # The environment as each active thread found it.
 
 
 @contextlib.contextmanager
 def outlives_peers() -> Iterator[None]:
-    """An NCCL group that is made inside leaves this process alive when a peer dies. Otherwise PyTorch's watchdog, if it sees
-    the broken connection before the group is aborted, ends the process a minute later."""
+    """Create NCCL groups whose watchdog does not terminate the process when a peer dies.
+
+    The process must also have called `survive_peer_failures`.
+    """
     with _quiet_lock:
         _quiet_before.append({name: os.environ.get(name) for name in _QUIET})
         os.environ.update(_QUIET)
@@ -299,7 +354,7 @@ def outlives_peers() -> Iterator[None]:
         yield
     finally:
         with _quiet_lock:
-            if len(_quiet_before) == 1:  # else another thread is still making one
+            if len(_quiet_before) == 1:  # Otherwise another thread is still creating a group.
                 for name, value in _quiet_before[0].items():
                     if value is None:
                         del os.environ[name]
@@ -308,20 +363,39 @@ def outlives_peers() -> Iterator[None]:
             _quiet_before.pop()
 
 
+def survive_peer_failures() -> None:
+    """Keep torch from terminating this process minutes after an error in an `outlives_peers` group.
+
+    Call this before the process creates its first NCCL group. That group's monitor thread reacts to an error in any other
+    group by dumping the flight recorder and, eight minutes later, aborting the process. Errors in the process's own world
+    still terminate it through that group's watchdog.
+    """
+    os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"] = "0"
+    os.environ.pop("TORCH_NCCL_DESYNC_DEBUG", None)  # These two imply the dump.
+    os.environ.pop("NCCL_DESYNC_DEBUG", None)
+
+
 def in_thread[T](work: Callable[[], T]) -> Future[T]:
-    """The outcome of `work`, in a thread that nobody has to wait for."""
-    outcome: Future[T] = Future()
+    """Run `work` on a daemon thread with this thread's device and a new stream."""
     where = device()
 
-    def run() -> None:
+    def run() -> T:
         enter_thread(where)
+        result = work()
+        synchronize()  # The caller uses the result on another stream.
+        return result
+
+    return _in_daemon_thread(run)
+
+
+def _in_daemon_thread[T](work: Callable[[], T]) -> Future[T]:
+    outcome: Future[T] = Future()
+
+    def run() -> None:
         try:
-            result = work()
-            synchronize()  # the stream of this thread is not the one that goes on with the result
-        except Exception as error:  # whoever waits for the outcome raises it
+            outcome.set_result(work())
+        except Exception as error:
             outcome.set_exception(error)
-        else:
-            outcome.set_result(result)
 
     threading.Thread(target=run, daemon=True).start()
     return outcome

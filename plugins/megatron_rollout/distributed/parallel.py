@@ -12,13 +12,15 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.device import collective_backend, on_gpu
+from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.patches.gloo import gloo_listens_on
 from megatron_rollout.types import OtherRankFailed
 
 
 def init_world(store: dist.Store, *, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
-    """Join the world of this cell. Every collective of it fails after `timeout_s` seconds."""
+    """Join this cell's default process group, whose collectives time out after `timeout_s`."""
+    survive_peer_failures()
     gloo_listens_on("")
     dist.init_process_group(
         collective_backend(),
@@ -30,9 +32,9 @@ def init_world(store: dist.Store, *, rank: int, world_size: int, timeout_s: floa
 
 
 def serve_store(host: str, timeout_s: float = 600.0, port: int = 0) -> tuple[dist.TCPStore, int]:
-    """A TCP store served by this process on `host` only, and its port. port: one that is held, 0: any.
+    """Start a TCP store that listens only on `host`, and return it with its port.
 
-    torch's own server would listen on all interfaces; it gets a socket that is bound already instead.
+    torch would listen on all interfaces, so it is given a bound socket. `port` is a reserved port, or 0 for any.
     """
     listener = bind_socket(host, port, reserved=port != 0)
     listener.listen(1024)
@@ -51,12 +53,14 @@ def serve_store(host: str, timeout_s: float = 600.0, port: int = 0) -> tuple[dis
 
 @contextlib.contextmanager
 def together(*groups: dist.ProcessGroup) -> Iterator[None]:
-    """What a rank raises inside is raised at the end on all ranks of `groups`, so that nobody waits for it: its own error
-    there, OtherRankFailed with the cause elsewhere. Collective; CPU tensors must work on the groups."""
+    """Propagate an exception in the block to all ranks of `groups`, so that none waits for the failed rank.
+
+    The failed rank raises its own error, and the others raise OtherRankFailed. The groups must support CPU tensors.
+    """
     error: Exception | None = None
     try:
         yield
-    except Exception as caught:  # raised below: the other ranks have to hear of it first
+    except Exception as caught:  # Raised below, after the other ranks have been told.
         error = caught
     cause = None if error is None else f"{type(error).__name__}: {error}"
     for group in groups:
@@ -70,9 +74,10 @@ def together(*groups: dist.ProcessGroup) -> Iterator[None]:
 
 
 def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeout_s: float = 600.0) -> None:
-    """megatron-core's groups over the world of this cell (data parallelism takes what TP·PP·CP leaves), and its RNG.
+    """Initialize megatron-core's process groups and RNG. The ranks left over by TP, PP and CP are data parallel.
 
-    Raises ValueError if TP·PP·CP does not divide the world.
+    Raises:
+        ValueError: TP x PP x CP does not divide the world size.
     """
     from megatron.core import parallel_state
     from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
@@ -86,7 +91,7 @@ def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeo
         context_parallel_size=cp,
         distributed_timeout_minutes=max(1, round(timeout_s / 60)),
     )
-    # generation may be the first to need it, in inference mode, and training could not write to it then
+    # If generation allocated this buffer in inference mode, training could not write to it.
     buffer: Any = parallel_state.get_global_memory_buffer()
     buffer.get_tensor = functools.partial(buffer.get_tensor, mem_alloc_context=lambda: torch.inference_mode(False))
     torch.manual_seed(seed)
@@ -94,10 +99,10 @@ def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeo
 
 
 def second_layout(*, tp: int, pp: int) -> Any:
-    """Process groups of another layout over this world, beside megatron-core's global ones: consecutive blocks of TP·PP
-    ranks, each a cell of its own. Collective over the world.
+    """Split the world into rollout cells of TP x PP consecutive ranks, leaving megatron-core's global groups as they
+    are.
 
-    Returns this rank's `ProcessGroupCollection`; `mp` holds all ranks of its cell.
+    All ranks must call this. It returns this rank's `ProcessGroupCollection`, whose `mp` group spans its rollout cell.
     """
     from megatron.core.inference.shards import build_inference_pg_collection
 

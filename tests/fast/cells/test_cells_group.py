@@ -71,6 +71,15 @@ def test_every_dtype_shape_and_layout_bitwise_equal_everywhere(members: Members)
         torch.testing.assert_close(torch.tensor(got, dtype=torch.float64), expected, rtol=1e-5, atol=1e-5)
 
 
+def test_a_slow_cell_does_not_fail_the_all_reduce(members: Members) -> None:
+    slow, *others = members.live
+    for member in others:
+        member.start("reduce", elements=5, deadline_s=1.0, attempt_s=60)
+    time.sleep(1.5)
+    slow.start("reduce", elements=5)
+    assert [member.result()[0] for member in members.live] == [10.0] * 4
+
+
 def test_disagreement_leaves_the_group_usable(members: Members) -> None:
     for member in members.live:
         member.start("reduce_shape", shape=[2, 3] if member.index == 1 else [3, 2])

@@ -7,6 +7,8 @@ die with the server that forks them, which dies with the test process, and `Memb
 
 from __future__ import annotations
 
+import faulthandler
+import multiprocessing
 import os
 import queue
 import signal
@@ -18,7 +20,9 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import Any
 
-from dist_utils import die_with_parent, fork_context, kill_and_reap
+from dist_utils import die_with_parent, fork_context, kill_and_reap, wait_for
+
+from megatron_rollout.ray_utils import process_stat
 
 #: How a group can end, by what its error says.
 ENDS = {"aborted: ": "aborted", "failed: ": "lost a peer", "was not done after": "late"}
@@ -55,6 +59,8 @@ class Member:
     def result(self, timeout: float = 60.0) -> Any:
         """(value, seconds it took in the member). Raises MemberError, TimeoutError, EOFError (it died)."""
         if not self._pipe.poll(timeout):
+            self.signal(signal.SIGUSR1)  # Prints its stacks.
+            time.sleep(0.5)
             raise TimeoutError(f"member {self.index} did not answer within {timeout:g} s")
         kind, value, seconds = self._pipe.recv()
         if kind == "error":
@@ -69,6 +75,10 @@ class Member:
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
+    def wait_until_down(self) -> None:
+        """Wait until the process is dead or stopped."""
+        wait_for(lambda: (process_stat(self.pid) or "T")[0] == "T", 60)
+
     def kill(self) -> None:
         kill_and_reap([self.pid])
 
@@ -79,7 +89,7 @@ class Members:
     def __init__(self, count: int, *, devices: list[str] | None = None, **options: Any) -> None:
         from trainer_hooks.cells.group import StoreServer
 
-        self._context = fork_context()
+        self._context = multiprocessing.get_context("spawn") if devices and "cuda" in devices[0] else fork_context()
         self._options = options
         self._devices = devices
         self.store = StoreServer()
@@ -122,6 +132,8 @@ class Members:
 
 def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, Any]) -> None:
     os.setpgid(0, 0)
+    faulthandler.enable(2)
+    faulthandler.register(signal.SIGUSR1, 2)
     die_with_parent(os.getppid())
     os.environ["OMP_NUM_THREADS"] = "1"
     import torch
@@ -131,6 +143,8 @@ def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, An
     torch.set_num_threads(1)
     if "device" in options:
         options["device"] = torch.device(options["device"])
+        if options["device"].type == "cuda":
+            torch.cuda.set_device(options["device"])
     piece_bytes = options.pop("piece_bytes", CrossCellGroup.piece_bytes)
     cell = _Cell(index, CrossCellGroup("actor", **options))
     cell.group.piece_bytes = piece_bytes
@@ -171,11 +185,10 @@ class _Cell:
     def do_configure(self, address: str, number: int, rank: int, world: int) -> None:
         self.group.configure(address, number, rank, world)
 
-    def do_reduce(self, elements: int, deadline_s: float | None = None, rounds: int = 1) -> float:
-
+    def do_reduce(self, elements: int, deadline_s: float | None = None, rounds: int = 1, attempt_s: float = 0) -> float:
         usual = self.group.timeouts
         if deadline_s is not None:
-            self.group.timeouts = replace(usual, collective_s=deadline_s)
+            self.group.timeouts = replace(usual, collective_s=deadline_s, attempt_s=attempt_s or deadline_s)
         try:
             return self._reduce(elements, rounds)
         finally:
@@ -190,6 +203,32 @@ class _Cell:
             if not bool((tensor == tensor[0]).all()):
                 raise AssertionError("the sum differs within one tensor")
         return float(tensor[0])
+
+    def do_fail_in_reduce(self, elements: int, how: int) -> None:
+        self.group.progress = lambda: os.kill(os.getpid(), how)
+        self._reduce(elements, 1)
+
+    def do_pause_between_pieces(self, seconds: float) -> None:
+        self.group.progress = lambda: time.sleep(seconds)
+
+    def do_wait_until_released(self, seconds: float) -> None:
+        try:
+            self.group._link.gone.result(seconds)
+        except TimeoutError:
+            faulthandler.dump_traceback(2)
+            raise
+
+    def do_use_device(self) -> float:
+        """Compute on the device, which hangs while an NCCL kernel is still running."""
+        import torch
+
+        from megatron_rollout.device import synchronize
+
+        synchronize()
+        return torch.ones(4, device=self.group.device).sum().item()
+
+    def do_init_world(self, monitor_s: int) -> None:
+        init_world_with_monitor(monitor_s)
 
     def do_reduce_many(self, seed: int) -> list[Any]:
         """Tensors of many dtypes, shapes and layouts; returns them as lists."""
@@ -213,7 +252,9 @@ class _Cell:
         self.group.progress = lambda: time.sleep(slow_s)
         return send_state(self.group, peer, self.state)
 
-    def do_receive(self, peer: int, chunk_bytes: int = 1 << 20, refuse: bool = False) -> dict[str, Any]:
+    def do_receive(
+        self, peer: int, chunk_bytes: int = 1 << 20, refuse: bool = False, leave: bool = False
+    ) -> dict[str, Any]:
         """refuse: what comes cannot be loaded; the group is left then, as after every heal."""
         from trainer_hooks.cells.state_transfer import receive_state
 
@@ -228,6 +269,8 @@ class _Cell:
         except ValueError:
             self.group.close()
             raise
+        if leave:
+            self.group.close()
         return {"nbytes": nbytes, "digest": digest(self.state)}
 
     def do_digest(self) -> str:
@@ -241,7 +284,7 @@ class _Cell:
         return [name for name in threads if name.startswith("cross-cell ")]
 
 
-class _BothEnds:
+class BothEnds:
     """Stands in for a `CrossCellGroup` of two whose members are threads of one process."""
 
     def __init__(self) -> None:
@@ -254,23 +297,43 @@ class _BothEnds:
         tensor.copy_(self._to[1 - peer].get(timeout=60))
 
 
-def sent(state: Any) -> Any:
-    """`state` as it arrives in another process."""
+def _transfer(group: Any, state: Any, load: Any, **options: Any) -> None:
     import torch
 
     from trainer_hooks.cells.state_transfer import receive_state, send_state
 
-    group: Any = _BothEnds()
-    arrived: list[Any] = []
     with ThreadPoolExecutor(1) as sender:
         nbytes = sender.submit(send_state, group, 1, state)
         try:
-            received = receive_state(group, 0, arrived.append)
+            received = receive_state(group, 0, load, **options)
         except BaseException:
-            group.send(torch.zeros(1), 0)  # the sender waits for an answer
+            group.send(torch.zeros(1), 0)  # The sender is waiting for an acknowledgement.
             raise
         assert received == nbytes.result(60)
+
+
+def sent(state: Any) -> Any:
+    """Return `state` as another process would receive it."""
+    arrived: list[Any] = []
+    _transfer(BothEnds(), state, arrived.append)
     return arrived[0]
+
+
+def heal(source: Any, target: Any, read: Any, load: Any, group: Any = None) -> None:
+    """Heal `target` from `source` in place, where `read(owner)` returns a state and `load(owner, state)` restores it."""
+    options = dict(into=read(target), read_back=lambda: read(target))
+    _transfer(group or BothEnds(), read(source), lambda state: load(target, state), **options)
+
+
+def init_world_with_monitor(seconds: int) -> None:
+    """Create a cell's world of one rank, whose monitor terminates the process after `seconds` instead of 480."""
+    import torch.distributed as dist
+
+    from megatron_rollout.distributed.parallel import init_world
+
+    os.environ["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"] = str(seconds)
+    init_world(dist.HashStore(), rank=0, world_size=1)
+    del os.environ["TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"]
 
 
 def mixed_tensors(seed: int) -> list[Any]:
