@@ -1,54 +1,68 @@
-"""One rank of a trainer cell, as its train group speaks to it.
+"""The base class of a trainer cell's ranks: cross-cell all-reduce, voting and healing.
 
-The trainer around it is the built-in one or a host's own. It says what its state is, brings what it computes to
-`sum_over_cells` and `commit`, and knows nothing else of other cells.
+The trainer, built-in or a framework's own, provides its state and calls `sum_over_cells` and `commit` in each step. It needs
+to know nothing else about other cells.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import ray
 import torch
+import torch.distributed as dist
 
+from megatron_rollout.device import synchronize
 from megatron_rollout.fault_injection import InjectedFault, fault_point
 from megatron_rollout.process import CellProcess
-from trainer_hooks.cells.group import CrossCellGroup
+from trainer_hooks.cells.checksums import fingerprint
+from trainer_hooks.cells.early_stop import EarlyStop
+from trainer_hooks.cells.group import CrossCellGroup, GroupError
 from trainer_hooks.cells.health import CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
+from trainer_hooks.cells.state import replicated_weights
 from trainer_hooks.cells.state_transfer import receive_state, send_state
 from trainer_hooks.faults import sketch
 
 T = TypeVar("T")
 
-#: Ray's concurrency groups of a rank's actor: heartbeats, aborts and votes go on beside its work.
+#: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
 CONCURRENCY = {"health": 4}
 
 
 class CellRank(CellProcess):
-    """Base of the actors that train. `join_cells` comes first, in the thread that trains."""
+    """The base class of training actors. Call `join_cells` first, on the training thread."""
 
     cells: CrossCellGroup | None = None
-    #: travels with the next vote
+    #: A value for the driver that is sent with the next vote.
     result: Any = None
 
-    # -- what the trainer says -------------------------------------------------------------------------------------
+    # Methods that the trainer implements.
 
     def state(self) -> Any:
-        """Everything that the next step depends on, of this rank: containers, numbers, strings and tensors."""
+        """Return everything that this rank's next step depends on, as containers, numbers, strings and tensors.
+
+        Return the trainer's own tensors, not copies, so that a heal can receive into them.
+        """
         raise NotImplementedError
 
     def load_state(self, state: Any) -> None:
+        """Restore another rank's `state`. Some of its tensors may already be this rank's own."""
         raise NotImplementedError
 
+    def heal_buffers(self) -> Any:
+        """Return the tensors that a heal may overwrite in place, in the structure of `state`."""
+        return self.state()
+
     def in_order(self, work: Callable[[], T]) -> T:
-        """Run `work` in the thread that trains, after what came before it."""
+        """Run `work` on the training thread, after all earlier work."""
         return work()
 
-    # -- what the trainer calls ------------------------------------------------------------------------------------
+    # Methods that the trainer calls.
 
     def join_cells(
         self,
@@ -61,8 +75,13 @@ class CellRank(CellProcess):
         device: torch.device | None = None,
         sketches: bool = False,
     ) -> None:
-        """This is `rank` of `cell`. device: over which NCCL links the cells; None: gloo on the address `host`.
-        sketches: votes hold a sketch of the gradient."""
+        """Initialize this process as `rank` of `cell`.
+
+        Args:
+            host: The address on which gloo listens.
+            device: The CUDA device for NCCL between cells, or None for gloo.
+            sketches: Whether votes include a sketch of the gradient.
+        """
         self.cell = cell
         self.timeouts = timeouts
         self.applied: Position | None = None
@@ -71,6 +90,11 @@ class CellRank(CellProcess):
         self._phases: list[str] = []
         self._deciding = False
         self._error: Exception | None = None
+        self._nonfinite = False
+        self._compute_began = time.monotonic()
+        self._watched_models: list[torch.nn.Module] = []
+        self._lockstep = False
+        self._early_stop: EarlyStop | None = None
         self._ballot, self._attempt = Ballot(), 0
         self._ballot_lock = threading.Lock()
         link: dict[str, Any] = dict(device=device, host=host, timeouts=timeouts)
@@ -78,20 +102,25 @@ class CellRank(CellProcess):
         self._healing = CrossCellGroup(f"{role}-heal", rank, progress=self.moved, **link)
 
     def moved(self) -> None:
-        """A piece of work is done: whoever watches this rank sees that it does not hang."""
+        """Advance the progress counter, which tells the driver that this rank is not hanging."""
         self.progress += 1
 
-    def watch_model(self, model: torch.nn.Module, *, alone: bool = False) -> None:
-        """Every forward and backward of a micro-batch is progress (and a moment at which a test may break this rank).
+    def watch_model(self, model: torch.nn.Module, *, alone: bool = False, lockstep: bool = False) -> None:
+        """Count the model's forward and backward passes as progress, and include it in the weight fingerprint.
 
-        alone: this rank is its whole cell, so that it may stop as soon as the other cells have given up.
+        With either option, the cell abandons a lost step at the next micro-batch instead of at the vote.
+
+        Args:
+            alone: This rank is its whole cell.
+            lockstep: All ranks of the cell run the same sequence of passes, so there is no pipeline parallelism.
         """
 
         def forward(module: Any, inputs: Any, output: Any) -> None:
             self.moved()
             if torch.is_grad_enabled():
                 fault_point("forward")
-                if alone:
+                self._propose_stop()
+                if alone or (self._early_stop is not None and self._early_stop.after_forward()):
                     self._group().check()
             loss = output[0] if isinstance(output, tuple) else output
             if isinstance(loss, torch.Tensor) and loss.requires_grad:
@@ -101,27 +130,39 @@ class CellRank(CellProcess):
             self.moved()
             fault_point("backward")
 
+        self._watched_models.append(model)
+        self._lockstep |= lockstep and not alone
         model.register_forward_hook(forward)
 
-    def sum_over_cells(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Sum in place over the same rank of all cells.
+    def check_own_gradients(self, gradients: Iterable[torch.Tensor]) -> None:
+        """Report non-finite gradients in the next vote. Call this before a reduction spreads them to other ranks."""
+        if sums := [gradient.sum().float() for gradient in gradients]:
+            self._nonfinite |= not torch.stack(sums).isfinite().all()
 
-        A failure waits for the vote: the other ranks of this cell, whose sums may have worked, are in collectives with
-        this one until then.
+    def weight_fingerprint(self) -> int | None:
+        """Return a checksum of this rank's weights, or None if there is nothing to compare."""
+        if not self._watched_models or self._group().world < 2:
+            return None
+        return fingerprint(weight for model in self._watched_models for weight in replicated_weights(model))
+
+    def sum_over_cells(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Sum the tensors in place across the same rank of all cells.
+
+        A failure is reported in the vote instead of raised. The other ranks of this cell may have succeeded, and they
+        need this rank in their collectives until then.
         """
         if self._error is None:
             try:
-                self._group().all_reduce(tensors)
-            except Exception as error:  # whatever it is, it is this rank's vote
+                self._all_reduce(tensors)
+            except Exception as error:
                 self._error = error
 
     def fail(self, error: Exception) -> None:
-        """The step must not count; said with the vote."""
+        """Vote against the current step."""
         self._error = self._error or error
 
     def point(self, name: str) -> None:
-        """A place between the gradient and the vote at which a test may break this rank. An exception waits for the
-        vote, as in `sum_over_cells`; where the step has failed already, the vote has no room for it."""
+        """Pass a fault injection point between the backward pass and the vote. An exception is reported in the vote."""
         if self._error is not None:
             return
         try:
@@ -130,31 +171,50 @@ class CellRank(CellProcess):
             self.fail(fault)
 
     def commit(self, position: Position, gradient: Iterable[torch.Tensor] = ()) -> None:
-        """Vote; returns if the step counts, and then `applied` must be set as soon as it is applied.
+        """Vote on a step, and return if it is committed. The caller must then apply it and set `applied`.
 
-        Raises Discarded, StepAlreadyApplied; TimeoutError: the driver does not answer.
+        Raises:
+            Discarded: The step was not committed.
+            StepAlreadyApplied: This rank has already applied the step.
+            TimeoutError: The driver did not answer.
         """
         if self.applied is not None and position <= self.applied:
             raise StepAlreadyApplied(f"cell {self.cell} has applied step {self.applied}, {position} came after it")
         self.point("before_vote")
-        error, self._error = self._error, None
-        found = sketch(gradient) if self.sketches and error is None else None
-        result, self.result = self.result, None
-        vote = Vote(position, "" if error is None else first_line(error), self.applied, found, result)
-        self._deciding = True
+        vote = Vote(
+            position,
+            cause="" if self._error is None else first_line(self._error),
+            applied=self.applied,
+            gradient=sketch(gradient) if self.sketches and self._error is None else None,
+            result=self.result,
+            fingerprint=self.weight_fingerprint(),
+            nonfinite=self._nonfinite,
+            compute_s=time.monotonic() - self._compute_began,
+        )
+        self.result, self._deciding = None, True
         try:
-            counts = self._ballot.vote(vote, self.timeouts.attempt_s)
+            committed = self._ballot.vote(vote, self.timeouts.attempt_s)
         finally:
             self._deciding = False
-        if not counts:
+            self._begin_step()
+        if not committed:
             raise Discarded(f"cell {self.cell}, step {position}: {vote.cause or 'another cell objected'}")
         fault_point("before_step")
 
     def attempt(self, number: int, work: Callable[[], T]) -> T | None:
-        """Run `work`, which comes to `commit` for each of its steps; None if one was discarded. number: of the attempt,
-        only grows; the driver asks for the votes under it."""
+        """Run `work`, which calls `commit` once per step. Return its result, or None if a step was discarded.
+
+        Args:
+            number: Identifies the attempt in `next_vote`, and must increase with every call.
+        """
+
+        def store() -> dist.Store:
+            return dist.PrefixStore(f"early-stop/{number}", dist.distributed_c10d._get_default_store())
+
         ballot = self._ballot_of(number)
-        self._error = None
+        self._begin_step()
+        if self._lockstep:
+            self._early_stop = EarlyStop(store, dist.get_rank(), dist.get_world_size(), self.timeouts.attempt_s)
         cause = ""
         try:
             return work()
@@ -164,11 +224,12 @@ class CellRank(CellProcess):
             cause = first_line(error)
             raise
         finally:
+            self._early_stop = None
             ballot.end(Vote(None, cause, self.applied))
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """This rank is at work, in a phase that may have a deadline of its own."""
+        """Mark this rank as working. The driver may apply a separate deadline to each phase."""
         self._phases.append(name)
         self.moved()
         try:
@@ -177,24 +238,24 @@ class CellRank(CellProcess):
             self.moved()
             self._phases.pop()
 
-    # -- what the driver calls ---------------------------------------------------------------------------------------
+    # Methods that the driver calls.
 
     @ray.method(concurrency_group="health")
     def next_vote(self, number: int, commit: bool | None = None) -> Vote:
-        """This rank's next vote in attempt `number`. commit: the decision on the one before."""
+        """Deliver the decision on the previous vote, if any, and return this rank's next vote in attempt `number`."""
         return self._ballot_of(number).next(commit, self.timeouts.attempt_s)
 
     @ray.method(concurrency_group="health")
     def beat(self) -> tuple[int, str, str]:
-        """(progress counter, "idle", "working" or "waiting" for other cells, what it does). Never blocks."""
-        if self.cells is None or not self._phases:
+        """Return the progress counter, the activity ("idle", "working" or "waiting") and the phase. This never blocks."""
+        phases = [] if self.cells is None else self._phases[-1:]
+        if self.cells is None or not phases:
             return 0 if self.cells is None else self.progress, "idle", ""
         waiting = self._deciding or self.cells.waiting or self._healing.waiting
-        return self.progress, "waiting" if waiting else "working", self._phases[-1]
+        return self.progress, "waiting" if waiting else "working", phases[0]
 
     def configure(self, store: str, number: int, cell_rank: int, cells: int) -> None:
-        """Join cross-cell group `number`: the ranks at this rank's place in all `cells` of the quorum, in which this
-        one is number `cell_rank`."""
+        """Join cross-cell group `number` as member `cell_rank` of `cells`."""
 
         def join() -> None:
             with self.phase("configure"):
@@ -204,34 +265,47 @@ class CellRank(CellProcess):
 
     @ray.method(concurrency_group="health")
     def abort_cross_cell(self, reason: str, number: int) -> None:
-        """A member of the quorum is dead or has failed: make a collective of cross-cell group `number` raise now."""
+        """Abort cross-cell group `number`, because one of its members has died or failed."""
         self._group().abort(reason, number)
+        self._propose_stop()
 
     def send_heal(self, store: str, number: int) -> int:
-        """Give this rank's state to its counterpart in a cell that heals; returns the bytes. number: of this heal, only
-        grows. Raises GroupError: the peer died, stalled or refused; this rank's own state was only read."""
+        """Send this rank's state to the same rank of a healing cell, and return its size in bytes.
+
+        Raises:
+            GroupError: The peer died, stalled or rejected the state. This rank's own state is unchanged.
+        """
         return self.heal(store, number, 0, lambda group: send_state(group, 1, (self.applied, self.state())))
 
     def receive_heal(self, store: str, number: int) -> int:
-        """Take over the state of a live cell's rank at the same place. Raises GroupError: take another source."""
+        """Overwrite this rank's state with that of a live cell, verify it by checksum, and return its size in bytes.
+
+        Raises:
+            GroupError: The transfer or the verification failed. The state is undefined until another heal succeeds.
+        """
 
         def load(state: Any) -> None:
             self.applied, rest = state
             self.load_state(rest)
 
-        return self.heal(store, number, 1, lambda group: receive_state(group, 0, load))
+        def receive(group: CrossCellGroup) -> int:
+            into = self.applied, self.heal_buffers()
+            return receive_state(group, 0, load, into=into, read_back=lambda: (self.applied, self.state()))
+
+        return self.heal(store, number, 1, receive)
 
     @ray.method(concurrency_group="health")
     def abort_heal(self, reason: str, number: int) -> None:
-        """The other side of heal `number` has failed."""
+        """Abort heal `number`, because its other side has failed."""
         self._healing.abort(reason, number)
 
     def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
-        """Run `transfer` in a group of two, so that its failure breaks no quorum."""
+        """Run `transfer` in a separate group of two, so that its failure does not affect the quorum."""
 
         def work() -> int:
             try:
                 with self.phase("heal"):
+                    synchronize()  # An offloaded optimizer writes the weights on its own stream.
                     self._healing.configure(store, number, rank, 2)
                     fault_point("heal_source" if rank == 0 else "heal_destination")
                     return transfer(self._healing)
@@ -239,6 +313,24 @@ class CellRank(CellProcess):
                 self._healing.close()
 
         return self.in_order(work)
+
+    def _begin_step(self) -> None:
+        self._error, self._nonfinite, self._compute_began = None, False, time.monotonic()
+
+    def _all_reduce(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Sum across cells, and exclude the wait from this rank's compute time."""
+        began = time.monotonic()
+        try:
+            self._group().all_reduce(tensors)
+        finally:
+            self._compute_began += time.monotonic() - began
+
+    def _propose_stop(self) -> None:
+        if (stop := self._early_stop) is not None and self._group().world:
+            try:
+                self._group().check()
+            except GroupError:
+                stop.propose()
 
     def _reduced(self) -> None:
         self.moved()
@@ -250,7 +342,7 @@ class CellRank(CellProcess):
         return self.cells
 
     def _ballot_of(self, number: int) -> Ballot:
-        """Made by whoever comes first, the work or the driver's question. Raises ValueError for an older attempt's."""
+        """Return the attempt's ballot, which either the work or the driver's first question creates."""
         with self._ballot_lock:
             if number < self._attempt:
                 raise ValueError(f"cell {self.cell} is at attempt {self._attempt}, this is about {number}")

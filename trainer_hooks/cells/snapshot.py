@@ -1,4 +1,4 @@
-"""Write a rank's training state to a file with a checksum, and read it back."""
+"""Write a rank's state to a checkpoint file in the background, and verify the file when reading it."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from trainer_hooks.compat.stored_runs import migrate_rank_state
 
 
 class CheckpointDamaged(RuntimeError):
-    """A file of a checkpoint is not the one that was written; the message names it."""
+    """A checkpoint file is missing or differs from what was written."""
 
 
 class Snapshot:
-    """A copy in host memory: a checkpoint costs the trainer the time of that copy, and the memory until it is written."""
+    """A serialized copy of a rank's state in CPU memory, so that training can continue while it is written."""
 
     def __init__(self, state: Any) -> None:
         self._file = io.BytesIO()
         torch.save(state, self._file)
 
     def write(self, path: Path) -> str:
-        """Write the file whole, or not at all; returns its digest. Raises OSError, CheckpointDamaged."""
+        """Write the file atomically and return its digest. Raise OSError or CheckpointDamaged on failure."""
         partial = path.with_name(path.name + ".partial")
-        # a buffer that an error's traceback keeps can crash Python 3.12.1's garbage collection
+        # Release the buffer explicitly. If a traceback keeps it, Python 3.12.1's garbage collector can crash.
         with open(partial, "wb") as file, self._file.getbuffer() as data:
             file.write(data)
             file.flush()
@@ -53,7 +53,7 @@ def check_digest(path: Path, digest: str) -> None:
 
 
 def read_state(path: Path, digest: str) -> Any:
-    """Verify and load a file that `Snapshot.write` wrote, in this or an earlier release."""
+    """Load a file written by `Snapshot.write`. Raise CheckpointDamaged if it is missing or its digest differs."""
     check_digest(path, digest)
     return migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True))
 

@@ -1,9 +1,15 @@
-"""Send a rank's training state to its peer in another cell."""
+"""Send a rank's state to the same rank of a healing cell, in place and verified by checksums.
+
+A pickle carries the structure. Each tensor storage follows once as raw bytes, however many tensors are views of it.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import io
 import pickle
+import zlib
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -11,13 +17,11 @@ import torch
 from torch import Tensor
 from torch.storage import TypedStorage, UntypedStorage
 
-from trainer_hooks.cells.group import CrossCellGroup
+from trainer_hooks.cells.checksums import checksums
+from trainer_hooks.cells.group import CrossCellGroup, GroupError
+from trainer_hooks.cells.state import named_tensors
 
-# A pickle carries the structure; tensors' storages travel beside it, each once, as raw bytes, and between GPUs where the
-# group does.
-
-#: What a state may consist of beside plain values: nothing that arrives can call anything else. numpy 2 has other
-#: modules.
+#: The only classes and functions that the pickle may name. numpy 1 and numpy 2 use different module names.
 _ALLOWED = {
     ("collections", "OrderedDict"),
     ("numpy", "dtype"),
@@ -33,7 +37,7 @@ _ALLOWED = {
 
 
 class _Pickler(pickle.Pickler):
-    """`storages`: those of the tensors, which stay out of the pickle."""
+    """Collects tensor storages in `storages` instead of writing them into the pickle."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, protocol=5)
@@ -66,36 +70,99 @@ class _Unpickler(pickle.Unpickler):
 
 
 def send_state(group: CrossCellGroup, peer: int, state: Any) -> int:
-    """Send `state` to cell rank `peer`, which calls `receive_state`; returns the bytes when the peer has taken it over.
+    """Send `state` to cell rank `peer`, and return its size in bytes once the peer has loaded and verified it.
 
-    Raises GroupError: the peer died, was silent for `transfer_stall_s`, or could not take it.
+    Raises:
+        GroupError: The peer died, was silent for `transfer_stall_s`, or rejected the state.
     """
     file = io.BytesIO()
     pickler = _Pickler(file)
-    pickler.dump(state)
-    blob = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
-    sizes = [(storage.nbytes(), int(storage.device.type == "cuda")) for storage in pickler.storages]
-    group.send(torch.tensor([len(blob), len(sizes)]), peer)
-    group.send(torch.tensor(sizes, dtype=torch.int64).view(-1), peer)
+    pickler.dump((state, _checksums(state)))
+    blob = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
+    layouts = {storage._cdata: layout for layout, storage in _storages_by_layout(state).items()}
+    manifest = [(s.nbytes(), int(s.device.type == "cuda"), layouts.get(s._cdata, 0)) for s in pickler.storages]
+    group.send(torch.tensor([len(blob), len(manifest), zlib.crc32(file.getvalue())]), peer)
+    group.send(torch.tensor(manifest, dtype=torch.int64).view(-1), peer)
     group.send(blob, peer)
     for storage in pickler.storages:
-        group.send(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage), peer)
+        group.send(_as_bytes(storage), peer)
     group.receive(torch.empty(1), peer)
-    return len(blob) + sum(size for size, _ in sizes)
+    return len(blob) + sum(size for size, _, _ in manifest)
 
 
-def receive_state(group: CrossCellGroup, peer: int, load: Callable[[Any], None]) -> int:
-    """Give `load` what cell rank `peer` sends; returns the bytes. Raises GroupError: take another source."""
+def receive_state(
+    group: CrossCellGroup,
+    peer: int,
+    load: Callable[[Any], None],
+    *,
+    into: Any = None,
+    read_back: Callable[[], Any] | None = None,
+) -> int:
+    """Receive the state that cell rank `peer` sends, pass it to `load`, and return its size in bytes.
 
-    def receive(count: int, dtype: torch.dtype, device: str = "cpu") -> Tensor:
-        data = torch.empty(count, dtype=dtype, device=device)
+    Args:
+        into: This rank's current state. Tensors with the same path and layout as the sender's are overwritten in place,
+            and are undefined after a failure. Memory is allocated only for the others.
+        read_back: Returns this rank's state after `load`. With it, the checksums cover the loading as well as the transfer.
+
+    Raises:
+        GroupError: The transfer failed, or a checksum differs from the sender's.
+    """
+
+    def receive(data: Tensor) -> Tensor:
         group.receive(data, peer)
         return data
 
-    length, number = receive(2, torch.int64).tolist()
-    sizes = receive(2 * number, torch.int64).view(-1, 2).tolist()
-    blob = receive(length, torch.uint8)
-    storages = [receive(size, torch.uint8, "cuda" if on_gpu else "cpu") for size, on_gpu in sizes]
-    load(_Unpickler(io.BytesIO(blob.numpy().tobytes()), storages).load())
+    def buffer(size: int, on_gpu: int, layout: int) -> Tensor:
+        if layout in own:
+            return _as_bytes(own[layout])
+        return torch.empty(size, dtype=torch.uint8, device="cuda" if on_gpu else "cpu")
+
+    own = _storages_by_layout(into)
+    length, count, crc = receive(torch.empty(3, dtype=torch.int64)).tolist()
+    manifest = receive(torch.empty(3 * count, dtype=torch.int64)).view(-1, 3).tolist()
+    blob = receive(torch.empty(length, dtype=torch.uint8)).numpy().tobytes()
+    if zlib.crc32(blob) != crc:
+        raise GroupError("the heal failed its checksum: the state's metadata was corrupted in transit")
+    state, expected = _Unpickler(io.BytesIO(blob), [receive(buffer(*entry)) for entry in manifest]).load()
+    if read_back is None:
+        _verify(state, expected)
+    load(state)
+    if read_back is not None:
+        _verify(read_back(), expected)
     group.send(torch.ones(1), peer)
-    return length + sum(size for size, _ in sizes)
+    return length + sum(size for size, _, _ in manifest)
+
+
+def _checksums(state: Any) -> dict[str, int]:
+    tensors = dict(named_tensors(state))
+    return dict(zip(tensors, checksums(tensors.values()), strict=True))
+
+
+def _verify(state: Any, expected: dict[str, int]) -> None:
+    found = _checksums(state)
+    if wrong := [path for path, checksum in expected.items() if found.get(path) != checksum]:
+        raise GroupError(
+            f"the heal failed its checksum: {len(wrong)} of {len(expected)} tensors differ from the source, "
+            f"including {', '.join(wrong[:3])}"
+        )
+
+
+def _storages_by_layout(state: Any) -> dict[int, UntypedStorage]:
+    """Key each storage by a hash of its size, its device type, and the path and geometry of every tensor in it."""
+    storages, views = {}, defaultdict(list)
+    for path, tensor in named_tensors(state):
+        storage = tensor.untyped_storage()
+        storages[storage._cdata] = storage
+        views[storage._cdata].append(
+            f"{path} {tensor.dtype} {tensor.storage_offset()} {tensor.shape} {tensor.stride()}"
+        )
+    found = {}
+    for key, storage in storages.items():
+        layout = repr((storage.nbytes(), storage.device.type, sorted(views[key])))
+        found[int.from_bytes(hashlib.blake2b(layout.encode(), digest_size=8).digest(), signed=True)] = storage
+    return found
+
+
+def _as_bytes(storage: UntypedStorage) -> Tensor:
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)

@@ -1,107 +1,117 @@
-"""What both hosts' trainers do in one world only, and megatron-core beside them: gradients, losses, routers' biases.
+"""Patches shared by slime and Miles that extend gradients, losses and MoE router biases across cells.
 
-Both look these module globals up whenever they call them, so that their scripts, models and losses stay as they are.
-Taking one out makes the contract tests fail (tests/hosts).
+Both frameworks look these functions up at each call, so users' scripts, models and losses need no changes.
 """
 
 from __future__ import annotations
 
 import importlib
+import inspect
 from types import ModuleType
 from typing import Any
 
 import torch
 
+from megatron_rollout.patches import patch
+from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from trainer_hooks.hosts.rank import HostRank
 
 
 def install(rank: HostRank, model: ModuleType) -> None:
-    """In the process of `rank`, before its model is built. model: the host's module of that name."""
+    """Patch the framework's `model` module in this rank's process, before the model is built."""
+    use_ordered_grad_norm()
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)
 
 
 def _gradients(rank: HostRank, model: Any) -> None:
-    """Gradients, and the biases of routers, which megatron-core moves while it finalizes gradients: before the vote."""
+    """Reduce gradients across cells, and defer the router bias update until the step is committed."""
     from megatron.core import parallel_state as mpu
     from megatron.core.utils import get_model_config
 
-    # the package's attribute of this name is the function
+    # A plain import would return the function of the same name.
     finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
     name = "finalize_model_grads" if hasattr(model, "finalize_model_grads") else "megatron_finalize_model_grads"
-    finalize, updated_bias = getattr(model, name), finalizing.get_updated_expert_bias
-    new_bias: list[torch.Tensor] = []  # of the step that is being taken
+    new_bias: list[torch.Tensor] = []  # The current step's biases, held back until the vote.
 
     def finalize_over_cells(chunks: Any, num_tokens: torch.Tensor | None = None, **options: Any) -> None:
         new_bias.clear()
         if num_tokens is not None and rank.data is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
-            # the hosts count a token for a sample that has none; those that only fill up are no samples
+            # The frameworks count one token for each fully masked sample, which includes padding samples.
             num_tokens -= rank.data.fillers[rank.step[1]][mpu.get_data_parallel_rank(with_context_parallel=False)]
         rank.finalize(finalize, chunks, num_tokens, **options)
         if new_bias:
             finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
 
     def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float, **group: Any) -> torch.Tensor:
-        """Asked again after the vote, this gives what the counts of all cells made of the biases."""
+        """Return the old biases before the vote, and the updated ones when called again after it."""
         if new_bias:
             return new_bias[0]
         rank.sum_over_cells([counts])
         new_bias.append(updated_bias(counts, bias, rate, **group))
         return bias
 
-    setattr(model, name, finalize_over_cells)
-    finalizing.get_updated_expert_bias = bias_over_cells
+    finalize = patch(model, name, finalize_over_cells, reason="All-reduce gradients across cells and vote on the step.")
+    updated_bias = patch(
+        finalizing,
+        "get_updated_expert_bias",
+        bias_over_cells,
+        reason="Update MoE router biases from the token counts of all cells, and only after the vote.",
+    )
 
 
 def _losses(rank: HostRank, model: Any) -> None:
-    """The hosts scale a loss by their own data-parallel size, auxiliary losses by their own micro-batches."""
+    """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches."""
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
-
-    loss = model.loss_function
 
     def loss_over_cells(args: Any, *rest: Any, **options: Any) -> Any:
         value, normalizer, log = loss(args, *rest, **options)
         return value if args.calculate_per_token_loss else value * rank.num_cells, normalizer, log
 
     def scale_over_cells(scaler: Any) -> None:
-        set_scale = scaler.set_loss_scale
-
         def over_cells(scale: torch.Tensor) -> None:
             if rank.in_step and rank.data is not None and not model.get_args().calculate_per_token_loss:
                 scale = scale * rank.data.parts[rank.step[1]]
             set_scale(scale)
 
-        scaler.set_loss_scale = staticmethod(over_cells)
+        set_scale = patch(
+            scaler,
+            "set_loss_scale",
+            staticmethod(over_cells),
+            reason="Average auxiliary losses over the micro-batches of all cells.",
+        )
 
-    model.loss_function = loss_over_cells
+    loss = patch(model, "loss_function", loss_over_cells, reason="Scale the loss by the number of cells.")
     for scaler in (MoEAuxLossAutoScaler, MTPLossAutoScaler):
         scale_over_cells(scaler)
 
 
 def _steps(rank: HostRank, model: Any) -> None:
-    """A step that counts already is passed over."""
-    step = model.train_one_step
+    """Skip steps that are already committed."""
 
-    def step_over_cells(args: Any, rollout_id: int, step_id: int, iterators: Any, *rest: Any, **options: Any) -> Any:
-        num_microbatches = rest[3]
+    def step_over_cells(*arguments: Any, **options: Any) -> Any:
+        given = inspect.signature(step).bind(*arguments, **options).arguments
+        position = given["rollout_id"], given["step_id"]
         return rank.take_step(
-            lambda: step(args, rollout_id, step_id, iterators, *rest, **options),
-            (rollout_id, step_id),
-            iterators,
-            num_microbatches,
+            lambda: step(*arguments, **options), position, given["data_iterator"], given["num_microbatches"]
         )
 
-    model.train_one_step = step_over_cells
+    step = patch(
+        model,
+        "train_one_step",
+        step_over_cells,
+        reason="Skip the steps that an earlier attempt has committed.",
+        params=("rollout_id", "step_id", "data_iterator", "num_microbatches"),
+    )
 
 
 def log_once(rank: HostRank, trackers: Any) -> None:
-    """One log a run: of the first cell, without the steps that it passes over. trackers: the host's module with `log`."""
-    log = trackers.log
+    """Let only the first cell call `trackers.log`, and not for skipped steps."""
 
     def log_over_cells(args: Any, metrics: dict[str, Any], step_key: str) -> None:
         if rank.leads and not rank.passes_over:
             log(args, metrics, step_key)
 
-    trackers.log = log_over_cells
+    log = patch(trackers, "log", log_over_cells, reason="Log each step once, from the first cell.")

@@ -1,8 +1,7 @@
-"""A rank of a trainer cell whose trainer is a host's own train actor (`MegatronTrainRayActor` of slime or Miles).
+"""A trainer cell's rank that wraps the `MegatronTrainRayActor` of slime or Miles.
 
-`cell_actor(base)` puts `HostRank` in front of the host's class. Hooks on the host's module globals, in `slime_cells.py`
-and `miles_cells.py`, bring its gradient, its metrics and its whitening to the other cells; this file holds what both hosts
-have in common.
+`cell_actor` mixes `HostRank` into the framework's class. The patches in `hooks.py`, `slime_actor.py` and
+`miles_actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
 """
 
 from __future__ import annotations
@@ -23,19 +22,30 @@ from megatron.core.distributed.finalize_model_grads import reset_model_temporary
 from megatron.core.distributed.param_and_grad_buffer import shard_buffer
 
 from megatron_rollout.device import synchronize
+from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.group import GroupError
 from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.cells.rank import CellRank
-from trainer_hooks.cells.state import load_optimizer_state, load_random_states, optimizer_state, random_states
+from trainer_hooks.cells.state import (
+    live_optimizer_state,
+    load_model_state,
+    load_optimizer_state,
+    load_random_states,
+    load_raw_tensor,
+    model_state,
+    random_states,
+    raw_tensor,
+)
 
 logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class CellPlace:
-    """What a cell's ranks are told of it, in the host's `args.trainer_cell`. over_nccl: the link to the other cells."""
+    """The cell's settings, passed to its ranks as `args.trainer_cell`. `over_nccl` selects the cross-cell backend."""
 
     index: int
     timeouts: CellTimeouts
@@ -44,12 +54,15 @@ class CellPlace:
 
 @dataclass(frozen=True)
 class CellData:
-    """One cell's part of a rollout.
+    """One cell's share of a rollout.
 
-    boxes: one reference a data-parallel rank, as the host makes them. counts[step]: micro-batches of each rank.
-    fillers[step]: samples without weight, by data-parallel rank. parts[step]: the cell's share of the step's micro-batches
-    times the number of cells, because auxiliary losses are a mean over all of them. micro_batches: where the boxes do not
-    say them, rows of each, by data-parallel rank.
+    Attributes:
+        boxes: One object reference per data-parallel rank, in the framework's format.
+        counts: The number of micro-batches per rank in each step.
+        fillers: The number of padding samples, by step and data-parallel rank.
+        parts: For each step, the cell's fraction of all micro-batches times the number of cells. This weights auxiliary
+            losses, which are averaged over micro-batches.
+        micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
     """
 
     boxes: Sequence[Any]
@@ -60,10 +73,10 @@ class CellData:
 
 
 class HostRank(CellRank):
-    """In front of the host's train actor in the order of base classes. `install(rank)` sets the host's hooks."""
+    """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
 
     install: Any
-    # what the host's actor has
+    # Attributes of the framework's actor.
     args: Any
     model: Any
     optimizer: Any
@@ -78,44 +91,46 @@ class HostRank(CellRank):
     train: Any
     update_weights: Any
 
-    #: the optimizer step that the host is at; whether it is inside one; whether that one counts already
+    #: The framework's current optimizer step.
     step: Position = (-1, -1)
-    #: the host's answer for one that is passed over: metrics, norm of the gradient
+    #: What `train_one_step` returns for a skipped step: metrics and the gradient norm.
     passed: tuple[Any, ...] = ({}, float("nan"))
     in_step = False
+    #: Whether the current step is skipped, because an earlier attempt committed it.
     passes_over = False
     data: CellData | None = None
     rows: Sequence[int] = ()
-    #: an attempt has begun and not ended; steps of its rollout counted before
+    #: Whether an attempt has started and not completed.
     _unfinished = False
+    #: Whether this attempt resumes a rollout that already has committed steps.
     _goes_on = False
     _awake = True
     _must_be_finite = False
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
-        """As the host's; afterwards this rank waits for the state of the run, or is one of those that begin it."""
+        """Initialize the framework's actor and prepare it for cross-cell training."""
         place: CellPlace = args.trainer_cell
         self.begin_process()
+        survive_peer_failures()
         type(self).install(self)
         start = super().init(args, role, **options)  # type: ignore[misc]
         device = torch.device("cuda", torch.cuda.current_device()) if place.over_nccl else None
         if device is not None:
-            _run_beside(device.index)
+            _set_cpu_affinity(device.index)
         host = ray.util.get_node_ip_address()
         self.join_cells(role, place.index, dist.get_rank(), place.timeouts, host=host, device=device)
         for chunk in self.model:
             self._must_be_finite |= chunk.ddp_config.check_for_nan_in_grad
-            chunk.ddp_config.check_for_nan_in_grad = False  # it raises on one rank, for which its peers then wait
-            self.watch_model(chunk, alone=dist.get_world_size() == 1)
+            chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
+            self.watch_model(chunk, alone=dist.get_world_size() == 1, lockstep=args.pipeline_model_parallel_size == 1)
         return start
 
-    # -- a rollout ------------------------------------------------------------------------------------------------
-
     def train_cell(self, number: int, rollout_id: int, data: Sequence[Any], external_data: Any = None) -> None:
-        """The host's `train` on this cell's part, in attempt `number`.
+        """Run the framework's `train` on this cell's share, as attempt `number`.
 
-        data: reference to a `CellData`, in a list. external_data: for a policy with a critic, references to {row: value},
-        one for each rank of a cell.
+        Args:
+            data: A list with one reference to a `CellData`.
+            external_data: With a critic, one reference per rank to its values by row.
         """
 
         def work() -> None:
@@ -125,7 +140,7 @@ class HostRank(CellRank):
                     self.forget_attempt()
                 elif self.role == "critic":
                     self.weights_backuper.backup("actor")
-                self.model[0].config.no_sync_func = None  # the host asserts so when it sets it
+                self.model[0].config.no_sync_func = None  # The framework asserts this before it sets it.
                 self._unfinished = True
                 external = {} if external_data is None else {"external_data": _Values(self, external_data)}
                 with self._going_on(rollout_id):
@@ -137,24 +152,24 @@ class HostRank(CellRank):
     def _get_rollout_data(self, *arguments: Any) -> Any:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
         self.rows = data["partition"]
-        if "raw_reward" in data:  # of the whole batch, in which --log-passrate counts the groups: without the filler
+        if "raw_reward" in data:  # --log-passrate groups the whole batch's rewards, so drop the padding sample.
             data["raw_reward"] = data["raw_reward"][:-1]
         return data
 
     def parallel_config(self) -> dict[str, int]:
-        """What the host's schedule depends on."""
+        """Return the parallel sizes on which the framework's micro-batch schedule depends."""
         config: dict[str, int] = self.train_parallel_config
         return config
 
     def forget_attempt(self) -> None:
-        """What an attempt that did not reach its end has left behind in the model."""
+        """Clear what an incomplete attempt left in the model."""
         for chunk in self.model:
             chunk.zero_grad_buffer()
-        reset_model_temporary_tensors(self.model[0].config, self.model)  # tokens that were counted
+        reset_model_temporary_tensors(self.model[0].config, self.model)  # The routers' token counts.
 
     @contextlib.contextmanager
     def _going_on(self, rollout_id: int) -> Iterator[None]:
-        """Where steps of this rollout count already, the host must go on from them, as if it had not begun again."""
+        """Resume after the rollout's committed steps, if any, without resetting the optimizer again."""
         self._goes_on = self.applied is not None and self.applied[0] == rollout_id
         resets = self.args.reset_optimizer_states
         self.args.reset_optimizer_states = resets and not self._goes_on
@@ -166,8 +181,7 @@ class HostRank(CellRank):
 
     @contextlib.contextmanager
     def _first_policy(self) -> Iterator[None]:
-        """Old log-probs come from the policy that began the rollout. The host does so on its own --keep-old-actor path:
-        log-probs from one backup, another is trained."""
+        """Compute old logprobs with the weights from the start of the rollout, by way of --keep-old-actor."""
         backups, kept = self.weights_backuper, self.args.keep_old_actor
         if not kept:
             backups.backup("old_actor")
@@ -179,7 +193,7 @@ class HostRank(CellRank):
         except BaseException:
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
-            if not kept:  # the next attempt needs it, too
+            if not kept:  # The next attempt needs the old policy too.
                 backups.copy(src_tag="old_actor", dst_tag="actor")
             raise
         finally:
@@ -188,8 +202,10 @@ class HostRank(CellRank):
                 backups._backups.pop("old_actor")
 
     def critic_values(self, compute: Callable[[], Mapping[str, Any]]) -> Mapping[str, Any]:
-        """The host's `compute`, with the weights that began the rollout. The driver gets the values with the next vote: the
-        policy needs them, even if this cell dies."""
+        """Call `compute` with the critic's weights from the start of the rollout.
+
+        The values go to the driver with the next vote, because the policy needs them even if this cell dies.
+        """
         if not self._goes_on:
             found = compute()
         else:
@@ -209,10 +225,8 @@ class HostRank(CellRank):
             fault_point("checkpoint")
             return super().save_model(*arguments, **options)  # type: ignore[misc]
 
-    # -- offloading -------------------------------------------------------------------------------------------------
-
     def sleep(self, *arguments: Any) -> Any:
-        """The link to other cells lies in the memory that is given back: it is left, and formed anew for the next work."""
+        """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
         if not self._awake:
             return None
         if self.cells is not None:
@@ -227,12 +241,12 @@ class HostRank(CellRank):
         return super().wake_up(*arguments)  # type: ignore[misc]
 
     def in_order(self, work: Callable[[], Any]) -> Any:
-        """Ray calls the host's methods in one thread, in their order. Other cells are spoken to awake."""
+        """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
         self.wake_up()
         return work()
 
     def heal(self, *arguments: Any) -> int:
-        """Who slept sleeps again, but for the rest of a rollout of which some steps count: its weights have no backup."""
+        """Heal, then offload again, except in the middle of a rollout, when the current weights have no backup."""
         slept = not self._awake
         try:
             return super().heal(*arguments)
@@ -240,36 +254,37 @@ class HostRank(CellRank):
             if slept and not self._unfinished:
                 self.sleep()
 
-    # -- state ------------------------------------------------------------------------------------------------------
-
     def state(self) -> dict[str, Any]:
-        """Everything that the next step depends on, of this rank.
+        """Return everything that this rank's next step depends on.
 
-        The backup "actor" is the present weights, but for a rollout of which only some steps count: then it is its first
+        The backup "actor" normally equals the model and is left out. In the middle of a rollout it holds the old
         policy.
         """
         state: dict[str, Any] = {
-            "model": [tensors(chunk.state_dict()) for chunk in self.model],
-            "optimizer": optimizer_state(self.optimizer),
+            "model": [model_state(chunk) for chunk in self.model],
+            "optimizer": live_optimizer_state(self.optimizer),
             "scheduler": self.opt_param_scheduler.state_dict(),
             "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
             "random_cuda": torch.cuda.get_rng_state(),
             "unfinished": self._unfinished,
         }
-        tags = [tag for tag in self.weights_backuper.backup_tags if self._unfinished or tag != "actor"]
-        state["backups"] = {tag: dict(self.weights_backuper.get(tag)) for tag in tags}
+        state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
         if self.role == "actor":
             state["weight_version"] = self.weight_updater.weight_version
         return state
 
+    def heal_buffers(self) -> dict[str, Any]:
+        return self.state() | {"backups": self._backups()}
+
+    def _backups(self) -> dict[str, dict[str, Any]]:
+        backups = self.weights_backuper
+        return {tag: {name: raw_tensor(t) for name, t in backups.get(tag).items()} for tag in backups.backup_tags}
+
     def load_state(self, state: Mapping[str, Any]) -> None:
-        with torch.no_grad():
-            for chunk, saved in zip(self.model, state["model"], strict=True):
-                own = chunk.state_dict()
-                for name, tensor in saved.items():
-                    own[name].copy_(tensor)
+        for chunk, saved in zip(self.model, state["model"], strict=True):
+            load_model_state(chunk, saved)
         load_optimizer_state(self.optimizer, state["optimizer"])
-        self.opt_param_scheduler.num_steps = 0  # megatron-core adds what was saved
+        self.opt_param_scheduler.num_steps = 0  # megatron-core adds the saved count to this.
         self.opt_param_scheduler.load_state_dict(state["scheduler"])
         torch_state, tracker, python_state, numpy_state = state["random"]
         torch.set_rng_state(torch_state)
@@ -278,49 +293,61 @@ class HostRank(CellRank):
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         self._unfinished = state["unfinished"]
-        self.weights_backuper.backup("actor")
+        if "actor" not in state["backups"]:
+            self.weights_backuper.backup("actor")
         for tag, saved in state["backups"].items():
-            self.weights_backuper.backup(tag)
-            for name, tensor in saved.items():
-                self.weights_backuper.get(tag)[name].copy_(tensor)
+            self._load_backup(tag, saved)
         if self.role == "actor":
             self.weight_updater.weight_version = state["weight_version"]
 
-    # -- for the hooks ------------------------------------------------------------------------------------------------
+    def _load_backup(self, tag: str, saved: Mapping[str, Any]) -> None:
+        if tag not in self.weights_backuper.backup_tags:
+            self.weights_backuper.backup(tag)
+        own = self.weights_backuper.get(tag)
+        for name, tensor in saved.items():
+            if isinstance(tensor, torch.Tensor) and tensor.dtype != own[name].dtype:  # See `load_model_state`.
+                own[name] = tensor
+            load_raw_tensor(own[name], tensor)
+
+    def memory_use(self) -> RankMemory:
+        """Estimate the memory that this rank's training state needs."""
+        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
 
     @property
     def num_cells(self) -> int:
-        """Cells of the present quorum."""
+        """The number of cells in the current quorum."""
         return max(1, self._group().world)
 
     def add_metrics(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Sum in place over cells what belongs to a step that counts already. After a failure the tensors are as they
-        were: it is nobody's vote, and the next step finds it."""
+        """Sum metrics across cells in place. A failure leaves them unchanged and does not abort the committed step."""
         sums = [tensor.clone() for tensor in tensors]
         with contextlib.suppress(GroupError):
-            self._group().all_reduce(sums)
+            self._all_reduce(sums)
             for tensor, total in zip(tensors, sums, strict=True):
                 tensor.copy_(total)
 
     @property
     def leads(self) -> bool:
-        """Whether this cell speaks for all: trackers get one log a run."""
+        """Whether this cell logs to the trackers on behalf of all cells."""
         return self.cells is None or self.cells.rank == 0
 
     def finalize(
         self, finalize: Callable[..., Any], model: Any, num_tokens: torch.Tensor | None, **options: Any
     ) -> None:
-        """megatron-core's `finalize_model_grads`, then the same over cells, then the vote. Raises Discarded."""
-        if num_tokens is not None:  # --calculate-per-token-loss: the divisor is that of all cells
+        """Run `finalize_model_grads`, all-reduce across cells, and vote. Raise Discarded if the vote fails."""
+        if num_tokens is not None:  # --calculate-per-token-loss divides by the token count of all cells.
             self.sum_over_cells([num_tokens])
+        if not self.args.fp16:  # With loss scaling, overflows are expected.
+            buffers = [buffer for chunk in model for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers)]
+            self.check_own_gradients(buffer.grad_data for buffer in buffers)
         finalize(model, num_tokens, **options)
-        synchronize()  # who waits for a rank of its cell that failed does not vote
+        synchronize()  # A rank that is stuck waiting for a failed rank of its cell must not vote.
         self.point("before_reduce")
         summed = gradients(model)
         self.sum_over_cells(summed)
         if self._must_be_finite and not all(gradient.norm().isfinite() for gradient in summed):
             self.fail(RuntimeError("a gradient is not finite"))
-        if num_tokens is None:  # the mean over cells, as megatron-core takes it over its data-parallel ranks
+        if num_tokens is None:  # Average across cells, as megatron-core does across data-parallel ranks.
             for gradient in summed:
                 gradient.mul_(1 / self.num_cells)
         self.point("after_reduce")
@@ -329,7 +356,7 @@ class HostRank(CellRank):
     def take_step(
         self, take: Callable[[], Any], step: Position, iterators: Sequence[Any], num_microbatches: int
     ) -> Any:
-        """One `train_one_step` of the host; one that counts already is passed over."""
+        """Run the framework's `train_one_step`, or skip it if the step is already committed."""
         self.step = step
         self.passes_over = self.applied is not None and step <= self.applied
         if self.passes_over:
@@ -341,17 +368,17 @@ class HostRank(CellRank):
         finally:
             self.in_step = False
         fault_point("after_step")
-        self.applied = step  # last: a rank that fails here may have left the step half done, and must heal
+        self.applied = step  # Set last, so that a rank that fails during the step is healed.
         return answer
 
     def pass_over(self, iterators: Sequence[Any], num_microbatches: int) -> None:
-        """What a step would have taken is not there for the next one."""
+        """Advance the data iterators past a skipped step."""
         for iterator in iterators:
             iterator.offset += num_microbatches
 
 
-def _run_beside(gpu: int) -> None:
-    """Take the CPUs that are close to this GPU. The hosts take those of GPU `rank`, but ranks begin at 0 in every cell."""
+def _set_cpu_affinity(gpu: int) -> None:
+    """Bind to the CPUs near this GPU. The frameworks choose them by rank, but ranks start at 0 in every cell."""
     try:
         import pynvml
     except ImportError:
@@ -359,14 +386,14 @@ def _run_beside(gpu: int) -> None:
     try:
         pynvml.nvmlInit()
         pynvml.nvmlDeviceSetCpuAffinity(pynvml.nvmlDeviceGetHandleByIndex(gpu))
-    except pynvml.NVMLError as error:  # slower, not wrong
-        logger.warning("the CPUs beside GPU %d were not chosen: %s", gpu, error)
+    except pynvml.NVMLError as error:
+        logger.warning("Could not set the CPU affinity for GPU %d, which may slow down training: %s", gpu, error)
 
 
 class OverCells:
-    """`torch.distributed` for a module of the host that reduces over its data-parallel ranks: then over the cells, too.
+    """A stand-in for `torch.distributed` that extends a framework module's data-parallel all-reduce across cells.
 
-    metrics: a failure is nobody's vote, for what they are about counts already.
+    With `metrics`, a failed all-reduce does not abort the step.
     """
 
     def __init__(self, rank: HostRank, *, metrics: bool) -> None:
@@ -388,7 +415,7 @@ class OverCells:
 
 
 def gradients(model: Sequence[Any]) -> list[torch.Tensor]:
-    """What the optimizer reads on this rank: with ZeRO its own shard of each bucket only."""
+    """Return the gradients that this rank's optimizer reads. The distributed optimizer reads one shard per bucket."""
     found = []
     for chunk in model:
         for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
@@ -407,7 +434,7 @@ def tensors(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
 
 
 class _Values:
-    """A critic's values as the host looks them up: of this rank's samples, whichever ranks of the critic had them."""
+    """The critic's values for this rank's samples, gathered from whichever critic ranks computed them."""
 
     def __init__(self, rank: HostRank, by_rank: Sequence[Any]) -> None:
         self._rank = rank
@@ -422,5 +449,5 @@ class _Values:
 
 
 def cell_actor(rank: type[HostRank], host: type) -> type:
-    """The host's train actor `host` as a rank of a cell."""
+    """Return a subclass of the framework's train actor `host` with the mixin `rank`."""
     return type(f"Cell{host.__name__}", (rank, host), {})

@@ -1,8 +1,6 @@
-"""A process that hosts one rank of the built-in trainer's cells, as a Ray actor; colocated, it hosts a rank of a rollout
-cell too.
+"""The Ray actor for one rank of the built-in trainer. When colocated, it also runs a rank of a rollout cell.
 
-Ray calls its methods from several threads: training work runs in one thread of its own, in the order of the calls, so
-that heartbeats, aborts and generation go on beside it.
+Training calls run in order on a dedicated thread, so that heartbeats, aborts and generation are served meanwhile.
 """
 
 from __future__ import annotations
@@ -21,11 +19,13 @@ import torch.distributed as dist
 from megatron_rollout import device
 from megatron_rollout.distributed.parallel import init_megatron, second_layout
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.tracing import span
 from megatron_rollout.types import RolloutSpec
 from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.rank import CellRank
 from trainer_hooks.cells.snapshot import CheckpointDamaged, Snapshot, read_state
@@ -35,14 +35,13 @@ if TYPE_CHECKING:
     from megatron_rollout.engine.memory import WeightMemory
     from trainer_hooks.training.rank import TrainerRank
 
-#: A cell's data, in a list of one reference (see `TrainGroup.split`).
+#: A list with one reference to the cell's data. See `TrainGroup.split`.
 Shard = list[Any]
 
 
 @contextmanager
 def _as_training() -> Iterator[None]:
-    """The engine of a colocated pair that was replaced while the others train is awake: it has no requests, but
-    megatron-core's inference mode is on, in which no model can be trained."""
+    """Leave megatron-core's global inference mode, which the idle engine of a colocated replacement has entered."""
     from megatron.core.inference.utils import InferenceMode
 
     serving = InferenceMode.is_active()
@@ -55,7 +54,7 @@ def _as_training() -> Iterator[None]:
 
 
 def at_work[F: Callable[..., Any]](phase: str) -> Callable[[F], F]:
-    """For a method that runs in the trainer's thread, as work of this phase."""
+    """Run the decorated method on the training thread, as part of `phase`."""
 
     def decorate(method: F) -> F:
         @functools.wraps(method)
@@ -72,7 +71,7 @@ def at_work[F: Callable[..., Any]](phase: str) -> Callable[[F], F]:
 
 
 def _shares_gpu() -> bool:
-    """Whether Ray gave this process a part of a GPU: NCCL links no two processes on one, so their sums go over gloo."""
+    """Return whether Ray assigned a fraction of a GPU. NCCL rejects two ranks on one GPU, so such cells use gloo."""
     return 0 < ray.get_runtime_context().get_assigned_resources().get("GPU", 0) < 1
 
 
@@ -92,13 +91,13 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @ray.method(concurrency_group="health")
     def beat(self) -> tuple[int, str, str]:
-        """Of the trainer where it is at work, else of the engine; both count as progress."""
+        """Report the trainer's activity if it is busy, and otherwise the engine's. Both count as progress."""
         progress, activity, phase = CellRank.beat(self)
         turns, generating, generation = RolloutWorker.beat(self)
         return (progress + turns, activity, phase) if phase else (progress + turns, generating, generation)
 
     def in_order[T](self, work: Callable[[], T]) -> T:
-        """In the trainer's thread, with its weights in their place. The caller's `ray.get` has the deadline."""
+        """Run `work` on the training thread with the weights onloaded. The caller's `ray.get` sets the deadline."""
 
         def with_weights() -> T:
             if self._offloaded is not None:
@@ -107,10 +106,8 @@ class TrainerWorker(CellRank, RolloutWorker):
 
         return self._trainer_thread.submit(with_weights).result()
 
-    # -- start --------------------------------------------------------------------------------------------------
-
     def start_trainer(self, spec: TrainSpec, *, cell: int, timeouts: CellTimeouts) -> None:
-        """Build model and optimizer of this rank. Collective over the cell, after `join_world`."""
+        """Build the model and optimizer. All ranks of the cell must call this, after `join_world`."""
         from trainer_hooks.training.rank import TrainerRank
 
         def start() -> None:
@@ -127,8 +124,10 @@ class TrainerWorker(CellRank, RolloutWorker):
                 sketches=spec.check_weights,
             )
             with self.phase("start"):
+                use_ordered_grad_norm()
                 self.trainer = TrainerRank(spec)
-                self.watch_model(self.trainer.ddp, alone=dist.get_world_size() == 1)
+                self.trainer.before_reduce = lambda: self.check_own_gradients(self.trainer.gradients())
+                self.watch_model(self.trainer.ddp, alone=dist.get_world_size() == 1, lockstep=spec.pp == 1)
                 if self.trainer.reference is not None:
                     self.watch_model(self.trainer.reference)
 
@@ -136,41 +135,46 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("start")
     def start_colocated_rollout(self, spec: RolloutSpec, *, cell: int) -> None:
-        """Generation in this process: with the trainer's own tensors where the layouts are equal, else with a second
-        model that refits fill. Collective over the trainer cell."""
+        """Start an engine in this process. All ranks of the trainer cell must call this.
+
+        The engine shares the trainer's tensors if their layouts match. Otherwise refits fill a second model.
+        """
         from megatron_rollout.rank.rollout_rank import RolloutRank
 
-        if spec.releasable_weights:  # a model of its own
+        if spec.releasable_weights:  # The engine has its own model.
             groups = second_layout(tp=spec.tp, pp=spec.pp)
             rank = RolloutRank(spec, pg_collection=groups, cell_group=groups.mp, trainer=self.trainer)
             self.host_rollout(rank, cell)
         else:
-            # the step loop's messages and the trainer's come from two threads: on one group they would mix
+            # The step loop and the trainer run on different threads, so they cannot share a group.
             messages = dist.new_group(backend="gloo")
             self.host_rollout(RolloutRank(spec, model=self.trainer.model, cell_group=messages), cell)
 
     def state(self) -> Any:
-        return self.trainer.state()
+        return self.trainer.state(live=True)
 
     def load_state(self, state: Any) -> None:
         self.trainer.load_state(state)
+
+    @at_work("start")
+    def memory_use(self) -> RankMemory:
+        """Estimate the memory that this rank's training state needs."""
+        return measure_rank(self._watched_models, self.trainer.optimizer)
 
     @at_work("optimizer")
     def use_optimizer(self, spec: OptimizerSpec) -> None:
         self.trainer.use_optimizer(spec)
 
-    # -- one rollout --------------------------------------------------------------------------------------------
-
     @at_work("logprobs")
     def logprobs(self, shard: Shard, reference: bool = False) -> list[Any] | None:
-        """Logprobs of the shard's responses, one array a sample; from rank 0 only. Collective over the cell."""
+        """Compute one array of response logprobs per sample. All ranks take part, and rank 0 returns the result."""
         with _as_training():
             found = self.trainer.logprobs(self._fetch(shard), reference=reference)
         return [x.numpy() for x in found] if dist.get_rank() == 0 else None
 
     @at_work("values")
     def values(self, shard: Shard) -> list[Any] | None:
-        """A critic's values of the shard's responses, one array a sample; from rank 0 only. Collective over the cell."""
+        """Compute one array of critic values per sample. All ranks take part, and rank 0 returns the result."""
         found = self.trainer.values(self._fetch(shard))
         return [x.numpy() for x in found] if dist.get_rank() == 0 else None
 
@@ -180,7 +184,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("train")
     def train(self, number: int, step: Step, shard: Shard, objective: str = "policy") -> dict[str, float] | None:
-        """One optimizer step in attempt `number`, if the cells agree on it: its metrics, None if it was discarded."""
+        """Take one optimizer step as attempt `number`. Return its metrics, or None if it was discarded."""
         with _as_training():
             return self.attempt(number, lambda: self._step(step, shard, objective))
 
@@ -200,10 +204,8 @@ class TrainerWorker(CellRank, RolloutWorker):
         self.commit(step.position, trainer.gradients())
         result = trainer.step()
         fault_point("after_step")
-        self.applied = step.position  # last: a rank that fails here may have left the step half done, and must heal
+        self.applied = step.position  # Set last, so that a rank that fails during the step is healed.
         return dict(zip(names, sums.tolist(), strict=True)) | result
-
-    # -- weights ------------------------------------------------------------------------------------------------
 
     @at_work("refit")
     def join_refit_group(self, transport: str = "reshard", **arguments: Any) -> None:
@@ -212,8 +214,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("refit")
     def send_weights(self, version: int, within_s: float | None = None) -> None:
-        """Give the group's rollout cells their slices of the current weights, which are `version`. Collective over the
-        group. Raises TransferFailed: the group is left then."""
+        """Send the current weights to the refit group as `version`. After TransferFailed, the group has been left."""
         fault_point("refit")
         self._refit.prepare(version, within_s)
         self._refit.move()
@@ -221,8 +222,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("refit")
     def offload_weights(self) -> None:
-        """Put the trainer's weights away, to host memory, until its next work here. For a colocated rollout with a model of
-        its own."""
+        """Move the weights to CPU memory until the next training call, to make room for a colocated engine's model."""
         from megatron_rollout.engine.memory import WeightMemory
 
         self._offloaded = WeightMemory(self.trainer.model)
@@ -230,7 +230,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("refit")
     def onload_weights(self) -> None:
-        """Bring back what `offload_weights` put away, as any work of the trainer does."""
+        """Undo `offload_weights`. The decorator does this for every training call."""
 
     @ray.method(concurrency_group="health")
     def abort_refit(self, name: str, reason: str) -> None:
@@ -239,7 +239,7 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("checkpoint")
     def checksum(self) -> str:
-        """Over the whole model, independent of its layout. Collective over the cell."""
+        """Return a layout-independent checksum of the model. All ranks of the cell must call this."""
         return combined(self.trainer.checksums())
 
     @at_work("checkpoint")
@@ -253,10 +253,10 @@ class TrainerWorker(CellRank, RolloutWorker):
     @at_work("checkpoint")
     def take_snapshot(self) -> None:
         """Copy this rank's state to host memory, for `write_snapshot`."""
-        self._snapshot = Snapshot((self.applied, self.state()))
+        self._snapshot = Snapshot((self.applied, self.trainer.state()))
 
     def write_snapshot(self, directory: str) -> tuple[str, str]:
-        """Write the snapshot into `directory`, beside whatever this rank does meanwhile: (file name, digest)."""
+        """Write the snapshot to `directory` while training continues, and return its file name and digest."""
         snapshot, self._snapshot = self._snapshot, None
         if snapshot is None:
             raise RuntimeError("take_snapshot has not been called")
@@ -264,11 +264,11 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     @at_work("checkpoint")
     def read_checkpoint(self, directory: str, digests: Mapping[str, str]) -> None:
-        """Take over what a rank at this place wrote. digests: by file name. Raises CheckpointDamaged."""
+        """Load this rank's file, or raise CheckpointDamaged if it does not match its entry in `digests`."""
         if self._state_file not in digests:
             raise CheckpointDamaged(f"{directory} holds {', '.join(sorted(digests))}, not {self._state_file}")
         self.applied, state = read_state(Path(directory) / self._state_file, digests[self._state_file])
-        self.trainer.load_state(state, keep_schedule=False)  # the run may go on with other learning rates
+        self.trainer.load_state(state, keep_schedule=False)  # A resumed run may change its learning rate.
 
     @property
     def _state_file(self) -> str:

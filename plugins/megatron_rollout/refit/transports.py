@@ -1,4 +1,4 @@
-"""The ways for weights between a trainer cell and its rollout cells, and the one that a rank has joined."""
+"""The transports that move weights from a trainer cell to its rollout cells."""
 
 from __future__ import annotations
 
@@ -36,30 +36,32 @@ class Destination(ModelPart, Protocol):
 
 
 class Transfer(Protocol):
-    """One rank's end of the transfers between one trainer cell and its rollout cells, on one of the ways for weights.
+    """One rank's end of a weight transport. All ranks of the trainer cell and its rollout cells call each method.
 
-    Collective over their ranks. After an exception only `link.close` is of use. link: to the ranks that it exchanges
-    something with, in a group that is named as the transfer.
+    `link` is the process group with this rank's peers. After an exception, only `link.close` may be called.
     """
 
     link: CrossWorldGroup
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """Everything up to the first write into the destination: both sides match, and mean the same version.
+        """Check that both sides have matching models and the same version, without writing any weights.
 
-        within_s: for this and the following `move`. Raises TransferFailed, or a ValueError that lists what disagrees.
+        `within_s` is the deadline for this call and the following `move` together.
+
+        Raises:
+            TransferFailed: A peer failed or is late.
+            ValueError: The models differ.
         """
 
     def move(self) -> None:
-        """Overwrite the destination's weights. Raises TransferFailed: they are of no version then."""
+        """Overwrite the destination's weights. After TransferFailed, they are a mix of versions."""
 
 
 class BroadcastTransfer:
-    """Buckets of whole Hugging Face tensors, from one rank of each pipeline stage of the trainer cell to all ranks of its
-    rollout cells, each of which keeps its own slices. More bytes than resharding, but neither side needs to know the
-    other's layout.
+    """Broadcasts buckets of whole Hugging Face tensors, from which each rollout rank keeps its slices.
 
-    stages: pipeline stages of the trainer. One rank of each is in the group, in order, then come the rollout ranks.
+    This moves more bytes than resharding, but neither side needs to know the other's layout. The group has one rank
+    from each of the trainer's pipeline `stages`, followed by the rollout ranks.
     """
 
     def __init__(
@@ -75,21 +77,21 @@ class BroadcastTransfer:
         **group: Any,
     ) -> None:
         self._bucket_bytes = bucket_bytes
-        self._buckets: list[tuple[int, list[Entry]]] = []  # (stage that sends it, what is in it)
+        self._buckets: list[tuple[int, list[Entry]]] = []  # The sending stage and the entries of each bucket.
         self._source = source if source is not None and source.groups.dp_cp.rank() == 0 else None
         self._destination = destination
         place, members = stages + rank - source_ranks, stages + world_size - source_ranks
         if self._source is not None and self._source.groups.tp.rank() == 0:
             place = self._source.groups.pp.rank()
-        elif destination is None:  # it only helps to gather
+        elif destination is None:  # This rank only takes part in the TP gather.
             place, members = 0, 1
         self.link = CrossWorldGroup(rank=place, world_size=members, **group)
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """The trainer says what it will send; every rollout rank checks it against its model before it says yes."""
+        """Let every rollout rank check the trainer's list of tensors against its model."""
         helpers = () if self._source is None else (self._source.groups.tp,)
         self.link.within(within_s)
-        with together(*helpers):  # they would wait for each other in `move`
+        with together(*helpers):  # Otherwise the other TP ranks would hang in `move`.
             if self.link.world_size > 1:
                 self._agree(version)
         fault_point("refit_planned")
@@ -119,17 +121,17 @@ class BroadcastTransfer:
                     self._destination.loader.load_tensors(unflatten(flat, bucket))
                 fault_point("refit_middle" if number else "refit_first_window")
             self.link.settle()
-        finally:  # whatever became of the transfer: the other ranks of the stage wait for this one's slices
+        finally:  # Even after a failure, the stage's other ranks need this rank in their gathers.
             for _ in tensors:
                 pass
 
 
 class VersionGone(TransferFailed, LookupError):
-    """The version that was to be read is not there (any more); the message names it and the newest one."""
+    """The requested weight version is not on disk. The message names the newest one that is."""
 
 
 def open_version(path: Path) -> HFReader:
-    """The weights of one version, to read them whatever becomes of the directory. Raises VersionGone."""
+    """Open all files of one version, which stay readable even if the directory is removed. Raise VersionGone."""
     try:
         return HFReader(path)
     except (OSError, SafetensorError) as error:
@@ -146,13 +148,11 @@ def _gone(path: Path, why: str) -> VersionGone:
 
 
 class DiskTransfer:
-    """Each version is a directory of safetensors, written whole beside its place by the trainer cell and then renamed.
+    """Writes each version as a directory of safetensors, and publishes it with an atomic rename.
 
-    A reader opens every file of a directory before it reads the first byte. After that it does not matter what becomes of
-    the directory: the open files stay what they were.
-
-    directory: of this trainer cell's weights, one directory a version below it. checkpoint: where config and tokenizer
-    files are copied from. What else other transports take is not needed here.
+    Args:
+        directory: The parent of this trainer cell's version directories.
+        checkpoint: The directory from which config and tokenizer files are copied.
     """
 
     def __init__(
@@ -166,7 +166,7 @@ class DiskTransfer:
         timeout_s: float = 120.0,
         **_: object,
     ) -> None:
-        self.link = CrossWorldGroup(name=name, timeout_s=timeout_s)  # nobody to meet
+        self.link = CrossWorldGroup(name=name, timeout_s=timeout_s)  # Only tracks the deadline and aborts.
         self.root = Path(directory)
         self._checkpoint = checkpoint
         self._source = source if source is not None and source.groups.dp_cp.rank() == 0 else None
@@ -174,14 +174,14 @@ class DiskTransfer:
         self._destination = destination
         self._written: int | None = None
         self._reader: HFReader | None = None
-        if self._leads:  # what an earlier run left must not be taken for this one's versions
+        if self._leads:  # Versions left by an earlier run must not be mistaken for this run's.
             remove_old(self.root, kept=0)
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """Write the version whole, or wait until it is there and has every tensor."""
+        """On the source, write the version. On the destination, wait for it and check that it is complete."""
         self.link.within(within_s)
         path = directory_of(self.root, version)
-        if self._source is not None and version != self._written:  # a cell that comes later reads what is there
+        if self._source is not None and version != self._written:  # A late cell reads the existing files.
             self._write(self._source, path)
             self._written = version
         if self._destination is not None:
@@ -198,7 +198,7 @@ class DiskTransfer:
         partial = path.with_name(f"{path.name}.partial")
         save_hf(source, partial, source=self._checkpoint)
         if self._leads:
-            os.rename(partial, path)  # readers wait for it
+            os.rename(partial, path)
             remove_old(self.root)
 
     def move(self) -> None:
@@ -211,7 +211,7 @@ class DiskTransfer:
             loader.load([name], reader)
 
 
-#: What moves weights between cells of separate processes, by the name of the option.
+#: The transports between separate processes, by their --refit-transport name.
 TRANSPORTS: dict[str, Callable[..., Transfer]] = {
     "reshard": ReshardTransfer,
     "broadcast": BroadcastTransfer,
@@ -220,18 +220,20 @@ TRANSPORTS: dict[str, Callable[..., Transfer]] = {
 
 
 class RefitMember:
-    """The transfer that a rank has joined. Joined, used and left by one thread, aborted from any other."""
+    """The transfer that a rank has joined. One thread joins, uses and leaves it, and any thread may abort it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.joined: Transfer | None = None
-        self._aborted: deque[tuple[str, str]] = deque(maxlen=64)  # some before their transfer was joined
+        self._aborted: deque[tuple[str, str]] = deque(maxlen=64)  # An abort can arrive before its join.
 
     def join(self, group: Mapping[str, Any], *, transport: str = "reshard", **parts: Any) -> None:
-        """Leave what was joined before, and join a transfer of these arguments.
+        """Leave the previous transfer and join a new one. After TransferFailed, none is joined.
 
-        transport: see TRANSPORTS. parts: `source` (trainer ranks), `destination` (rollout ranks), or both. Raises
-        TransferFailed; nothing is joined then.
+        Args:
+            group: The arguments of the transport.
+            transport: A key of `TRANSPORTS`.
+            parts: `source` on trainer ranks, `destination` on rollout ranks, or both.
         """
         self.leave()
         transfer = TRANSPORTS[transport](**group, **parts)
@@ -245,8 +247,7 @@ class RefitMember:
 
     @contextlib.contextmanager
     def _left_by_all(self) -> Iterator[None]:
-        """Whatever is raised inside ends the transfer for the peers, too: they would wait for this rank until the
-        deadline."""
+        """Abort the transfer on any exception, so that the peers do not wait until their deadline."""
         try:
             yield
         except BaseException as error:
@@ -254,19 +255,19 @@ class RefitMember:
             raise
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """See `Transfer`. Raises TransferFailed or ValueError; the transfer is left then."""
+        """Call `Transfer.prepare`, and leave the transfer if it raises."""
         if self.joined is None:
             raise TransferFailed("this rank has joined no refit group")
         with self._left_by_all():
             self.joined.prepare(version, within_s)
 
     def move(self) -> None:
-        assert self.joined is not None  # since `prepare`
+        assert self.joined is not None
         with self._left_by_all():
             self.joined.move()
 
     def abort(self, name: str, reason: str) -> None:
-        """Make whatever this rank does in `name` raise now, also if it joins it only later. From any thread."""
+        """Abort the transfer `name` from any thread, even if this rank only joins it later."""
         with self._lock:
             self._aborted.append((name, reason))
             joined = self.joined
@@ -274,7 +275,7 @@ class RefitMember:
             joined.link.abort(reason)
 
     def leave(self, reason: str = "") -> None:
-        """reason: of leaving while peers may be at something, which then fails."""
+        """Leave the transfer. With a `reason`, abort it first, so that the peers' running operations fail."""
         with self._lock:
             joined, self.joined = self.joined, None
         if joined is not None:
