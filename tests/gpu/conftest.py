@@ -1,8 +1,14 @@
-"""Tests on real GPUs. Without one, all of them are skipped; with one, those that need more are."""
+"""Tests on real GPUs.
+
+On a machine with exactly one GPU, the ranks of multi-GPU tests share it over NCCL (see `shared_gpu`). Elsewhere, a test
+is skipped if there are too few GPUs. REHEARSE_ON_CPU=1 runs the multi-GPU tests over gloo, to debug the tests
+themselves.
+"""
 
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,6 +24,11 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "gpus(n): needs n GPUs")
 
 
+def _share_the_gpu() -> None:
+    paths = [str(Path(__file__).with_name("shared_gpu")), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    os.environ["PYTHONPATH"] = os.pathsep.join(dict.fromkeys(filter(None, paths)))
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     found = torch.cuda.device_count() if torch.cuda.is_available() else 0
     for item in items:
@@ -25,7 +36,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             continue
         marker = item.get_closest_marker("gpus")
         needed = marker.args[0] if marker else 1
-        if found < needed:
+        if needed > 1 and found == 1:
+            _share_the_gpu()
+        elif found < needed and not (needed > 1 and os.environ.get("REHEARSE_ON_CPU") == "1"):
             item.add_marker(pytest.mark.skip(reason=f"needs {needed} GPU(s), {found} found"))
 
 

@@ -1,29 +1,24 @@
-"""Refits between GPUs and inside one: what tests/fast/refit/test_refit_matrix.py shows of each transport, and CUDA IPC."""
+"""Every refit transport is exact on GPUs, including CUDA IPC."""
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
-
-from dist_utils import RankPool, loopback_store  # noqa: E402
-from refit_cases import Case, Pools, check  # noqa: E402
+from dist_utils import RankPool, loopback_store
+from gpu_ranks import rank_pool
+from refit_cases import Case, Pools, check
 from refit_payloads import (
-    _checksums,  # noqa: E402
-    _payload,  # noqa: E402
-    _weights,  # noqa: E402
+    _checksums,
+    _payload,
+    _weights,
 )
-from refit_ranks import Layout  # noqa: E402
-from tiny_models import make_model  # noqa: E402
+from refit_ranks import Layout
+from tiny_models import make_model
 
-BACKEND = "cpu:gloo,cuda:nccl"
 HALF, MIXED, FULL = ("bfloat16", "bfloat16"), ("float32", "bfloat16"), ("float32", "float32")
 
 pytestmark = pytest.mark.timeout(600)
@@ -31,16 +26,12 @@ pytestmark = pytest.mark.timeout(600)
 
 @pytest.fixture(scope="module")
 def pools() -> Iterator[Pools]:
-    """Processes by side and number. The rollout's take the GPUs behind the trainer's where there are enough."""
+    """Start worlds on demand, by side and size. Rollout ranks take the last GPUs."""
     started: dict[tuple[str, int], RankPool] = {}
 
     def pool(side: str, ranks: int) -> RankPool:
         if (side, ranks) not in started:
-            gpus = torch.cuda.device_count()
-            first = gpus - ranks if side == "destination" else 0
-            visible = ",".join(str(first + i) for i in range(ranks))
-            environment = {"CUDA_VISIBLE_DEVICES": visible}
-            started[side, ranks] = RankPool(ranks, timeout=300, backend=BACKEND, env=environment)
+            started[side, ranks] = rank_pool(ranks, last_gpus=side == "destination")
         return started[side, ranks]
 
     yield pool

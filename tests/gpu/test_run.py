@@ -9,12 +9,9 @@ from pathlib import Path
 
 import pytest
 import torch
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
-
 from job_support import (
-    DEADLINE_S,  # noqa: E402
-    run,  # noqa: E402
+    DEADLINE_S,
+    run,
 )
 
 SHORT = ["--colocate", "--warmup-steps", "40", "--rollout-kv-cache-gb", "2"]

@@ -1,34 +1,28 @@
-"""Training on GPUs: the same values and gradients whatever the layout and the cut, and PPO that learns in two layouts.
-
-The cuts are those of tests/fast/training/test_value_model.py. A rank has a GPU of its own (NCCL refuses two on one).
-"""
+"""Values and gradients on GPUs do not depend on the parallel layout or on packing, and PPO learns."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-
-sys.path.insert(0, str(Path(__file__).parents[1] / "fast/support"))
-
-from dist_utils import RankPool  # noqa: E402
+from dist_utils import RankPool
+from gpu_ranks import rank_pool
 from job_support import (
-    DEADLINE_S,  # noqa: E402
-    learned,  # noqa: E402
-    run,  # noqa: E402
+    DEADLINE_S,
+    learned,
+    run,
 )
-from tiny_models import make_model  # noqa: E402
+from tiny_models import make_model
 from value_model_support import (
-    DYNAMIC,  # noqa: E402
-    DYNAMIC_PADDED,  # noqa: E402
-    PACKED,  # noqa: E402
-    PADDED,  # noqa: E402
-    measure,  # noqa: E402
-    relative,  # noqa: E402
+    DYNAMIC,
+    DYNAMIC_PADDED,
+    PACKED,
+    PADDED,
+    measure,
+    relative,
 )
 
 #: (values, absolute: on average, at most; gradient, relative norm). Each cut rounds in another order: in bfloat16 that moves
@@ -62,19 +56,20 @@ def pools() -> Iterator[dict[int, RankPool]]:
 
 def cell(pools: dict[int, RankPool], ranks: int) -> RankPool:
     if ranks not in pools:
-        pools[ranks] = RankPool(ranks, timeout=600, backend="cpu:gloo,cuda:nccl")
+        pools[ranks] = rank_pool(ranks)
     return pools[ranks]
 
 
 @pytest.mark.parametrize("dtype", list(TOLERANCES))
 @pytest.mark.parametrize("role", ["critic", "actor"])
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_one_gradient_whatever_the_layout(
+def test_gradients_match_a_single_rank(
     pools: dict[int, RankPool], checkpoint: str, layout: dict[str, Any], role: str, dtype: str
 ) -> None:
     cuts = [PACKED, DYNAMIC] if "cp" in layout else [PACKED, PADDED, DYNAMIC, DYNAMIC_PADDED]
     ranks = layout.get("tp", 1) * layout.get("pp", 1) * layout.get("cp", 1)
     average, most, gradient = TOLERANCES[dtype]
+    cell(pools, ranks)  # Starts while the single rank computes.
     ((alone,),) = cell(pools, 1).run(measure, checkpoint, {"dtype": dtype}, [{"micro_batch_size": 12}], role, 1.0)
     for results in cell(pools, ranks).run(measure, checkpoint, layout | {"dtype": dtype}, cuts, role, 1.0):
         for cut, found in zip(cuts, results, strict=True):
