@@ -1,11 +1,4 @@
-"""Hugging Face checkpoints, read slice by slice. Quantised weights, also those that a trainer sends, become numbers.
-
-FP8: beside the tensor NAME there is NAME_scale_inv, a scale for each block of 128 x 128, or NAME_scale, one for all. INT4,
-as the package compressed-tensors packs it: NAME_packed has eight numbers of a row in each int32, and NAME_scale a scale for
-each group of a row's numbers. NAME_shape comes with it and says nothing new.
-
-Each expert has tensors of its own here, also where a checkpoint or a trainer has those of a layer fused.
-"""
+"""Reads Hugging Face checkpoints slice by slice, dequantizing weights and splitting fused MoE experts."""
 
 from __future__ import annotations
 
@@ -17,15 +10,29 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 
-from megatron_rollout.model.quantization import PACKED, SCALES, dequantised, unpacked, weights_among
+from megatron_rollout.model.quantization import (
+    PACKED,
+    SCALES,
+    TensorInfo,
+    check_tensors,
+    config_problems,
+    dequantised,
+    unpacked,
+    weights_among,
+)
 
 INDEX = "model.safetensors.index.json"
 SINGLE = "model.safetensors"
 _FUSED = (".experts.gate_up_proj", ".experts.down_proj")
+_DTYPES = {
+    "F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16, "I64": torch.int64,
+    "I32": torch.int32, "I8": torch.int8, "F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2,
+    "F8_E4M3FNUZ": torch.float8_e4m3fnuz, "F8_E5M2FNUZ": torch.float8_e5m2fnuz, "F8_E8M0": torch.float8_e8m0fnu,
+}  # fmt: skip
 
 
 def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice]]:
-    """{name of one expert's weight: its index} in a tensor of all of them, [experts, rows, columns]; empty for any other."""
+    """Map each expert's weight name to its index in a fused tensor [experts, rows, columns]; {} for other tensors."""
     if not name.endswith(_FUSED) or len(shape) != 3:
         return {}
     experts, _, fused = name.rpartition(".")
@@ -42,7 +49,7 @@ def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice
 
 
 def _safe_open(path: Path) -> Any:
-    """safetensors' own errors do not say which file they are about."""
+    """Open a safetensors file, adding its path to any error."""
     try:
         return safe_open(path, "pt")
     except SafetensorError as error:
@@ -50,7 +57,7 @@ def _safe_open(path: Path) -> Any:
 
 
 def _read_index(path: Path) -> dict[str, str]:
-    """{tensor: file}."""
+    """Return the file of each tensor."""
     try:
         return dict(json.loads(path.read_text())["weight_map"])
     except (ValueError, KeyError, TypeError) as error:
@@ -58,13 +65,14 @@ def _read_index(path: Path) -> dict[str, str]:
 
 
 class HFReader:
-    """Slices of the weights of a Hugging Face checkpoint directory, those of quantised ones as numbers.
+    """Reads slices of the weights in a checkpoint directory. `files` maps each weight to its file.
 
-    files: {weight: its file}.
+    All files are opened at once, so later changes to the directory have no effect.
 
-    Every file is open from the beginning on: what becomes of the directory later does not matter. Raises FileNotFoundError
-    without safetensors files, or if the directory was replaced while they were being opened; ValueError for an index that is
-    none, KeyError for a missing tensor. All name the directory.
+    Raises:
+        FileNotFoundError: There are no safetensors files, or the directory was replaced while they were opened.
+        ValueError: The index is invalid, or the weights are quantized in an unsupported format.
+        KeyError: A requested tensor is missing.
     """
 
     def __init__(self, directory: str | Path) -> None:
@@ -78,19 +86,34 @@ class HFReader:
         else:
             raise FileNotFoundError(f"{self.directory}: neither {SINGLE} nor {INDEX} is there")
         self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
+        self._check_quantization()
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
         self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}  # {weight: the tensor that it is in, and where}
         for stored in [name for name in self.files if name.endswith(_FUSED)]:
-            if any(f"{stored}{end}" in self._stored for end in SCALES):
-                raise ValueError(f"{self.directory}: {stored}: quantised experts need tensors of their own")
             file = self.files.pop(stored)
             for name, index in fused_experts(stored, self.shape(stored)).items():
                 self.files[name], self._fused[name] = file, (stored, index)
         after = self.directory.stat()
         if (before.st_dev, before.st_ino) != (after.st_dev, after.st_ino):
             raise FileNotFoundError(f"{self.directory}: it was replaced by another version")
-        #: of the directory, the same on every host that shares it
+        #: Identifies this version of the directory on every host that shares it.
         self.identity = after.st_ino, after.st_mtime_ns
+
+    def _check_quantization(self) -> None:
+        tensors: dict[str, TensorInfo] = {}
+        for file in self._open.values():
+            for name in self._stored.keys() & file.keys():
+                header = file.get_slice(name)
+                tensors[name] = _DTYPES.get(header.get_dtype(), torch.uint8), header.get_shape()
+        config = self.directory / "config.json"
+        try:
+            if config.is_file() and (problem := next(config_problems(json.loads(config.read_text())), None)):
+                raise ValueError(problem)
+            check_tensors(tensors)
+        except json.JSONDecodeError as error:
+            raise ValueError(f"{config}: not valid JSON: {error}") from error
+        except ValueError as error:
+            raise ValueError(f"{self.directory}: {error}") from error
 
     def __contains__(self, name: str) -> bool:
         return name in self.files

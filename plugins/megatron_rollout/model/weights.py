@@ -349,10 +349,36 @@ def _from_all(piece: torch.Tensor, group: dist.ProcessGroup) -> list[torch.Tenso
 _DESCRIBING = (".json", ".jinja", ".model", ".tiktoken", ".bpe", ".txt", ".md", ".py", "")
 
 
+def check_tied_head(a: Architecture, read: HFReader) -> None:
+    """Raise ValueError if the config ties the embeddings but the checkpoint stores a different output layer."""
+    head, embedding = a.family.head, f"{a.family.prefix}embed_tokens.weight"
+    if not (a.tied_embeddings and head in read):
+        return
+    for start, stop in itertools.pairwise([*range(0, a.vocab_size, 8192), a.vocab_size]):
+        if not torch.equal(read(head, 0, start, stop).bfloat16(), read(embedding, 0, start, stop).bfloat16()):
+            raise ValueError(
+                f"{read.directory}: tie_word_embeddings is true, but {head} differs from {embedding}; "
+                f"set it to false in config.json, or remove {head}"
+            )
+
+
+def _check_shapes(a: Architecture, read: HFReader) -> None:
+    """Raise ValueError if config and tensors disagree; reading slices would hide a tensor that is too large."""
+    for name, expected in hf_shapes(a).items():
+        shape = read.shape(name) if name in read else expected
+        padded_vocabulary = name.endswith(("embed_tokens.weight", a.family.head)) and shape[0] > expected[0]
+        if shape[1:] != expected[1:] or (shape != expected and not padded_vocabulary):
+            raise ValueError(
+                f"{read.directory}: {name} has shape {list(shape)}, but config.json implies {list(expected)}"
+            )
+
+
 def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -> None:
     """Load this rank's shard of `model` (the bare megatron-core model) from a Hugging Face checkpoint. A value head is in no
     policy's, and keeps what it was initialised with."""
     read = HFReader(directory)
+    _check_shapes(weights.architecture, read)
+    check_tied_head(weights.architecture, read)
     for name, parameter in model.named_parameters():
         if weights.value_head and name == "output_layer.weight" and "score.weight" not in read:
             continue

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import torch
 
 from megatron_rollout.model.checkpoint import HFReader, fused_experts
-from megatron_rollout.model.quantization import PACKED, SCALES, dequantised, unpacked, weights_among
-from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, hf_shapes, own_parameters
+from megatron_rollout.model.quantization import PACKED, SCALES, check_tensors, dequantised, unpacked, weights_among
+from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, check_tied_head, hf_shapes, own_parameters
 
 Named = tuple[str, torch.Tensor]
 _LISTED = 20
@@ -76,22 +76,20 @@ def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]
 
 
 def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
-    """What is quantised as the numbers that it stands for, and no scales. Raises BadWeights with the names that lack
-    theirs."""
+    """Replace each quantized weight and its scale by bfloat16 values. Raises BadWeights for an unsupported format."""
     found = dict(tensors)
-    numbers, lacking = [], []
+    try:
+        check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in tensors})
+    except ValueError as error:
+        raise BadWeights(str(error)) from None
+    weights = []
     for name, stored in weights_among(name for name, _ in tensors):
-        weight, packed = found[stored], stored.endswith(PACKED)
+        weight = found[stored]
         scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
-        if scale is None and not packed and weight.dtype.itemsize > 1:
-            numbers.append((name, weight))
-        elif scale is None or not scale.is_floating_point():
-            lacking.append(name)
-        else:
-            numbers.append((name, (unpacked if packed else dequantised)(weight, scale).to(torch.bfloat16)))
-    if lacking:
-        raise BadWeights(f"quantised without scales that are numbers: {listed(lacking)}")
-    return numbers
+        if scale is not None:
+            weight = (unpacked if stored.endswith(PACKED) else dequantised)(weight, scale).to(torch.bfloat16)
+        weights.append((name, weight))
+    return weights
 
 
 def unfused(tensors: Iterable[Named]) -> Iterator[Named]:
@@ -110,7 +108,7 @@ class HFLoader:
     """Writes Hugging Face tensors into one rank's part of a model. expected: {name: shape} of the whole model."""
 
     def __init__(self, part: ModelPart) -> None:
-        self._model = part.model
+        self.model, self.weight_map = part.model, part.weight_map
         a = part.weight_map.architecture
         self.expected, self._family = hf_shapes(a), a.family
         self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
@@ -129,7 +127,7 @@ class HFLoader:
 
         counts = Counter(name for name, _ in tensors)
         problems = []
-        if names := [name for name, *_ in named_persistent_buffers(self._model)]:
+        if names := [name for name, *_ in named_persistent_buffers(self.model)]:
             problems.append(f"buffers that only the transport reshard can refit: {listed(names)}")
         if unknown := [name for name in counts if name not in self.expected and not self._ignored(name)]:
             problems.append(f"unknown names: {listed(unknown)}")
@@ -150,6 +148,7 @@ class HFLoader:
             self.check([(name, read.shape(name)) for name in read.files if name in self.expected], whole=True)
         except BadWeights as error:
             raise BadWeights(f"{read.directory}: {error}") from None
+        check_tied_head(self.weight_map.architecture, read)
 
     def own_name(self, name: str) -> str:
         """Trainers name the text part of a model alike whether its checkpoint has a part that sees or not."""

@@ -26,7 +26,16 @@ from megatron_rollout.refit.checksums import hf_checksums
 from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale
 from megatron_rollout.refit.order import WeightUpdates, any_rank
 from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
-from megatron_rollout.refit.tensors import Entry, HFLoader, Named, dequantised_all, listed, split_incomplete, unfused
+from megatron_rollout.refit.tensors import (
+    BadWeights,
+    Entry,
+    HFLoader,
+    Named,
+    dequantised_all,
+    listed,
+    split_incomplete,
+    unfused,
+)
 from megatron_rollout.refit.transports import VersionGone, open_version
 
 #: Seconds that forming a group, or one bucket, may take; the wire has no word for it.
@@ -56,6 +65,7 @@ class WireUpdates:
         self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
         self._broken: set[str] = set()  # left after a failure, of which their trainer may not know
         self._incomplete: list[Named] = []
+        self._bad_format = ""  # Why the open update's quantization was rejected.
         self._snapshot: dict[str, str] | None = None
         #: name and config of the adapter that updates may bring, and what the open one has brought of it
         self._registered: tuple[str, Mapping[str, Any]] = "", {}
@@ -113,10 +123,15 @@ class WireUpdates:
             raise ValueError(f"selector must be 'all' or 'target' (there is no draft model here), got {selector!r}")
         self.updates.begin()
         self.updates.start()
-        self._incomplete, self._matrices = [], []
+        self._incomplete, self._matrices, self._bad_format = [], [], ""
 
     def do_end_weight_update(self) -> None:
         """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
+        with together(self.cell_group):
+            if self.updates.has_end and self._bad_format:
+                raise BadWeights(self._bad_format)
+            if self.updates.missing == set():
+                dequantised_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
         matrices, self._matrices = self._matrices, []
         if any_rank(self.cell_group, bool(matrices)):
             self._merge(*self._registered, lambda: matrices)
@@ -241,17 +256,28 @@ class WireUpdates:
     def _update(self, receive: Receive, version: int | None) -> None:
         """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
         with self._received(receive, version) as tensors:
-            tensors = self._without_matrices(tensors)
-            if self.updates.has_end:  # a bucket of Miles' may end between a weight and its scale
-                tensors, rest = split_incomplete([*self._incomplete, *tensors])
-                self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # the memory may be the sender's
-            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(dequantised_all(tensors))]
+            tensors = self._dequantize(self._without_matrices(tensors))
+            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(tensors)]
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
         if any_rank(self.cell_group, bool(tensors)):
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
         synchronize()  # the sender uses its memory again when it has the answer
         self.updates.arrived([name for name, _ in tensors], version)
+
+    def _dequantize(self, tensors: list[Named]) -> list[Named]:
+        """Dequantize a bucket. Between begin and end, the tensors of one weight may arrive in different buckets."""
+        if not self.updates.has_end:
+            return dequantised_all(tensors)
+        if self._bad_format:  # Without the rejected tensor, such as a zero point, the others would be misread.
+            raise BadWeights(self._bad_format)
+        tensors, rest = split_incomplete([*self._incomplete, *tensors])
+        self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # The sender may reuse its memory.
+        try:
+            return dequantised_all(tensors)
+        except BadWeights as error:
+            self._bad_format = f"this weight update was rejected; begin a new one: {error}"
+            raise
 
     # -- an adapter ---------------------------------------------------------------------------------------------
 

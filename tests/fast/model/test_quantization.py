@@ -1,7 +1,8 @@
-"""FP8 and INT4 weights, of a checkpoint and as a trainer sends them, become the numbers that they stand for."""
+"""FP8 and INT4 weights are dequantized, and other formats rejected, alike at the start and in updates."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -83,7 +84,7 @@ def _blocks(rank: int, world: int) -> tuple[float, list[bool]]:
     return float((numbers - whole).abs().max() / whole.abs().max()), same
 
 
-def test_blocks_of_fp8_become_numbers(one_rank: RankPool) -> None:
+def test_fp8_blocks_are_dequantized(one_rank: RankPool) -> None:
     ((off, same),) = one_rank.run(_blocks)
     assert off < 0.05 and same == [True, True]
 
@@ -142,11 +143,69 @@ def _quantised(rank: int, world: int, checkpoint: str, directory: str, kind: str
 
 
 @pytest.mark.parametrize("kind", QUANTISED)
-def test_quantised_weights_become_numbers(
+def test_checkpoints_and_updates_are_dequantized(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, kind: str
 ) -> None:
     for found in two_ranks.run(_quantised, str(checkpoints["qwen3"]), str(tmp_path / kind), kind):
         assert found["loaded"] and found["saved"] and found["sent"] == (True, 1)
-        assert "quantised without scales that are numbers: model.layers.0" in found["refused"]
+        assert "is quantized, but model.layers.0.mlp.down_proj.weight_scale" in found["refused"]
         assert "without 14 of 25 tensors: model.layers.0" in found["incomplete"]
         assert found["one by one"]
+
+
+def _unsupported_formats(rank, world, checkpoint, directory):
+    import torch
+    from megatron_ranks import build_rank
+    from refit_payloads import _payload
+    from safetensors.torch import load_file, save_file
+
+    name = "model.layers.1.mlp.down_proj.weight"
+    others = {key: 2 * tensor for key, tensor in load_file(f"{checkpoint}/model.safetensors").items()}
+    weight = others.pop(name)
+    fp8, int4 = {name: weight.to(torch.float8_e4m3fn)}, _int4(name, weight)[0]
+    zero_point = {f"{name}_zero_point": torch.ones(8, 8, dtype=torch.int32)}
+    cases = {
+        "Q1 blocks of 64": fp8 | {f"{name}_scale_inv": torch.ones(1, 2)},
+        "Q2 zero point first": zero_point | int4,
+        "Q2 zero point last": int4 | zero_point,
+        "Q3 scale per row": fp8 | {f"{name}_scale": torch.ones(64, 1)},
+        "Q4 no scale": fp8,
+        "packed scale": fp8 | {f"{name}_scale_inv": torch.ones(1, 1, dtype=torch.int32)},
+        "uneven groups": int4 | {f"{name}_scale": torch.ones(64, 3)},
+        "integers": {name: weight.int()},
+        "stray scale": {name: weight, f"{name}_scale": torch.ones(1)},
+    }
+    shutil.copy(f"{checkpoint}/config.json", directory)
+    rollout = build_rank(checkpoint)
+    before = rollout.do_checksum()
+    for case, bad in cases.items():
+        save_file(others | bad, f"{directory}/model.safetensors")
+        for call, argument in (
+            (build_rank, directory),
+            (rollout.do_update_weights_from_disk, directory),
+            (rollout.do_update_weights_from_tensor, [_payload(list((others | bad).items()))]),
+        ):
+            with pytest.raises(ValueError, match=name):  # The HTTP layer answers a ValueError with 400.
+                call(argument)
+            assert rollout.do_checksum() == before and rollout.has_weights and not rollout.engine.suspended, case
+
+        # Across buckets it shows only after a write. A sender that ignores the error must not get the cell to serve.
+        rollout.do_begin_weight_update()
+        for bucket in (list(others.items()), *([item] for item in bad.items())):
+            with contextlib.suppress(ValueError):
+                rollout.do_update_weights_from_tensor([_payload(bucket)])
+        with pytest.raises(ValueError, match=name):
+            rollout.do_end_weight_update()
+        assert not rollout.has_weights and rollout.engine.suspended, case
+        rollout.do_update_weights_from_disk(checkpoint)
+
+    # Blocks of another size can have scales of the same shape. Only the config tells.
+    save_file(others | _fp8(name, weight)[0], f"{directory}/model.safetensors")
+    config = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [96, 128]}}
+    Path(directory, "config.json").write_text(json.dumps(config))
+    with pytest.raises(ValueError, match="quantization_config"):
+        rollout.do_update_weights_from_disk(directory)
+
+
+def test_unsupported_formats_are_rejected_and_never_served(one_rank, checkpoints, tmp_path):
+    one_rank.run(_unsupported_formats, str(checkpoints["qwen3"]), str(tmp_path))
