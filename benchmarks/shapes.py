@@ -40,6 +40,7 @@ SHAPES: dict[str, dict[str, Any]] = {
         model_type="deepseek_v3", num_hidden_layers=4, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
         vocab_size=8192, tie_word_embeddings=True, kv_lora_rank=128, qk_nope_head_dim=64, qk_rope_head_dim=32, v_head_dim=64,
         n_routed_experts=16, num_experts_per_tok=4, moe_intermediate_size=256, n_shared_experts=1, first_k_dense_replace=1,
+        q_lora_rank=None, n_group=1, topk_group=1,
     ),
     "delta": dict(
         model_type="qwen3_5_text", num_hidden_layers=4, hidden_size=512, intermediate_size=1408, num_attention_heads=8,

@@ -35,6 +35,7 @@ if __name__ == "__main__":
 from script_tables import Example, estimate_memory, render  # noqa: E402
 
 from megatron_rollout.config import ConfigError  # noqa: E402
+from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module  # noqa: E402
 from trainer_hooks.hosts.launch import install, launch  # noqa: E402
@@ -224,7 +225,12 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     }
     if dense := re.match(r"\(?\[(?:0\]\s*\*\s*(\d+)|((?:0,\s*)+))", str(given("--moe-layer-freq"))):
         found["first_k_dense_replace"] = int(dense[1] or dense[2].count("0"))
+    if kind in FAMILIES and FAMILIES[kind].sigmoid:  # Keys that are left out would get transformers' defaults.
+        found = {"n_group": 1, "topk_group": 1, "n_routed_experts": found["num_experts"], "q_lora_rank": None} | found
+        if FAMILIES[kind].latent:
+            found.pop("head_dim", None)
     if kind.startswith(("qwen3_next", "qwen3_5")):
+        found |= {"shared_expert_intermediate_size": shared} if shared else {}
         found |= DELTA
     if kind in MULTIMODAL:
         found = {

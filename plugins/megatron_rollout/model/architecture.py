@@ -14,10 +14,15 @@ from megatron_rollout.model.families import ExpertNames, Family
 
 @dataclass(frozen=True)
 class Experts:
-    """The sparse layers `layers`, where each token goes through the `chosen` best of `count` experts.
+    """The MoE layers of a model.
 
-    shared_size: of the expert that every token goes through, 0 without one. normalized, sigmoid: see `Family`. scale: of
-    the scores. groups: (how many groups of experts there are, of how many of them a token's experts may be); None: one.
+    Attributes:
+        layers: The indices of the MoE layers.
+        count, chosen: The number of experts, and the router's top-k.
+        ffn_hidden_size, shared_size: The width of one expert, and of the shared expert (0 without one).
+        normalized, sigmoid: See `Family`.
+        scale: `routed_scaling_factor`.
+        groups: `(n_group, topk_group)` for group-limited routing, or None.
     """
 
     layers: frozenset[int]
@@ -34,10 +39,12 @@ class Experts:
 
 @dataclass(frozen=True)
 class Latent:
-    """Multi-head latent attention: keys and values are made of one small vector a token, of size `kv_rank`.
+    """The sizes of multi-head latent attention (MLA).
 
-    q_rank: as much for queries, None where they are made of the hidden state. A head's queries and keys have `content`
-    numbers of their own and `rotated` ones with the position, which the keys of all heads share; its values `value`.
+    Attributes:
+        q_rank: `q_lora_rank`, or None if queries are not compressed.
+        kv_rank: `kv_lora_rank`.
+        content, rotated, value: `qk_nope_head_dim`, `qk_rope_head_dim` and `v_head_dim`.
     """
 
     q_rank: int | None
@@ -53,9 +60,12 @@ class Latent:
 
 @dataclass(frozen=True)
 class Delta:
-    """The layers `layers` are gated delta layers instead of attention (see `gated_delta.py`).
+    """The Gated DeltaNet layers of a hybrid model.
 
-    key, value: size of a key and of a value head. window: tokens that the convolution sees.
+    Attributes:
+        layers: The indices of the layers that have it instead of attention.
+        key, value: The dimensions of a key head and of a value head.
+        window: The kernel size of the convolution.
     """
 
     layers: frozenset[int]
@@ -67,24 +77,30 @@ class Delta:
 
     @property
     def group(self) -> int:
-        """Value heads of a key head."""
+        """The number of value heads per key head."""
         return self.value_heads // self.key_heads
 
     @property
     def rows(self) -> tuple[int, int, int, int, int, int]:
-        """What the input is projected to for each key head: query, key, values, and their gates z, beta and the step."""
+        """The rows of the input projection per key head: query, key, values, output gate, beta and time step."""
         values = self.group * self.value
         return self.key, self.key, values, values, self.group, self.group
 
     def state_gb(self, stage: range, tp: int) -> float:
-        """What a request keeps, in float32, on one of the `tp` ranks that have the layers `stage`."""
+        """Return one request's float32 recurrent state, in GB, on one TP rank of a pipeline stage."""
         return 4 * self.value_heads // tp * self.key * self.value * len(self.layers.intersection(stage)) / 2**30
 
 
 @dataclass(frozen=True)
 class Architecture:
-    """A decoder. rope_scaling: what the config says of it, empty without. rotary_share: of a head's size. attention_scale:
-    what scores are multiplied by, beside the usual division. kv_copies: ranks that have the same key-value head, see `over`.
+    """The shape of a decoder-only model.
+
+    Attributes:
+        rope_scaling: The resolved RoPE parameters; empty without scaling.
+        rotary_share: The fraction of a head that RoPE rotates.
+        attention_scale: A factor on attention scores, in addition to 1 / sqrt(head_dim).
+        kv_copies: The number of TP ranks that hold the same KV head (see `over`).
+        rotary_scale: A further factor on the rotated dimensions' part of a score (YaRN with partial RoPE).
     """
 
     num_layers: int
@@ -113,12 +129,12 @@ class Architecture:
     rotary_scale: float = 1.0
 
     def over(self, tp: int) -> Architecture:
-        """As a cell that only generates has it over `tp` ranks: those beyond the key-value heads have copies of them."""
+        """Return the architecture for a rollout cell of `tp` ranks, replicating KV heads if there are too few."""
         return self if tp % self.num_kv_heads else replace(self, kv_copies=tp // self.num_kv_heads)
 
     @property
     def active_ffn_size(self) -> int:
-        """Width of the feed-forward parts that a token goes through, on average over the layers."""
+        """The MLP width that a token passes through, averaged over the layers."""
         if self.experts is None:
             return self.ffn_hidden_size
         experts, sparse = self.experts, len(self.experts.layers)
@@ -126,7 +142,7 @@ class Architecture:
         return (sparse * width + (self.num_layers - sparse) * self.ffn_hidden_size) // self.num_layers
 
     def check_parallel(self, *, tp: int, pp: int, cp: int = 1, option_prefix: str = "--") -> None:
-        """Raise one ValueError with everything that this model and a TP·PP·CP layout disagree on."""
+        """Raise one ValueError with every reason why this TP, PP and CP layout does not fit the model."""
         problems = []
         sizes = {
             "num_attention_heads": self.num_heads,
@@ -139,7 +155,10 @@ class Architecture:
         if self.delta is not None:
             sizes["linear_num_key_heads"] = self.delta.key_heads
             if cp > 1:
-                problems.append(f"{option_prefix}context-parallel-size {cp}: gated delta layers have none")
+                problems.append(
+                    f"{option_prefix}context-parallel-size {cp}: "
+                    "Gated DeltaNet does not support context parallelism; set it to 1"
+                )
         for name, size in sizes.items():
             if size % tp:
                 problems.append(
@@ -151,8 +170,7 @@ class Architecture:
             raise ValueError("; ".join(problems))
 
     def stages(self, pp: int) -> list[range]:
-        """The layers of each pipeline stage. As megatron-core has it, those in the middle have equally many, the first and
-        the last what is left, at least one each."""
+        """Return the layers of each pipeline stage. As in megatron-core, only the first and last may differ in size."""
         sizes = [self.num_layers // pp] * pp
         if self.num_layers % pp:
             middle = min(sizes[0] + 1, (self.num_layers - 2) // max(1, pp - 2))
@@ -161,7 +179,7 @@ class Architecture:
         return [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
     def check_context(self, option: str, length: int | None) -> None:
-        """Raise ValueError if `length`, which `option` asks for, is none that the model has positions for."""
+        """Raise ValueError, naming `option`, if `length` is outside the model's context."""
         if length is not None and not 1 <= length <= self.max_positions:
             raise ValueError(
                 f"{option} {length}: the model has {self.max_positions} positions (max_position_embeddings)"

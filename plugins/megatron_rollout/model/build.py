@@ -35,6 +35,7 @@ from megatron_rollout.model.layers.gated_delta import GatedDelta
 from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.model.layers.yarn import with_rotary_scale
 
 
 def transformer_config(
@@ -175,6 +176,8 @@ def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
         attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.value)
     if a.family.rotates_pairs:
         attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
+    if a.rotary_scale != 1:
+        attention.module = with_rotary_scale(attention.module, int(a.head_dim * a.rotary_share), a.rotary_scale)
     if a.family.norms_after:
         attention.submodules.linear_proj = NormedProjection
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection

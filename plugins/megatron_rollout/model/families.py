@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True)
 class ExpertNames:
-    """Hugging Face names of a sparse layer's tensors, below `model.layers.N.`
+    """The Hugging Face names of an MoE layer's tensors, below `model.layers.N`.
 
-    parts: gate, up and down projection of one expert. shared: the expert that every token goes through, and what weighs
-    its part; "" where there is none.
+    Attributes:
+        parts: The gate, up and down projections of one expert.
+        shared, shared_gate: The shared expert and the gate on its output, or "" where there is none.
     """
 
     router: str = "mlp.gate"
@@ -22,20 +23,23 @@ class ExpertNames:
 
 @dataclass(frozen=True)
 class Family:
-    """What a `model_type` means beyond its config.json. qkv_bias, qk_norm: or the name of the option that says so.
+    """What a `model_type` implies beyond the keys of its config.
 
-    normalized: the scores of a token's experts add up to 1, unless the config's `norm_topk_prob` says otherwise. sigmoid:
-    each expert is scored on its own, and a bias that is no part of the score helps to choose. latent: see `Latent`.
-
-    rotates_pairs: what the rotary embedding rotates together are neighbours, not numbers of a head's two halves.
-    norms_after: what attention and feed-forward part put out is normalised, too. joint_gate_up: a checkpoint has these two
-    projections of a dense layer as one tensor.
-
-    prefix: of its tensors' names, but of the output layer, which is `head`. Where it is not the usual one, the model also
-    sees: its text part generates and trains, the rest is only kept.
-
-    delta: names of what `Delta` layers project their input by. Such a model also gates what its attention puts out, and
-    its norms multiply by 1 + weight.
+    Attributes:
+        qkv_bias, qk_norm: A constant, or the name of the config key that decides.
+        experts: The tensor names of an MoE model, or None for a dense one.
+        normalized: Whether a token's routing weights sum to 1, for families without `norm_topk_prob`.
+        sigmoid: Whether the router scores by sigmoid and selects experts with a correction bias.
+        latent: Whether attention is MLA.
+        rotates_pairs: Whether RoPE is interleaved.
+        norms_after: Whether the outputs of attention and MLP are normalized too.
+        joint_gate_up: Whether checkpoints store a dense MLP's gate and up projections as one tensor.
+        delta: The names of the input projections of Gated DeltaNet layers. Such models also have gated attention and
+            zero-centered norms.
+        prefix: The prefix of all tensor names but `head`. VLMs have their own; only their language model runs.
+        head: The name of the output layer's weight.
+        partial_rotary: Whether the family reads `partial_rotary_factor`.
+        config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
     """
 
     qkv_bias: bool | str = False
@@ -50,6 +54,8 @@ class Family:
     delta: tuple[str, ...] = ()
     prefix: str = "model."
     head: str = "lm_head.weight"
+    partial_rotary: bool = False
+    config_type: str = ""
 
     @property
     def text_only(self) -> bool:
@@ -57,34 +63,47 @@ class Family:
 
 
 _SHARED = ExpertNames(shared="mlp.shared_experts")
-_WEIGHED = ExpertNames(shared="mlp.shared_expert", shared_gate="mlp.shared_expert_gate")
-_LATENT = Family(experts=_SHARED, normalized=True, sigmoid=True, latent=True)
-_QWEN3_5 = Family(qk_norm=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"))
-_SEES = "model.language_model."
+_GATED_SHARED = ExpertNames(shared="mlp.shared_expert", shared_gate="mlp.shared_expert_gate")
+_MLA = Family(experts=_SHARED, normalized=True, sigmoid=True, latent=True)
+_QWEN3_5 = Family(qk_norm=True, partial_rotary=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"))
+_VLM_PREFIX = "model.language_model."
 
 FAMILIES = {
     "llama": Family(),
     "qwen2": Family(qkv_bias=True),
-    "mimo": Family(qkv_bias=True),
+    "mimo": Family(qkv_bias=True, config_type="qwen2"),
     "qwen3": Family(qk_norm=True),
-    "glm": Family(qkv_bias="attention_bias", rotates_pairs=True, joint_gate_up=True),
-    "glm4": Family(qkv_bias="attention_bias", rotates_pairs=True, joint_gate_up=True, norms_after=True),
-    "qwen2_moe": Family(qkv_bias=True, experts=_WEIGHED),
+    "glm": Family(qkv_bias="attention_bias", partial_rotary=True, rotates_pairs=True, joint_gate_up=True),
+    "glm4": Family(
+        qkv_bias="attention_bias", partial_rotary=True, rotates_pairs=True, joint_gate_up=True, norms_after=True
+    ),
+    "qwen2_moe": Family(qkv_bias="qkv_bias", experts=_GATED_SHARED),
     "qwen3_moe": Family(qk_norm=True, experts=ExpertNames()),
     "mixtral": Family(
         experts=ExpertNames("block_sparse_moe.gate", "block_sparse_moe.experts", ("w1", "w3", "w2")), normalized=True
     ),
     "glm4_moe": Family(
-        qkv_bias="attention_bias", qk_norm="use_qk_norm", experts=_SHARED, normalized=True, sigmoid=True
+        qkv_bias="attention_bias",
+        qk_norm="use_qk_norm",
+        partial_rotary=True,
+        experts=_SHARED,
+        normalized=True,
+        sigmoid=True,
     ),
-    "glm4_moe_lite": _LATENT,
-    "deepseek_v3": _LATENT,
-    "joyai_llm_flash": _LATENT,
-    "kimi_k2": _LATENT,
-    "kimi_k25": replace(_LATENT, prefix="language_model.model.", head="language_model.lm_head.weight"),
-    "qwen3_next": Family(qk_norm=True, experts=_WEIGHED, normalized=True, delta=("in_proj_qkvz", "in_proj_ba")),
+    "glm4_moe_lite": _MLA,
+    "deepseek_v3": _MLA,
+    "joyai_llm_flash": replace(_MLA, config_type="deepseek_v3"),
+    "kimi_k2": replace(_MLA, config_type="deepseek_v3"),
+    "kimi_k25": replace(
+        _MLA, config_type="deepseek_v3", prefix="language_model.model.", head="language_model.lm_head.weight"
+    ),
+    "qwen3_next": Family(
+        qk_norm=True, experts=_GATED_SHARED, normalized=True, partial_rotary=True, delta=("in_proj_qkvz", "in_proj_ba")
+    ),
     "qwen3_5_text": _QWEN3_5,
-    "qwen3_5": replace(_QWEN3_5, prefix=_SEES),
-    "qwen3_5_moe_text": replace(_QWEN3_5, experts=_WEIGHED, normalized=True),
-    "qwen3_5_moe": replace(_QWEN3_5, experts=_WEIGHED, normalized=True, prefix=_SEES),
+    "qwen3_5": replace(_QWEN3_5, prefix=_VLM_PREFIX, config_type="qwen3_5_text"),
+    "qwen3_5_moe_text": replace(_QWEN3_5, experts=_GATED_SHARED, normalized=True),
+    "qwen3_5_moe": replace(
+        _QWEN3_5, experts=_GATED_SHARED, normalized=True, prefix=_VLM_PREFIX, config_type="qwen3_5_moe_text"
+    ),
 }

@@ -1,24 +1,23 @@
-"""Read and validate a Hugging Face `config.json`."""
+"""Turns a Hugging Face `config.json` into an `Architecture`, or rejects it with the keys that are unsupported.
+
+transformers' own config classes supply the value of every key that a config leaves out. Code that comes with a
+checkpoint is never run.
+"""
 
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 from megatron_rollout.model.architecture import Architecture, Delta, Experts, Latent
 from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
+from megatron_rollout.model.rope_config import attention_scales, max_positions, rope_problems
 
-#: Kinds of rotary scaling, and what they cannot do without.
-_ROPE_SCALINGS = {
-    "default": (),
-    "linear": ("factor",),
-    "llama3": ("factor", "low_freq_factor", "high_freq_factor", "original_max_position_embeddings"),
-    "yarn": ("factor", "original_max_position_embeddings"),
-}
+_REQUIRED = ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")
 _LATENT_SIZES = ("kv_lora_rank", "qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim")
 _DELTA_SIZES = {
     "key_heads": "linear_num_key_heads",
@@ -28,13 +27,26 @@ _DELTA_SIZES = {
     "window": "linear_conv_kernel_dim",
 }
 _NUM_EXPERTS = ("num_experts", "num_local_experts", "n_routed_experts")
+#: Keys that change the computation in transformers, SGLang or a model's own code, with the values that we implement.
+_FIXED: dict[str, tuple[Any, ...]] = {
+    "hidden_act": ("silu", "swish"), "output_gate_type": ("silu", "swish"), "is_causal": (True,),
+    "rope_interleave": (True,), "moe_layer_freq": (1,), "topk_method": ("noaux_tc",), "rope_ratio": (1,),
+    "embedding_multiplier": (1,), "residual_multiplier": (1,), "logits_scaling": (1,), "logit_scale": (1,),
+}  # fmt: skip
+#: Keys that switch on something that we do not implement.
+_UNSUPPORTED = (
+    "mlp_bias", "attention_chunk_size", "dual_chunk_attention_config", "attn_logit_softcapping", "clip_qkv",
+    "final_logit_softcapping", "attention_multiplier", "no_rope_layers", "index_topk", "swiglu_limit", "llama_4_scaling",
+    "per_layer_config", "rope_interleaved", "use_bidirectional_attention",
+)  # fmt: skip
 
 
 def read_architecture(checkpoint: str | Path) -> Architecture:
-    """Architecture of a Hugging Face checkpoint directory.
+    """Read the architecture of a Hugging Face checkpoint directory.
 
-    Raises FileNotFoundError without config.json, ValueError for an unreadable one or a model that is refused; both name
-    the file.
+    Raises:
+        FileNotFoundError: There is no config.json.
+        ValueError: The config is unreadable or unsupported.
     """
     path = Path(checkpoint) / "config.json"
     if not path.is_file():
@@ -55,7 +67,7 @@ def read_architecture(checkpoint: str | Path) -> Architecture:
 
 
 def _end_ids(directory: Path, known: tuple[int, ...]) -> tuple[int, ...]:
-    """Those of config.json and of generation_config.json, where chat models name further ones."""
+    """Add the EOS ids of generation_config.json, where chat models list further ones."""
     path = directory / "generation_config.json"
     if not path.exists():
         return known
@@ -67,84 +79,77 @@ def _end_ids(directory: Path, known: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
-    """Architecture of a Hugging Face config mapping; ValueError with every reason why it cannot be built."""
-    family = config.get("model_type")
-    if family not in FAMILIES:
-        raise ValueError(f"model_type {family!r} is not supported; supported are {', '.join(sorted(FAMILIES))}")
-    known = FAMILIES[family]
-    if not known.text_only:
-        whole = {name: config.get(name) for name in ("tie_word_embeddings", "quantization_config")}
-        config = whole | config.get("text_config", {})
-    if "intermediate_size" not in config:  # all layers are sparse
-        config = dict(config) | {"intermediate_size": config.get("moe_intermediate_size")}
-    problems = _refusals(config, family)
-    required = ("num_hidden_layers", "hidden_size", "intermediate_size", "num_attention_heads", "vocab_size")
-    problems += [f"{name} is missing" for name in required if not isinstance(config.get(name), int)]
-    if problems:
+    """Build the architecture of a Hugging Face config. Raises ValueError with every key that is unsupported."""
+    model_type = config.get("model_type")
+    if not isinstance(model_type, str) or model_type not in FAMILIES:
+        raise ValueError(f"model_type {model_type!r} is not supported; supported are {', '.join(sorted(FAMILIES))}")
+    family = FAMILIES[model_type]
+    stated = dict(config) if family.text_only else _text_config(config)
+    if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:
+        raise ValueError("; ".join(missing))
+    resolved = _resolve(family.config_type or model_type, stated)
+    if problems := list(_problems(resolved, stated, family)):
         raise ValueError("; ".join(problems))
-    rope = config.get("rope_parameters") or {}
-    heads = config["num_attention_heads"]
-    latent = _latent(config) if known.latent else None
+
+    rope, heads = resolved["rope_parameters"], resolved["num_attention_heads"]
+    latent = _latent(resolved) if family.latent else None
+    attention_scale, rotary_scale = attention_scales(rope, mla=family.latent)
     return Architecture(
-        num_layers=config["num_hidden_layers"],
-        hidden_size=config["hidden_size"],
-        ffn_hidden_size=config["intermediate_size"],
+        num_layers=resolved["num_hidden_layers"],
+        hidden_size=resolved["hidden_size"],
+        ffn_hidden_size=resolved.get("intermediate_size") or resolved["moe_intermediate_size"],
         num_heads=heads,
-        num_kv_heads=heads if latent else config.get("num_key_value_heads") or heads,
-        head_dim=latent.key if latent else config.get("head_dim") or config["hidden_size"] // heads,
-        vocab_size=config["vocab_size"],
-        max_positions=config.get("max_position_embeddings", 2048),
-        norm_eps=config.get("rms_norm_eps", 1e-6),
-        rope_theta=float(rope.get("rope_theta") or config.get("rope_theta") or 10000.0),
-        rope_scaling=() if _rope(config)[0] == "default" else tuple(_rope(config)[1].items()),
-        tied_embeddings=bool(config.get("tie_word_embeddings", False)),
-        qkv_bias=_is_set(config, known.qkv_bias),
-        qk_norm=_is_set(config, known.qk_norm),
-        rotary_share=latent.rotated / latent.key if latent else _rotary_share(config),
-        attention_scale=_yarn_growth(config, known.latent)[1] ** 2,
-        experts=_experts(config, known, known.experts) if known.experts else None,
+        num_kv_heads=heads if latent else resolved["num_key_value_heads"] or heads,
+        head_dim=latent.key if latent else resolved["head_dim"] or resolved["hidden_size"] // heads,
+        vocab_size=resolved["vocab_size"],
+        max_positions=max_positions(rope, resolved["max_position_embeddings"]),
+        norm_eps=resolved["rms_norm_eps"],
+        rope_theta=float(rope["rope_theta"]),
+        rope_scaling=() if rope["rope_type"] == "default" else _hashable(rope),
+        tied_embeddings=bool(resolved["tie_word_embeddings"]),
+        qkv_bias=_is_set(resolved, family.qkv_bias),
+        qk_norm=_is_set(resolved, family.qk_norm),
+        rotary_share=latent.rotated / latent.key if latent else float(rope.get("partial_rotary_factor") or 1),
+        attention_scale=attention_scale,
+        rotary_scale=rotary_scale,
+        experts=_experts(resolved, family, family.experts) if family.experts else None,
         latent=latent,
-        delta=_delta(config) if known.delta else None,
-        family=known,
-        eos_token_ids=_ids(config.get("eos_token_id")),
-        pad_token_id=config.get("pad_token_id"),
+        delta=_delta(resolved) if family.delta else None,
+        family=family,
+        # A config class's default token ids belong to one tokenizer, which need not be this checkpoint's.
+        eos_token_ids=_ids(stated.get("eos_token_id")),
+        pad_token_id=stated.get("pad_token_id"),
     )
+
+
+def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the config of a VLM's language model, with the keys that may stand at either level."""
+    outer = {key: config[key] for key in ("tie_word_embeddings", "quantization_config") if config.get(key)}
+    return dict(config.get("text_config") or {}) | outer
+
+
+def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of transformers' config class, with its defaults, aliases and legacy RoPE keys applied."""
+    from transformers import CONFIG_MAPPING  # Imports torch.
+
+    config_class = CONFIG_MAPPING[config_type]
+    arguments = {key: deepcopy(value) for key, value in stated.items() if key != "model_type"}
+    for field in fields(config_class):
+        if isinstance(field.default, float) and isinstance(arguments.get(field.name), int):
+            arguments[field.name] = float(arguments[field.name])  # JSON tools may write 1.0 as 1.
+    try:
+        config = config_class(**arguments)
+        return {name: getattr(config, name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
+    except Exception as error:  # Its validators raise many unrelated types.
+        raise ValueError(f"transformers rejects this config: {' '.join(str(error).split())}") from error
+
+
+def _hashable(rope: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
+    return tuple((key, tuple(value) if isinstance(value, list) else value) for key, value in sorted(rope.items()))
 
 
 def _is_set(config: Mapping[str, Any], flag: bool | str) -> bool:
-    return bool(config.get(flag)) if isinstance(flag, str) else flag
-
-
-def _latent(config: Mapping[str, Any]) -> Latent:
-    content, rotated, value = (config[name] for name in _LATENT_SIZES[1:])
-    return Latent(config.get("q_lora_rank"), config[_LATENT_SIZES[0]], content, rotated, value)
-
-
-def _delta(config: Mapping[str, Any]) -> Delta:
-    every, count = config.get("full_attention_interval", 4), config["num_hidden_layers"]
-    types = config.get("layer_types") or ["linear_attention" if (i + 1) % every else "" for i in range(count)]
-    return Delta(
-        frozenset(i for i, kind in enumerate(types) if kind == "linear_attention"),
-        **{name: config[key] for name, key in _DELTA_SIZES.items()},
-    )
-
-
-def _experts(config: Mapping[str, Any], family: Family, names: ExpertNames) -> Experts:
-    size = config.get("moe_intermediate_size") or config["intermediate_size"]
-    dense, every = config.get("mlp_only_layers") or (), config.get("decoder_sparse_step", 1)
-    layers = range(config.get("first_k_dense_replace", 0), config["num_hidden_layers"])
-    return Experts(
-        layers=frozenset(i for i in layers if i not in dense and (i + 1) % every == 0),
-        count=next(config[key] for key in _NUM_EXPERTS if config.get(key)),
-        chosen=config["num_experts_per_tok"],
-        ffn_hidden_size=size,
-        shared_size=config.get("shared_expert_intermediate_size") or size * config.get("n_shared_experts", 0),
-        normalized=config.get("norm_topk_prob", family.normalized),
-        sigmoid=family.sigmoid,
-        scale=config.get("routed_scaling_factor", 1.0),
-        groups=(config["n_group"], config["topk_group"]) if config.get("n_group", 1) > 1 else None,
-        names=names,
-    )
+    return bool(config[flag]) if isinstance(flag, str) else flag
 
 
 def _ids(value: int | list[int] | None) -> tuple[int, ...]:
@@ -153,98 +158,115 @@ def _ids(value: int | list[int] | None) -> tuple[int, ...]:
     return tuple(value) if isinstance(value, list) else (value,)
 
 
-def _rope(config: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
-    """(kind, parameters) of the rotary scaling, from either of the two places transformers has kept it."""
-    parameters = config.get("rope_parameters") or config.get("rope_scaling") or {}
-    kind = parameters.get("rope_type") or parameters.get("type") or "default"
-    return kind, {**parameters, "rope_type": kind}
+def _latent(config: Mapping[str, Any]) -> Latent:
+    return Latent(config["q_lora_rank"], *(config[key] for key in _LATENT_SIZES))
 
 
-def _rotary_share(config: Mapping[str, Any]) -> float:
-    return float(_rope(config)[1].get("partial_rotary_factor") or config.get("partial_rotary_factor") or 1.0)
+def _delta(config: Mapping[str, Any]) -> Delta:
+    layers = frozenset(i for i, kind in enumerate(config["layer_types"]) if kind == "linear_attention")
+    return Delta(layers, **{name: config[key] for name, key in _DELTA_SIZES.items()})
 
 
-def _yarn_growth(config: Mapping[str, Any], latent: bool) -> tuple[float, float]:
-    """By how much YaRN makes what is rotated larger (Peng et al. 2023, arXiv:2309.00071, section 3.4), and by how much whole
-    queries and keys are larger then."""
-    kind, parameters = _rope(config)
-    if kind != "yarn":
-        return 1.0, 1.0
-
-    def growth(weight: float) -> float:
-        return 1 + 0.1 * weight * math.log(max(1.0, parameters["factor"]))
-
-    own, whole = parameters.get("mscale"), parameters.get("mscale_all_dim")
-    rotated = parameters.get("attention_factor") or (growth(own) / growth(whole) if own and whole else growth(1))
-    return rotated, growth(whole or 0) if latent else rotated
+def _moe_layers(config: Mapping[str, Any]) -> frozenset[int]:
+    if types := config.get("mlp_layer_types"):
+        return frozenset(i for i, kind in enumerate(types) if kind == "sparse")
+    dense, step = config.get("mlp_only_layers") or (), config.get("decoder_sparse_step") or 1
+    layers = range(config.get("first_k_dense_replace") or 0, config["num_hidden_layers"])
+    return frozenset(i for i in layers if i not in dense and (i + 1) % step == 0)
 
 
-def _refusals(config: Mapping[str, Any], family: str) -> list[str]:
-    known, problems = FAMILIES[family], []
-    if known.experts:
-        problems += _expert_refusals(config, known)
-    else:
-        problems += [f"{key}={config[key]}: {family} has no experts" for key in _NUM_EXPERTS if config.get(key)]
-    if known.latent:
-        problems += [f"{name} is missing" for name in _LATENT_SIZES if not isinstance(config.get(name), int)]
-        if not problems and (latent := _latent(config)).value > latent.key:
-            problems.append(f"v_head_dim {latent.value} is not supported, only up to a key's {latent.key}")
-        if not config.get("rope_interleave", True):
-            problems.append("rope_interleave=false is not supported")
-    if known.delta:
-        problems += [f"{name} is missing" for name in _DELTA_SIZES.values() if not isinstance(config.get(name), int)]
-    if config.get("vision_config") or config.get("audio_config"):
-        problems.append("multimodal models are not supported")
-    if (quantised := config.get("quantization_config")) and not _is_read(quantised):
-        problems.append(
-            f"quantization_config: such weights by {quantised.get('quant_method')} are not supported, but FP8 in blocks of "
-            f"128 and symmetric INT4 in groups by compressed-tensors (slime's converter: --is-symmetric); use the "
-            f"checkpoint in bfloat16"
-        )
-    if config.get("hidden_act", "silu") != "silu":
-        problems.append(f"hidden_act {config['hidden_act']!r} is not supported, only 'silu'")
-    if config.get("mlp_bias"):
-        problems.append("mlp_bias=true is not supported")
-    if config.get("attention_bias") and not known.qkv_bias:
-        problems.append(
-            f"attention_bias=true is not supported for {family} (it also puts a bias on the output projection)"
-        )
-    if config.get("use_sliding_window", config.get("sliding_window")):
-        problems.append(f"sliding_window {config.get('sliding_window')} is not supported, only full attention")
-    kind, parameters = _rope(config)
-    if kind not in _ROPE_SCALINGS:
-        problems.append(f"rope scaling {kind!r} is not supported, only {', '.join(_ROPE_SCALINGS)}")
-    elif missing := [name for name in _ROPE_SCALINGS[kind] if not parameters.get(name)]:
-        problems.append(f"rope scaling {kind} lacks {', '.join(missing)}")
-    elif (known.latent or _rotary_share(config) < 1) and _yarn_growth(config, known.latent)[0] != 1:
-        problems.append("rope scaling yarn of a part of a head is supported only with equal mscale and mscale_all_dim")
-    return problems
-
-
-def _is_read(quantised: Mapping[str, Any]) -> bool:
-    """Whether `checkpoint.py` knows the numbers behind such weights."""
-    if quantised.get("quant_method") == "fp8":
-        return list(quantised.get("weight_block_size") or (128, 128)) == [128, 128]
-    groups = [group.get("weights") or {} for group in quantised.get("config_groups", {}).values()]
-    return quantised.get("format") == "pack-quantized" and all(
-        (weights.get("type"), weights.get("num_bits"), weights.get("symmetric")) == ("int", 4, True)
-        and weights.get("group_size")
-        and weights.get("actorder") in (None, False, "weight", "static")  # the others shuffle the columns
-        and not quantised.get("transform_config")
-        for weights in groups
+def _experts(config: Mapping[str, Any], family: Family, names: ExpertNames) -> Experts:
+    size = config.get("moe_intermediate_size") or config["intermediate_size"]
+    return Experts(
+        layers=_moe_layers(config),
+        count=next(config[key] for key in _NUM_EXPERTS if config.get(key)),
+        chosen=config["num_experts_per_tok"],
+        ffn_hidden_size=size,
+        shared_size=config.get("shared_expert_intermediate_size") or size * config.get("n_shared_experts", 0),
+        normalized=config.get("norm_topk_prob", family.normalized),
+        sigmoid=family.sigmoid,
+        scale=config.get("routed_scaling_factor", 1.0),
+        groups=(config["n_group"], config["topk_group"]) if (config.get("n_group") or 1) > 1 else None,
+        names=names,
     )
 
 
-def _expert_refusals(config: Mapping[str, Any], family: Family) -> list[str]:
-    """What megatron-core's routing would do otherwise."""
-    problems = []
-    chosen, groups, of_groups = config.get("num_experts_per_tok"), config.get("n_group", 1), config.get("topk_group", 1)
-    if not any(config.get(key) for key in _NUM_EXPERTS):
-        problems.append(f"the number of experts is missing ({' or '.join(_NUM_EXPERTS)})")
-    if not isinstance(chosen, int):
-        problems.append("num_experts_per_tok is missing")
-    elif groups > 1 and chosen // of_groups != 2:
-        problems.append(f"{chosen} experts of topk_group={of_groups} groups are not supported, only 2 a group")
-    if family.sigmoid and not config.get("norm_topk_prob", family.normalized):
-        problems.append("norm_topk_prob=false is not supported for scores by sigmoid")
-    return problems
+def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Family) -> Iterator[str]:
+    """Yield every reason why our model would not compute what the config describes."""
+    from megatron_rollout.model.quantization import config_problems  # Imports torch.
+
+    config = {**stated, **resolved}
+    foreign = {key: (value,) for key, value in _family_constants(resolved, family).items() if key not in resolved}
+    for key, supported in (_FIXED | foreign).items():
+        if config.get(key) not in (None, *supported):
+            yield f"{key}={json.dumps(config[key])} is not supported for this model, only {json.dumps(supported[0])}"
+    yield from (f"{key}={json.dumps(stated[key])} is not supported" for key in _UNSUPPORTED if stated.get(key))
+    if config.get("vision_config") or config.get("audio_config"):
+        yield "vision_config, audio_config: multimodal models of this family are not supported"
+    yield from config_problems(stated)
+    yield from rope_problems(resolved["rope_parameters"], stated)
+    yield from _attention_problems(config, resolved, family)
+    if family.experts:
+        yield from _moe_problems(resolved, family)
+    else:
+        yield from (f"{key}={config[key]}: this family has no experts" for key in _NUM_EXPERTS if config.get(key))
+
+
+def _family_constants(resolved: Mapping[str, Any], family: Family) -> dict[str, Any]:
+    """Return what this family computes for keys that only other families read. A config must not contradict it."""
+    constants: dict[str, Any] = {
+        "qkv_bias": _is_set(resolved, family.qkv_bias),
+        "use_qk_norm": _is_set(resolved, family.qk_norm) or family.latent,
+        "attn_output_gate": bool(family.delta),
+    }
+    if family.experts:
+        constants |= {
+            "scoring_func": "sigmoid" if family.sigmoid else "softmax",
+            "norm_topk_prob": family.normalized,
+            "first_k_dense_replace": min(_moe_layers(resolved), default=resolved["num_hidden_layers"]),
+            "n_shared_experts": int(bool(family.experts.shared)),
+            "shared_expert_intermediate_size": 0,
+            "routed_scaling_factor": 1,
+            "n_group": 1,
+            "decoder_sparse_step": 1,
+            "mlp_only_layers": [],
+        }
+    return constants
+
+
+def _attention_problems(config: Mapping[str, Any], resolved: Mapping[str, Any], family: Family) -> Iterator[str]:
+    if config.get("attention_bias") and not family.qkv_bias:
+        yield "attention_bias=true is not supported for this family (it also puts a bias on the output projection)"
+    if resolved.get("sliding_window") or config.get("use_sliding_window", config.get("sliding_window")):
+        yield f"sliding_window {config.get('sliding_window')} is not supported, only full attention"
+    supported = {"full_attention", "linear_attention"} if family.delta else {"full_attention"}
+    if others := set(config.get("layer_types") or ()) - supported:
+        yield f"layer_types {sorted(others)} are not supported, only {sorted(supported)}"
+    if (share := config["rope_parameters"].get("partial_rotary_factor")) not in (None, 1) and not family.partial_rotary:
+        yield f"partial_rotary_factor={share} is not supported for this family, only 1"
+    if family.delta and (delta := _delta(config)).value_heads % delta.key_heads:
+        yield f"linear_num_key_heads {delta.key_heads} does not divide linear_num_value_heads {delta.value_heads}"
+    if family.latent:
+        if missing := [key for key in _LATENT_SIZES if not config[key]]:
+            yield f"MLA needs {', '.join(missing)}"
+        elif (latent := _latent(config)).value > latent.key:
+            yield f"v_head_dim {latent.value} is not supported, only up to a key's {latent.key}"
+    elif (heads := config["num_attention_heads"]) % (kv_heads := config["num_key_value_heads"] or heads):
+        yield f"num_key_value_heads {kv_heads} (stated, or the family's default) does not divide the {heads} heads"
+
+
+def _moe_problems(config: Mapping[str, Any], family: Family) -> Iterator[str]:
+    """Yield the settings under which megatron-core's routing would differ from transformers'."""
+    count = next((config[key] for key in _NUM_EXPERTS if config.get(key)), 0)
+    top_k, groups, top_groups = config["num_experts_per_tok"] or 0, config.get("n_group") or 1, config.get("topk_group")
+    least = 2 if family.sigmoid else 1  # megatron-core does not normalize a single sigmoid score.
+    if not least <= top_k <= count:
+        yield f"num_experts_per_tok={top_k} must be between {least} and the number of experts, {count}"
+    if groups > 1 and (not top_groups or top_k // top_groups != 2):
+        yield f"num_experts_per_tok={top_k} with topk_group={top_groups} is not supported, only 2 experts per group"
+    if (top_groups or 1) > groups:
+        yield f"topk_group={top_groups} is more than n_group={groups}"
+    if groups > 1 and (count % groups or count < 2 * groups):
+        yield f"n_group={groups} must divide the {count} experts into groups of at least 2"
+    if family.sigmoid and not config["norm_topk_prob"]:
+        yield "norm_topk_prob=false is not supported with sigmoid scores"

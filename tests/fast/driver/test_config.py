@@ -27,7 +27,9 @@ TRAIN = LayoutConfig()
 def test_every_end_of_a_response_counts(tmp_path: Path) -> None:
     """Chat models name a second one in generation_config.json."""
     config = dict(model_type="qwen2", num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1)
-    (tmp_path / "config.json").write_text(json.dumps(config | {"vocab_size": 9, "eos_token_id": 5}))
+    (tmp_path / "config.json").write_text(
+        json.dumps(config | {"num_key_value_heads": 1, "vocab_size": 9, "eos_token_id": 5})
+    )
     assert read_architecture(tmp_path).eos_token_ids == (5,)
     (tmp_path / "generation_config.json").write_text(json.dumps({"eos_token_id": [7, 5]}))
     assert read_architecture(tmp_path).eos_token_ids == (5, 7)
