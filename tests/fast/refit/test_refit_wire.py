@@ -276,7 +276,7 @@ def test_W03_payloads_are_taken_whole_or_refused_with_the_names(
         )
         assert found["no tensors"] == ["BadWeights"] * 6
         assert found["pushed again"] == [(False, 5, True), (False, 5, True), serving(6)]
-        assert f"quantised without scales that are numbers: {NORM}" in found["no scale"]
+        assert f"{NORM} has the unsupported dtype torch.int8" in found["no scale"]
 
 
 def test_handles_of_a_newer_torch_are_taken_where_only_their_version_differs(monkeypatch: pytest.MonkeyPatch) -> None:
