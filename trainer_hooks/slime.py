@@ -57,7 +57,8 @@ def _prepared(owner: Any) -> Any:
                 patch(rollout, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
             authorize_rollout_functions(getattr(self, "args", None))
-            check_engines(engine for server in self.servers.values() for engine in server.engines)
+            engines = [engine for server in self.servers.values() for engine in server.engines]
+            check_engines(engines, getattr(self, "args", None))
 
     return Prepared
 

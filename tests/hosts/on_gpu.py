@@ -1,11 +1,10 @@
-"""slime's own trainer in two cells that share one GPU, against one rank: the largest difference of a weight, calm and with a
-cell killed before a vote or after a step.
+"""Compare slime's trainer in two cells on one GPU with a single rank, with and without killing a cell.
 
     export PYTHONPATH=tests/hosts:trainer_hooks/chaos/testbed/site:plugins:.
     CELLS_GPU=1 SLIME_ENVIRONMENT/bin/python tests/hosts/on_gpu.py DIRECTORY
 
-Prints a JSON line a run; `off` should be below 1e-4. Without CELLS_GPU it runs on the CPU. The driver sees no GPU. The ranks
-are spawned, not forked, and this file is what each of them imports first.
+Each run prints a JSON line, in which the largest weight difference `off` should be below 1e-4. The cells are linked by
+gloo, and without CELLS_GPU they run on the CPU. See on_gpu_colocated.py for a whole run of train.py over NCCL.
 """
 
 from __future__ import annotations

@@ -147,7 +147,7 @@ def optimizer_parts(optimizer: Any) -> list[Any]:
     """Flatten chains of megatron-core optimizers, and drop the stubs of ranks without trainable parameters."""
     if hasattr(optimizer, "chained_optimizers"):
         return [part for chained in optimizer.chained_optimizers for part in optimizer_parts(chained)]
-    return [] if optimizer.optimizer is None else [optimizer]
+    return [] if optimizer is None or optimizer.optimizer is None else [optimizer]
 
 
 def torch_optimizers(part: Any) -> list[Any]:

@@ -25,6 +25,7 @@ from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_tr
 from trainer_hooks.cells.fleet import RestartPolicy
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.hosts.actor_start import RayWithThreads, starting
@@ -99,6 +100,7 @@ class HostCells:
         if self.role == "actor" and args.control_port is not None:
             self.run.steer(args)
         self._config = self._one("parallel_config")[0]
+        report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
         self._give_gpus_back()
         starts = [start for index in sorted(self._starts) for start in self._starts[index]]
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id

@@ -23,7 +23,7 @@ class CheckingController(InferenceController):
         engines = await super().start_update_weights(*given, **named)
         try:
             for client in () if self._known_as_ours else engines.rollout_engines:
-                await asyncio.to_thread(check_backend, client.server_url, client.api_key)
+                await asyncio.to_thread(check_backend, client.server_url, client.api_key, self.args)
         except Exception:  # Miles needs the update lock to shut down.
             await self._give_up()
             raise

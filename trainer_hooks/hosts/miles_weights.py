@@ -21,7 +21,7 @@ from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.utils import async_utils
 
 from megatron_rollout.device import on_gpu
-from megatron_rollout.distributed.cross_world import in_thread, outlives_peers
+from megatron_rollout.distributed.cross_world import in_thread, outlives_peers, survive_peer_failures
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.server import one_ends
@@ -30,6 +30,8 @@ from trainer_hooks.hosts.server import one_ends
 _TIMEOUT_S = 120.0
 #: How long NCCL may take to abort before its communicator is abandoned.
 _ABORT_S = 5.0
+
+survive_peer_failures()  # Each train actor imports this module before Miles creates its world.
 
 
 class Actor(MegatronTrainRayActor):

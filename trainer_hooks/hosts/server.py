@@ -59,8 +59,12 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
 
-def check_backend(url: str, api_key: str | None = None) -> None:
-    """Raise RuntimeError unless the engine at `url` is a Megatron server. Warn if its NCCL version differs."""
+def check_backend(url: str, api_key: str | None = None, args: Any = None) -> None:
+    """Raise RuntimeError unless the engine at `url` is a Megatron server that can receive the trainer's weights.
+
+    NCCL cannot connect different versions of itself. A mismatch is an error if the framework's options `args` broadcast
+    every weight update, and otherwise a warning.
+    """
     from megatron_rollout.device import nccl_version  # The framework must import torch first.
 
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
@@ -72,8 +76,14 @@ def check_backend(url: str, api_key: str | None = None) -> None:
         )
     ours, theirs = nccl_version(), answer.json().get("nccl_version")
     if ours and theirs and ours != theirs:
-        hint = "weights cannot be broadcast; install the trainer's in the environment of --rollout-python"
-        logger.warning("the trainer has NCCL %d, the server at %s has %d: %s", ours, url, theirs, hint)
+        problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
+        remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
+        if args is not None and getattr(args, "update_weight_transport", "nccl") == "nccl":
+            if not args.colocate and not getattr(args, "debug_rollout_only", False):
+                raise RuntimeError(f"{problem}. {remedy}")
+            if getattr(args, "num_trainer_cells", None):
+                problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
+        logger.warning("%s. %s", problem, remedy)
 
 
 async def listens(url: str) -> bool:

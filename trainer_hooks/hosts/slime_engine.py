@@ -34,7 +34,7 @@ class MegatronEngine(upstream.SGLangEngine):
         self.process.arm_fault(moment, how)
 
 
-def check_engines(engines: Iterable[Any]) -> None:
+def check_engines(engines: Iterable[Any], args: Any = None) -> None:
     """Raise RuntimeError if slime started an engine that is not a Megatron server."""
     for url in ray.get([engine.get_url.remote() for engine in engines if engine is not None]):
-        check_backend(url)
+        check_backend(url, args=args)

@@ -27,6 +27,7 @@ from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.cells.hardware import Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.rank import CONCURRENCY
 from trainer_hooks.cells.rollout_fleet import RolloutFleet
@@ -151,6 +152,7 @@ class Runtime:
             )
             started.callback(group.shutdown)
             self.groups[spec.role] = group
+            report_memory(spec.role, group.on_all(lambda actor: actor.memory_use.remote(), timeouts.progress_s))
             return group
 
         with Threads(2) as pool:  # everything starts side by side
