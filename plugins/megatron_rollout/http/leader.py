@@ -68,7 +68,7 @@ class LeaderClient:
     @property
     def max_request_tokens(self) -> int:
         """The most tokens of prompt plus response that fit in the KV cache."""
-        return self.status().kv_capacity_tokens
+        return self._rollout.engine.max_request_tokens
 
     def submit(
         self, request: GenerationRequest, on_delta: Callable[[TokenDelta], None] | None = None

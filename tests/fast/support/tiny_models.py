@@ -16,6 +16,8 @@ OTHERS = (
     "llama-llama3",
     "llama-linear",
     "qwen3-yarn",
+    "glm4-yarn",
+    "deepseek_v3-mscale",
     "deepseek_v3-yarn",
 )
 _YARN = dict(rope_type="yarn", rope_theta=10000.0, factor=4.0, original_max_position_embeddings=16)
@@ -77,6 +79,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 OPTIONS["deepseek_v3-yarn"] = OPTIONS["deepseek_v3"] | dict(
     rope_parameters=_YARN | dict(mscale=1.0, mscale_all_dim=1.0), q_lora_rank=40
+)
+OPTIONS["glm4-yarn"] = OPTIONS["glm4"] | dict(rope_parameters=dict(_YARN))
+OPTIONS["deepseek_v3-mscale"] = OPTIONS["deepseek_v3"] | dict(
+    rope_parameters=_YARN | dict(mscale=1.0, mscale_all_dim=0.5)
 )
 VOCAB = 128
 
