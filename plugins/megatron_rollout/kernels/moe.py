@@ -46,13 +46,15 @@ def _place(CHOSEN, NEXT, PAIR, pairs, first, EXPERTS: tl.constexpr, PAIRS: tl.co
 
 @triton.jit
 def _multiply(
-    X, WEIGHT, OUT, PAIR, ENDS, TILES,
+    X, WEIGHT, OUT, PAIR, ENDS, TILES, LOW, LORA_B,
+    GATHER: tl.constexpr, SCATTER: tl.constexpr, RANK: tl.constexpr,
     LENGTH: tl.constexpr, WIDTH: tl.constexpr, CHOSEN: tl.constexpr, PAD: tl.constexpr, GATED: tl.constexpr,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, INNER: tl.constexpr,
 ):  # fmt: skip
-    """GATED: silu(x W_gate) · (x W_up) of the tokens, sorted by expert. Else x W of these, back at their pairs.
+    """Multiply one tile of an expert's rows, each of LENGTH, by COLUMNS of the WIDTH rows of its weight.
 
-    One tile of one expert's rows, and COLUMNS of the WIDTH columns that are written. LENGTH: of a row of X.
+    Rows are sorted by expert, except that GATHER reads them by token and SCATTER writes them by pair. GATED computes
+    silu(x W_gate) · (x W_up). With a RANK, the LoRA term LOW · LORA_B is added in the accumulator.
     """
     tile = tl.program_id(1)
     experts = tl.arange(0, PAD)
@@ -67,9 +69,11 @@ def _multiply(
     row = rows + (tile - tiles) * ROWS + tl.arange(0, ROWS)
     real = row < tl.load(ENDS + expert)
     pair = tl.load(PAIR + row, mask=real, other=0)
-    source, target = row, pair
-    if GATED:
-        source, target = pair // CHOSEN, row
+    source, target = row, row
+    if GATHER:
+        source = pair // CHOSEN
+    if SCATTER:
+        target = pair
     column = tl.program_id(0) * COLUMNS + tl.arange(0, COLUMNS)
     inside = column < WIDTH
     k = tl.arange(0, INNER)
@@ -84,6 +88,15 @@ def _multiply(
         out = tl.dot(a, tl.load(w + start, mask=there[:, None], other=0.0), out)
         if GATED:
             up = tl.dot(a, tl.load(w + start + WIDTH * LENGTH, mask=there[:, None], other=0.0), up)
+    if RANK > 0:
+        r = tl.arange(0, 16)
+        low = LOW + row.to(tl.int64)[:, None] * RANK + r[None]
+        b = LORA_B + (expert.to(tl.int64) * (matrix // LENGTH) + tl.where(inside, column, 0)[None]) * RANK + r[:, None]
+        for offset in range(0, RANK, 16):
+            shrunk = tl.load(low + offset, mask=real[:, None], other=0.0)
+            out = tl.dot(shrunk, tl.load(b + offset), out)
+            if GATED:
+                up = tl.dot(shrunk, tl.load(b + offset + WIDTH * RANK), up)
     if GATED:
         out = out * tl.sigmoid(out) * up
     at = OUT + target.to(tl.int64)[:, None] * WIDTH + column[None]
@@ -110,10 +123,20 @@ def _add_up(
     tl.store(OUT + token * WIDTH + column, out.to(OUT.dtype.element_ty), mask=column < WIDTH)
 
 
-def experts(tokens: Tensor, scores: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: int) -> Tensor:
+def experts(
+    tokens: Tensor,
+    scores: Tensor,
+    chosen: Tensor,
+    fc1: Tensor,
+    fc2: Tensor,
+    first: int,
+    lora1: tuple[Tensor, Tensor] | None = None,
+    lora2: tuple[Tensor, Tensor] | None = None,
+) -> Tensor:
     """Σ score · fc2 (silu(gate x) · up x) over each token's experts, of which this rank has `first` and those after it.
 
     tokens: [T, H]. scores (float32) and chosen: [T, k]. fc1: [experts, 2 F, H], gate over up. fc2: [experts, H, F].
+    lora1, lora2: their LoRA matrices A [experts, rank, in] and B [experts, out, rank]; the rank is a multiple of 16.
     """
     (count, chosen_each), (here, hidden, size) = chosen.shape, fc2.shape
     pairs = chosen.numel()
@@ -130,12 +153,22 @@ def experts(tokens: Tensor, scores: Tensor, chosen: Tensor, fc1: Tensor, fc2: Te
     most = min(pairs, pairs // rows + here)
     between, parts = tokens.new_empty(pairs, size), tokens.new_empty(pairs, hidden)
     out = torch.empty_like(tokens)
-    for x, weight, to in ((tokens, fc1, between), (between, fc2, parts)):
+
+    def multiply(x: Tensor, weight: Tensor, to: Tensor, low: Tensor | None = None, b: Tensor | None = None) -> None:
         width = to.shape[1]
         _multiply[(triton.cdiv(width, launch["COLUMNS"]), most)](
-            x, weight, to, pair, ends, tiles,
+            x, weight, to, pair, ends, tiles, low, b,
+            GATHER=x is tokens, SCATTER=to is parts, RANK=0 if b is None else b.shape[2],
             LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=pad, GATED=to is between, **launch,
         )  # fmt: skip
+
+    for x, weight, to, lora in ((tokens, fc1, between, lora1), (between, fc2, parts, lora2)):
+        if lora is None:
+            multiply(x, weight, to)
+        else:
+            low = x.new_empty(pairs, lora[0].shape[1])
+            multiply(x, lora[0], low)
+            multiply(x, weight, to, low, lora[1])
     _add_up[(count, triton.cdiv(hidden, 512))](
         parts, scores, chosen, out, first,
         WIDTH=hidden, EXPERTS=here, COUNT=chosen_each, PAD=triton.next_power_of_2(chosen_each), COLUMNS=512,

@@ -1,48 +1,62 @@
-"""Merge a LoRA adapter into the weights of one rank."""
+"""Validates a LoRA adapter in PEFT's format and shards it for this rank. `model/layers/lora.py` applies it."""
 
 from __future__ import annotations
 
 import math
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 
-from megatron_rollout.device import device
+from megatron_rollout.model.layers.lora import LowRank, attached
 from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
 
-#: As PEFT and the trainers name an adapter's matrices, with and without PEFT's own prefix.
+#: The name of an adapter matrix, with or without PEFT's prefix.
 _MATRIX = re.compile(
     r"(?:base_model\.(?:model\.(?=(?:language_)?model\.|lm_head))?)?(.+)\.lora_([AB])(?:\.default)?\.weight"
 )
-#: The number of an expert in a name. A matrix that the experts of a layer share is named without it.
+#: The expert index in a name. A matrix shared by all experts of a layer has none.
 _EXPERT = re.compile(r"(?<=\.experts\.)\d+\.")
-#: What a PEFT config may ask for beyond W + alpha / r · B·A, and what means no.
-_BEYOND = {"use_dora": (), "bias": ("none",), "modules_to_save": (), "rank_pattern": (), "alpha_pattern": ()}
+#: PEFT config keys that we implement, or that only concern training. Any other key that is set is rejected.
+_ACCEPTED = {
+    "r", "lora_alpha", "use_rslora", "lora_dropout", "target_modules", "target_parameters", "exclude_modules",
+    "layers_to_transform", "layers_pattern", "task_type", "inference_mode", "auto_mapping", "base_model_name_or_path",
+    "revision", "peft_version", "megatron_core", "megatron_config", "runtime_config", "eva_config", "qalora_group_size",
+}  # fmt: skip
+#: Keys that are accepted with these values only. Other initializations, such as PiSSA, change the base weights.
+_ACCEPTED_VALUES = {
+    "peft_type": ("LORA",),
+    "bias": ("none",),
+    "init_lora_weights": (True, "gaussian", "eva", "orthogonal"),
+}
+#: Ranks are padded with zeros to the smallest tile of the matrix kernels.
+_RANK_MULTIPLE = 16
 
 #: {Hugging Face name of W: (A [r, in], B [out, r])}
 Pairs = dict[str, tuple[torch.Tensor, torch.Tensor]]
 
 
 def adapter_scale(config: Mapping[str, Any]) -> float:
-    """Of B·A, by the adapter's PEFT config. Raises BadWeights for an adapter that is more than that product."""
-    kind, rank, alpha = config.get("peft_type", "LORA"), config.get("r") or 0, config.get("lora_alpha") or 0
-    problems = [f"peft_type {kind!r}, only LORA can be merged"] if kind != "LORA" else []
-    problems += [
-        f"{name}={config[name]!r}" for name, no in _BEYOND.items() if config.get(name) and config[name] not in no
+    """Return the factor of B·A. Raises BadWeights with every key of the PEFT config that asks for more than that."""
+    problems = [
+        f"{key}={value!r}"
+        for key, value in config.items()
+        if value and key not in _ACCEPTED and value not in _ACCEPTED_VALUES.get(key, ())
     ]
-    if not (rank and alpha):
-        problems.append(f"r={rank} and lora_alpha={alpha}, both are needed")
+    rank, alpha = config.get("r", 0), config.get("lora_alpha", 0)
+    if not all(isinstance(value, int | float) and value > 0 for value in (rank, alpha)):
+        problems.append(f"r={rank!r} and lora_alpha={alpha!r} (both must be positive numbers)")
     if problems:
-        raise BadWeights(f"this adapter cannot be merged into the weights: {'; '.join(problems)}")
-    return float(alpha) / (math.sqrt(rank) if config.get("use_rslora") else rank)
+        raise BadWeights(f"only plain LoRA is supported, but the adapter's config has {'; '.join(problems)}")
+    return alpha / (math.sqrt(rank) if config.get("use_rslora") else rank)
 
 
 def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ...]]) -> Pairs:
-    """The matrices by what they belong to. expected: {name: shape} of the model.
+    """Group an adapter's matrices by the weight that they adapt, given the model's `expected` shapes.
 
-    Raises BadWeights with the names of all that belong to nothing in it, or do not fit.
+    Raises BadWeights with every matrix that belongs to no linear layer or has the wrong shape.
     """
     found: dict[str, dict[str, torch.Tensor]] = {}
     unknown, wrong = [], []
@@ -56,13 +70,16 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
             found.setdefault(weight, {})[which] = tensor
         elif weight in shared:
             for one in shared[weight]:
-                found.setdefault(one, {})[which] = tensor.squeeze(0)  # it comes as [1, …]
+                found.setdefault(one, {})[which] = tensor.squeeze(0)  # It arrives as [1, ...].
         else:
             unknown.append(name)
     for name, both in found.items():
         shapes = {which: list(matrix.shape) for which, matrix in both.items()}
+        if len(expected[name]) != 2 or name.endswith("embed_tokens.weight"):
+            wrong.append(f"{name} cannot take an adapter, only linear layers can")
+            continue
         rows, columns = expected[name]
-        rank = min(shapes.get("A", [0]))
+        rank = (shapes.get("A") or [0])[0]
         if shapes != {"A": [rank, columns], "B": [rows, rank]}:
             wrong.append(f"{name} of shape {[rows, columns]} has {shapes}")
     if unknown or wrong or not found:
@@ -72,35 +89,72 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
 
 
 class Adapter:
-    """What is merged into the weights that `loader` writes: W + alpha / r · B·A, so that generation costs no more with it.
+    """The one LoRA adapter of this rank's model. `name` is "" while none is loaded.
 
-    Trainers send an adapter alone, whole, again and again; W stays as it came. So a rank keeps its slices of W on the host
-    while an adapter is in them. Whoever writes weights takes the adapter out first (`WeightUpdates.writing`).
-
-    name: of the adapter, "" without one. base: {(Hugging Face name, start): this rank's slice of W}, empty without one.
+    Trainers replace the adapter at every step. Its buffers are therefore kept and overwritten, so that CUDA graphs stay
+    valid. A fused parameter such as QKV gets the A matrices of its parts stacked, and a block-diagonal B.
     """
 
     def __init__(self, loader: HFLoader) -> None:
         self.name = ""
-        self.base: dict[tuple[str, int], torch.Tensor] = {}
-        self._loader = loader
+        #: Set when CUDA graphs no longer match the buffers. Whoever recaptures them resets it.
+        self.reallocated = False
+        self._model, self._weight_map = loader.model, loader.weight_map
+        self._ranks: dict[str, int] = {}  # The stacked rank of each adapted parameter.
+        self._buffers: dict[str, LowRank] = {}
+        self._attachments = ExitStack()
 
-    def merge(self, name: str, pairs: Pairs, scale: float) -> None:
-        """Put the adapter into weights that have none."""
-
-        def merged(weight: str, dim: int, start: int, stop: int) -> torch.Tensor:
-            a, b = (matrix.to(device(), torch.float32) for matrix in pairs[weight])
-            a, b = (a, b[start:stop]) if dim == 0 else (a[:, start:stop], b)
-            return self.base[weight, start].to(device(), torch.float32) + scale * (b @ a)
-
-        self.base = {
-            (piece.name, piece.start): piece.view.reshape(piece.own_shape).to("cpu", copy=True)
-            for piece in self._loader.own(pairs)
+    def load(self, name: str, pairs: Pairs, scale: float) -> None:
+        """Replace the adapter."""
+        self.take_out()
+        layouts = {parameter: self._layout(parameter, pairs) for parameter, _ in self._model.named_parameters()}
+        ranks = {
+            parameter: max(span.stop for _, span in layout.values()) for parameter, layout in layouts.items() if layout
         }
-        self._loader.load(pairs, merged)
+        if ranks != self._ranks:
+            self._allocate(ranks)
+        for parameter, (stacked_a, stacked_b) in self._buffers.items():
+            for piece in self._weight_map.slices(parameter, stacked_b):  # B has the rows of its weight.
+                if piece.name in pairs:
+                    expert, span = layouts[parameter][piece.name]
+                    (a, b), shard = pairs[piece.name], slice(piece.start, piece.stop)
+                    a, b = (a, b[shard]) if piece.dim == 0 else (a[:, shard], b)
+                    (stacked_a[expert] if stacked_a.ndim == 3 else stacked_a)[span].copy_(a)
+                    piece.view[..., span].copy_((b.float() * scale).unflatten(0, piece.view.shape[:-1]))
         self.name = name
 
+    merge = load  # The name in earlier releases.
+
     def take_out(self) -> None:
-        """Give the weights back as they came."""
-        base, self.base, self.name = self.base, {}, ""
-        self._loader.load({weight for weight, _ in base}, lambda weight, dim, start, stop: base[weight, start])
+        """Unload the adapter by zeroing its buffers."""
+        self.name = ""
+        for a, b in self._buffers.values():
+            a.zero_()
+            b.zero_()
+
+    def _layout(self, parameter: str, pairs: Pairs) -> dict[str, tuple[int, slice]]:
+        """Map each adapted tensor in a parameter to its local expert (0 if dense) and its span of the stacked rank."""
+        weight = self._model.get_parameter(parameter).detach()
+        names = list(dict.fromkeys(piece.name for piece in self._weight_map.slices(parameter, weight)))
+        ends = [0] * (len(weight) if weight.ndim == 3 else 1)
+        layout = {}
+        for index, name in enumerate(names):
+            if name in pairs:
+                expert = index * len(ends) // len(names)
+                start = ends[expert]
+                ends[expert] += len(pairs[name][0])
+                layout[name] = expert, slice(start, ends[expert])
+        return layout
+
+    def _allocate(self, ranks: dict[str, int]) -> None:
+        self.reallocated = True
+        self._attachments.close()
+        self._buffers, self._ranks = {}, {}
+        for parameter, rank in ranks.items():
+            weight, padded = self._model.get_parameter(parameter), rank + -rank % _RANK_MULTIPLE
+            *experts, rows, columns = weight.shape
+            buffers = LowRank(weight.new_zeros(*experts, padded, columns), weight.new_zeros(*experts, rows, padded))
+            owner, _, attribute = parameter.rpartition(".")
+            self._attachments.enter_context(attached(self._model.get_submodule(owner), attribute, buffers))
+            self._buffers[parameter] = buffers
+        self._ranks = ranks

@@ -133,9 +133,11 @@ class WeightUpdates:
         """Weights are written inside, over those without an adapter: they are of no version until `complete`."""
         self._lacking = lacking
         with together(self._group), torch.no_grad():
-            if self._adapter.base:
-                self._adapter.take_out()
+            self._adapter.take_out()
             yield
+        if any_rank(self._group, self._adapter.reallocated):
+            self._engine.recapture_graphs()
+            self._adapter.reallocated = False
 
     def cancel(self) -> None:
         """Nothing was written. With weights of a version the cell serves again; others stay out of service."""

@@ -134,7 +134,7 @@ class WireUpdates:
                 dequantised_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
         matrices, self._matrices = self._matrices, []
         if any_rank(self.cell_group, bool(matrices)):
-            self._merge(*self._registered, lambda: matrices)
+            self._load_adapter(*self._registered, lambda: matrices)
         self.updates.end()
 
     def do_set_weight_version(self, version: int) -> None:
@@ -285,13 +285,13 @@ class WireUpdates:
         self, lora_name: str, config_dict: Mapping[str, Any], **bucket: Any
     ) -> None:
         """Merge an adapter that is broadcast into the weights, in the place of the one that is there."""
-        self._merge(lora_name, config_dict, self._broadcast(**bucket))
+        self._load_adapter(lora_name, config_dict, self._broadcast(**bucket))
 
     def do_load_lora_adapter_from_tensors(
         self, lora_name: str, config_dict: Mapping[str, Any], serialized_named_tensors: Sequence[bytes]
     ) -> None:
         """The same from a payload for each rank."""
-        self._merge(lora_name, config_dict, self._payload(serialized_named_tensors))
+        self._load_adapter(lora_name, config_dict, self._payload(serialized_named_tensors))
 
     def do_register_lora_adapter(self, lora_name: str, config_dict: Mapping[str, Any]) -> None:
         """Updates may bring this adapter's matrices among their tensors, as `lora_name:NAME`; it is merged at their end."""
@@ -310,19 +310,19 @@ class WireUpdates:
         """Generate without an adapter again. One that is not there (this cell may be a replacement) is no error."""
         if self.adapter.name == lora_name:
             self.updates.begin()
-            with self.updates.writing(f"adapter {lora_name} is not taken out completely"):
+            with self.updates.writing(f"adapter {lora_name} is not completely unloaded"):
                 pass
             self._adapter_changed()
 
-    def _merge(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
+    def _load_adapter(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
         with self._received(receive) as tensors:
             if self.shares_model:
-                raise ValueError("an adapter cannot be merged into weights that are the trainer's own")
+                raise ValueError("an adapter cannot be loaded into a model that is shared with the trainer")
             if self.updates.lacking and self.updates.missing != set():
-                raise ValueError(f"there are no weights that the adapter could be merged into: {self.updates.lacking}")
+                raise ValueError(f"there are no base weights for the adapter: {self.updates.lacking}")
             pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
-        with self.updates.writing(f"adapter {name} is not merged completely"):
-            self.adapter.merge(name, pairs, scale)
+        with self.updates.writing(f"adapter {name} is not completely loaded"):
+            self.adapter.load(name, pairs, scale)
         synchronize()  # as in `_update`
         self._adapter_changed()
 

@@ -1,9 +1,14 @@
-"""A LoRA adapter as Miles sends it, merged into the weights of a cell of two ranks."""
+"""LoRA adapters as Miles sends them, applied unmerged."""
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from dist_utils import RankPool
@@ -95,10 +100,10 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["still"] = off(second)
     rollout.do_unload_lora_adapter(NAME)
     rollout.do_unload_lora_adapter(NAME)
-    result["taken out"] = checksums(rollout) == before, rollout.adapter.name
+    result["taken out"] = checksums(rollout) == before and off({}) < 1e-4, rollout.adapter.name
     load(NAME, CONFIG, [_payload(first)])
     rollout.do_update_weights_from_disk(checkpoint, weight_version=8)
-    result["new weights"] = checksums(rollout) == before, rollout.adapter.name
+    result["new weights"] = checksums(rollout) == before and off({}) < 1e-4, rollout.adapter.name
 
     # from Miles 0.2.0 on: in buckets of an update, alone or after the weights
     rollout.do_register_lora_adapter(NAME, CONFIG)
@@ -116,7 +121,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("family", ["qwen3", "llama", "glm4", "qwen3_5_text"])  # the last two join projections
-def test_merged_weights_are_the_model_with_its_adapter(
+def test_adapters_are_loaded_replaced_and_unloaded(
     two_ranks: RankPool, checkpoints: dict[str, Path], family: str
 ) -> None:
     for found in two_ranks.run(_adapters, str(checkpoints[family])):
@@ -152,3 +157,83 @@ def _shared_by_experts(rank: int, world: int) -> list[bool]:
 
 def test_a_matrix_may_belong_to_all_experts_of_a_layer(one_rank: RankPool) -> None:
     assert one_rank.run(_shared_by_experts) == [[True] * 3]
+
+
+def _generation(rank, world, checkpoint, layout):
+    from lora_support import load_adapter, random_adapter
+    from megatron_ranks import build_rank, drain
+    from refit_payloads import _payload
+
+    from megatron_rollout.model.checkpoint import HFReader
+    from megatron_rollout.types import GenerationRequest, SamplingParams
+
+    def logprobs():
+        sampling = SamplingParams(temperature=0, max_new_tokens=4, prompt_logprobs=True)
+        rollout.engine.add(GenerationRequest("x", tuple(range(3, 120, 5)), sampling))
+        output = drain(rollout.engine)["x"]
+        return output.prompt_logprobs[1:] + output.logprobs
+
+    rollout, read = build_rank(checkpoint, **layout), HFReader(checkpoint)
+    pairs = random_adapter(rollout, 0)
+    merged = [(name, read(name, 0, 0, len(b)) + 2 * b @ a) for name, (a, b) in pairs.items()]
+    rollout.do_update_weights_from_tensor([_payload(merged)])
+    expected = pytest.approx(logprobs(), abs=2e-4)
+    rollout.do_update_weights_from_disk(checkpoint)
+    with mock.patch.object(rollout.engine, "recapture_graphs") as recapture:
+        load_adapter(rollout, dict([list(pairs.items())[-1]]))  # Some ranks hold no part of it, yet all recapture.
+        load_adapter(rollout, random_adapter(rollout, 1))
+        assert logprobs() != expected
+        rollout.do_unload_lora_adapter("adapter")
+        load_adapter(rollout, pairs)
+    assert logprobs() == expected and recapture.call_count == 2
+
+
+@pytest.mark.parametrize(
+    ("family", "layout"),
+    [
+        ("glm4_moe_lite", {"tp": 2, "sequence_parallel": True}),
+        ("qwen3_next", {"tp": 2}),
+        ("glm", {"tp": 2}),
+        ("qwen2_moe", {"pp": 2}),
+    ],
+)
+def test_generation_equals_merged_float32_weights(two_ranks, checkpoints, family, layout):
+    two_ranks.run(_generation, str(checkpoints[family]), layout)
+
+
+def _young_adapter(rank, world, directory):
+    from lora_support import kept_share
+    from megatron_ranks import build_rank
+
+    rollout = build_rank(directory, load_weights=False, dtype="bfloat16")
+    rollout.do_randomize_weights(0, std=0.02)
+    return [kept_share(rollout, magnitude, 64, batches) for magnitude, batches in ((1e-5, 32), (1e-4, 4), (1e-3, 1))]
+
+
+def test_bfloat16_keeps_a_young_adapter(one_rank, tmp_path):  # L1
+    sizes = dict(hidden_size=896, num_attention_heads=14, num_hidden_layers=1, intermediate_size=8, vocab_size=8)
+    (tmp_path / "config.json").write_text(json.dumps(sizes | {"model_type": "llama"}))
+    (shares,) = one_rank.run(_young_adapter, str(tmp_path))
+    print("kept shares:", shares)
+    assert shares == pytest.approx([1, 1, 1], abs=0.01)
+
+
+def _variants(rank, world):
+    from megatron_rollout.refit.lora import adapter_scale
+
+    assert adapter_scale(CONFIG | {"alora_invocation_tokens": None, "init_lora_weights": True, "use_rslora": True}) == 4
+    for key, value in dict(
+        alora_invocation_tokens=[126, 127], init_lora_weights="pissa", use_something_new=True
+    ).items():
+        with pytest.raises(ValueError, match=key):
+            adapter_scale(CONFIG | {key: value})
+
+
+def test_lora_variants_are_rejected_by_name(one_rank):  # L2
+    one_rank.run(_variants)
+
+
+@pytest.mark.slow
+def test_expert_kernel_in_tritons_interpreter():
+    environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([sys.executable, "-m", "lora_support"], env=environment, check=True, timeout=200)

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import Experts
+from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 
 # These layers take the place of megatron-core's `MoELayer`, whose experts need Transformer Engine. Experts are one more
 # thing that tensor parallelism deals out: each rank has some of them, whole, and sees all tokens, and the ranks' parts are
@@ -59,7 +60,7 @@ class Router(torch.nn.Module):
         groups, of_groups = experts.groups or (None, None)
         route = functools.partial(
             topk_routing_with_score_function,
-            router_gating_linear(tokens, self.weight, None, torch.float32),
+            add_lora(router_gating_linear(tokens, self.weight, None, torch.float32), tokens, adapter_of(self)),
             experts.chosen,
             use_pre_softmax=not experts.normalized,
             num_groups=groups,
@@ -80,7 +81,7 @@ class Router(torch.nn.Module):
     def _choose(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         from megatron_rollout.kernels.moe import choose
 
-        logits = torch.mm(tokens, self.weight.t(), out_dtype=torch.float32)
+        logits = add_lora(torch.mm(tokens, self.weight.t(), out_dtype=torch.float32), tokens, adapter_of(self))
         e = self.experts
         scores, chosen = choose(
             logits, e.chosen, sigmoid=e.sigmoid, normalized=e.normalized, bias=self.bias, scale=e.scale
@@ -157,7 +158,9 @@ class SparseMLP(MegatronModule):
         out = leave(out, group=self.tp).view_as(hidden)
         if self.shared is not None:
             shared = run_shared(self.shared, hidden)
-            out = out + (shared if self.shared_gate is None else shared * F.linear(hidden, self.shared_gate).sigmoid())
+            if self.shared_gate is not None:
+                shared = shared * lora_linear(hidden, self.shared_gate, adapter_of(self, "shared_gate")).sigmoid()
+            out = out + shared
         return out, None
 
     def _experts(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
@@ -166,7 +169,9 @@ class SparseMLP(MegatronModule):
             return self._grouped(tokens, scores, chosen)
         from megatron_rollout.kernels import moe as moe_kernels
 
-        return moe_kernels.experts(tokens, scores, chosen, self.fc1, self.fc2, self.first)
+        return moe_kernels.experts(
+            tokens, scores, chosen, self.fc1, self.fc2, self.first, adapter_of(self, "fc1"), adapter_of(self, "fc2")
+        )
 
     def _grouped(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
         """Rows are sorted by expert; one product for all experts."""
@@ -177,9 +182,9 @@ class SparseMLP(MegatronModule):
         rows = expert.argsort(stable=True)
         if self.tp.size() > 1:  # rows behind the last end would stay unwritten
             rows = rows[: int(ends[-1])]
-        gate, up = F.grouped_mm(tokens[rows // k], self.fc1.transpose(1, 2), offs=ends).chunk(2, -1)
+        gate, up = _grouped_linear(tokens[rows // k], self.fc1, ends, adapter_of(self, "fc1")).chunk(2, -1)
         weighted = F.silu(gate) * up * scores.flatten()[rows, None]
-        out = F.grouped_mm(weighted.to(tokens.dtype), self.fc2.transpose(1, 2), offs=ends)
+        out = _grouped_linear(weighted.to(tokens.dtype), self.fc2, ends, adapter_of(self, "fc2"))
         parts = out.new_zeros(chosen.numel(), out.shape[1]).index_copy(0, rows, out)
         return parts.view(len(tokens), k, -1).sum(1)
 
@@ -190,6 +195,14 @@ def record_experts(model: torch.nn.Module, *, wanted: bool) -> None:
     config: Any = model.config
     config.moe_enable_routing_replay = wanted
     RouterReplay.global_router_replay_instances[:] = [m.replay for m in model.modules() if isinstance(m, Router)]
+
+
+def _grouped_linear(x: Tensor, weight: Tensor, ends: Tensor, adapter: LowRank | None) -> Tensor:
+    """Multiply the rows of each expert, which end at `ends`, by its weight [experts, out, in] and LoRA adapter."""
+    if adapter is None:
+        return F.grouped_mm(x, weight.mT, offs=ends)
+    groups = zip(x.tensor_split(ends[:-1].tolist()), weight, *adapter, strict=True)
+    return torch.cat([lora_linear(rows, w, LowRank(a, b)) for rows, w, a, b in groups])
 
 
 def _parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:

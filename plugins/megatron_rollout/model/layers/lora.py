@@ -1,0 +1,80 @@
+"""Applies a LoRA adapter unmerged: y = W x + B (A x). For inference only.
+
+A young adapter is smaller than bfloat16's resolution of both W and W x, so adding it to either rounds most of it away. Here
+B (A x) is added in the float32 accumulator of the main matrix product, and the sum is rounded once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, gather_from_sequence_parallel_region
+from torch import Tensor
+
+from megatron_rollout.patches import patched
+
+
+class LowRank(NamedTuple):
+    """The adapter of a weight shard [..., out, in]: `a` is [..., rank, in], and `b` [..., out, rank] includes the scale."""
+
+    a: Tensor
+    b: Tensor
+
+
+def adapter_of(module: torch.nn.Module, parameter: str = "weight") -> LowRank | None:
+    """Return the adapter that is attached to one of a module's own parameters, if any."""
+    return vars(module).get(f"{parameter}_lora")
+
+
+def lora_linear(x: Tensor, weight: Tensor, adapter: LowRank | None) -> Tensor:
+    """Compute x (W + B A)^T, [..., in] to [..., out], with a single rounding of the result."""
+    if adapter is None:
+        return F.linear(x, weight)
+    rows = x.reshape(-1, x.shape[-1])
+    return (rows @ adapter.a.t() @ adapter.b.t()).addmm_(rows, weight.t()).unflatten(0, x.shape[:-1])
+
+
+def add_lora(output: Tensor, x: Tensor, adapter: LowRank | None) -> Tensor:
+    """Add the adapter's part to an output that is in float32, such as an MoE router's logits."""
+    return output if adapter is None else output + x @ adapter.a.t() @ adapter.b.t()
+
+
+@contextmanager
+def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
+    """Attach an adapter. Linear modules then apply it; code that reads a parameter directly calls `adapter_of`."""
+
+    def product(input: Tensor, weight: Tensor, bias: Tensor | None, sequence_parallel: bool, **_: Any) -> Tensor:
+        if sequence_parallel:
+            input = gather_from_sequence_parallel_region(input, group=module.tp_group)
+        output = lora_linear(input, weight, adapter)
+        return output if bias is None else output.add_(bias)
+
+    with ExitStack() as stack:
+        if isinstance(module, ColumnParallelLinear | RowParallelLinear):
+            parallel_linear = module
+            stack.enter_context(
+                patched(
+                    parallel_linear,
+                    "_forward_impl",
+                    product,
+                    reason="Adds a LoRA adapter before rounding and the TP all-reduce.",
+                    params=("input", "weight"),
+                )
+            )
+        elif isinstance(module, torch.nn.Linear):
+            linear = module
+            stack.enter_context(
+                patched(
+                    linear,
+                    "forward",
+                    lambda x: product(x, linear.weight, linear.bias, False),
+                    reason="Adds a LoRA adapter before rounding.",
+                )
+            )
+        setattr(module, f"{parameter}_lora", adapter)
+        stack.callback(delattr, module, f"{parameter}_lora")
+        yield

@@ -1,0 +1,39 @@
+"""Unmerged LoRA on a GPU: under CUDA graphs, in the MoE kernel, and at bfloat16's resolution."""
+
+import pytest
+import torch
+from engine_support import generate, greedy, prompts
+from lora_support import check_expert_kernel, kept_share, load_adapter, random_adapter
+
+from megatron_rollout.types import SamplingParams
+
+
+@pytest.mark.parametrize("tokens", [7, 400])
+def test_expert_kernel_applies_adapters(tokens):
+    check_expert_kernel("cuda", torch.bfloat16, tokens, 0.02)
+
+
+@pytest.mark.parametrize("model", ["small-cpu", "latent"])
+def test_graphs_use_the_current_adapter(make_rank, model):
+    rank = make_rank(model, max_requests=8, num_cuda_graphs=2)
+
+    def distance(outputs):
+        """Compare with prompt scoring, which uses no graph and none of the generation kernels."""
+        texts = [output.prompt_ids + output.output_ids for output in outputs]
+        scored = generate(rank, texts, lambda _: SamplingParams(max_new_tokens=0, prompt_logprobs=True))
+        expected = torch.tensor([output.prompt_logprobs[-16:] for output in scored])
+        return (torch.tensor([output.logprobs for output in outputs]) - expected).abs().mean()
+
+    graphs = [rank.engine.runner.graphs]
+    for seed in range(2):
+        load_adapter(rank, random_adapter(rank, seed, std=0.04))
+        graphs.append(rank.engine.runner.graphs)
+        outputs = generate(rank, prompts(4, 1000), greedy(16))
+        assert distance(outputs) < 0.03
+        rank.do_unload_lora_adapter("adapter")
+        assert distance(outputs) > 0.15
+    assert graphs[1] and graphs[0] is not graphs[1] is graphs[2]
+    for batch in (8, 256):
+        share = kept_share(rank, 1e-5, batch, 8192 // batch)
+        print(f"{model}, batch {batch}: {share:.4f} of a young adapter is kept")
+        assert share == pytest.approx(1, abs=0.01)
