@@ -1,4 +1,4 @@
-"""The framework's own trainer reports diverged weights and non-finite gradients in its votes."""
+"""In slime's own trainer, cells detect diverged weights and non-finite gradients, and abandon a lost step early."""
 
 from types import SimpleNamespace
 
@@ -21,6 +21,21 @@ class FaultyActor(worlds.TrainActor):
         next(self.model[0].parameters()).register_hook(lambda gradient: gradient * torch.nan)
 
 
+class WaitsForTheAbort(worlds.TrainActor):
+    """In the first attempt, cell 0 records each training micro-batch and holds it until the driver aborts the step."""
+
+    def init(self, *arguments, **options):
+        def before_forward(module, inputs):
+            if torch.is_grad_enabled() and (self.cell, self._attempt) == (0, 1):
+                with open(f"{self.args.output_dir}/forward_passes", "a") as file:
+                    file.write(".")
+                self.cells._link.gone.result(60)
+
+        start = super().init(*arguments, **options)
+        self.model[0].register_forward_pre_hook(before_forward)
+        return start
+
+
 @pytest.mark.parametrize(
     ("fault", "size", "words"), [("corrupt_weights", 1, "weights"), ("corrupt_gradients", 2, "finite")]
 )
@@ -33,3 +48,14 @@ def test_only_the_faulty_cell_is_removed(dense, tmp_path, monkeypatch, capsys, f
         assert all(weight.isfinite().all() for weight in group._one("weights")[0].values())
     (death,) = [event for event in read_events(tmp_path / "events.jsonl") if event.kind == "cell_dead"]
     assert death["cell"] == 1 and words in str(death.fields)
+
+
+def test_a_cell_of_two_ranks_abandons_a_lost_step_and_redoes_it_exactly(experts, tmp_path, monkeypatch):
+    options = ("--offload-train", "--expert-model-parallel-size", "2")
+    baseline = cells.train_in_cells(experts, tmp_path / "baseline", *options, size=2, rollouts=1)
+    monkeypatch.setattr(cells, "TrainActor", WaitsForTheAbort)
+    faults = ["forward:SIGKILL:trainer:1@0"]
+    run = cells.train_in_cells(experts, tmp_path / "killed", *options, size=2, rollouts=1, faults=faults, wait=True)
+    assert (run.problems, run.counts["cell_dead"]) == ([], 1)
+    assert (tmp_path / "killed/forward_passes").read_text() == "..", "each rank ran one of its two micro-batches"
+    assert [worlds.distance(baseline.weights[0], weights) for weights in run.weights] == [0, 0]
