@@ -35,12 +35,13 @@ def start_ray(**options: Any) -> None:
 
     from megatron_rollout.device import gpu_count  # loads torch
 
-    if "address" not in options:
+    if local := "address" not in options:
+        options["address"] = "local"  # Otherwise Ray joins any cluster that is running on this machine.
         options.setdefault("num_gpus", gpu_count())
     handler = signal.getsignal(signal.SIGTERM)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            with _alone() if "address" not in options else contextlib.nullcontext():
+            with _alone() if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)  # the caller's own, which Ray has replaced
