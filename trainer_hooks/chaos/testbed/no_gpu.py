@@ -281,6 +281,9 @@ def push_weights_over_gloo(distributed_utils: Any) -> None:
     """Use gloo for weight updates, for which Miles hard-codes NCCL."""
     join = distributed_utils.init_process_group
     _stand_in(distributed_utils, "init_process_group", lambda backend=None, **options: join(backend="gloo", **options))
+    if PACKAGED:  # It compares versions as strings, so it passes torch 2.11 an argument that 2.6 renamed.
+        create = distributed_utils._new_process_group_helper
+        _stand_in(distributed_utils, "_new_process_group_helper", lambda *a, pg_options=None, **k: create(*a, **k))
 
 
 @wrapt.when_imported("sglang.srt.server_args")
