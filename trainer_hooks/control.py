@@ -1,4 +1,13 @@
-"""The control API of a live run: status, Prometheus metrics, suspending cells and fault injection."""
+"""The control API of a live run. It listens on loopback by default, and every change requires the run's token.
+
+    GET   /                     The dashboard.
+    GET   /status, /cells       The state of the run and its cells, as JSON.
+    GET   /metrics              The same state for Prometheus.
+    PATCH /cells/{side}/{cell}  {"action": "suspend" | "resume"}
+    POST  /faults               {"side", "cell", "how", "moment"}, with --enable-fault-injection.
+
+Suspending a busy cell is handled as a cell failure.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +34,24 @@ from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import SIDES
 from trainer_hooks.view import require_token, routes
 
-#: A change is a few words.
+#: Limits on the size of a request body and on the time to read it.
 _MAX_BODY = 64 * 1024
 _BODY_S = 30.0
 
 
 class ControlServer:
-    """Shows a run, and changes its cells. Its address and token go into OUTPUT_DIR/control.json, readable by the
-    run's user alone.
+    """Serve the control API, and write its URL and token to OUTPUT_DIR/control.json with mode 0600.
 
-    args: the run's options. trainers: its trainer cells by role. owner(side): whose cells they are. facts(): what the
-    status says beside trainer cells, from any thread: rollout_id, num_rollout, version, tokens_per_s, and the rollout
-    cells as "rollout". Raises OSError: the address cannot be bound.
+    Args:
+        args: The run's options.
+        faults: Receives injected faults.
+        trainers: The trainer cells by role.
+        owner: Returns the fleet for "trainer" or "rollout".
+        facts: Returns the remaining status fields: `rollout_id`, `num_rollout`, `version`, `tokens_per_s` and `rollout`
+            (the rollout cells). It must be thread-safe.
+
+    Raises:
+        OSError: The address cannot be bound.
     """
 
     def __init__(
@@ -69,7 +84,7 @@ class ControlServer:
             json.dump({"url": self.url, "token": self.token}, file)
 
     def status(self) -> dict[str, Any]:
-        """The run as it is now, from any thread."""
+        """Return the current state of the run. It is safe to call from any thread."""
         return {
             **self._facts(),
             "quorum": self._trainers["actor"].quorum,
@@ -84,7 +99,7 @@ class ControlServer:
         self._handle.stop()
         self._file.unlink(missing_ok=True)
 
-    # -- reading: endpoints that are no coroutines run in threads ----------------------------------------------------
+    # -- read-only endpoints, which Starlette runs in its thread pool --------------------------------------------------
 
     def _cells(self, request: Request) -> Response:
         status = self.status()
@@ -93,7 +108,7 @@ class ControlServer:
     def _metrics(self, request: Request) -> Response:
         return Response(prometheus(self.status()), media_type=CONTENT_TYPE_LATEST)
 
-    # -- changing ----------------------------------------------------------------------------------------------------
+    # -- mutating endpoints --------------------------------------------------------------------------------------------
 
     async def _change(self, request: Request) -> Response:
         body = await self._body(request)
@@ -115,12 +130,12 @@ class ControlServer:
         return await run_in_threadpool(self._do, str(fault), fault.side, fault.cell, lambda: self._faults.inject(fault))
 
     async def _body(self, request: Request) -> dict[str, Any]:
-        """Of a change that is allowed."""
+        """Check the token, then read the JSON body."""
         require_token(request, self.token, "a change needs this run's token: Authorization: Bearer …")
         return await read_json_object(request, _MAX_BODY, _BODY_S)
 
     def _do(self, what: str, side: str, cell: int, change: Callable[[], None]) -> Response:
-        """`change` a cell, if there is such a one."""
+        """Apply `change`. Respond with 404 for an unknown cell, and with 409 if its state does not allow the change."""
         known = {one["cell"] for one in self.status()[side]} if side in SIDES else set()
         if cell not in known:
             cells = ", ".join(map(str, sorted(known)))
@@ -138,18 +153,18 @@ async def _problem(request: Request, error: Exception) -> Response:
 
 
 def prometheus(status: Mapping[str, Any]) -> bytes:
-    """The run's status in Prometheus' text format."""
+    """Render the run's status in the Prometheus text format."""
     registry = CollectorRegistry()
 
     def gauge(name: str, text: str, *labels: str) -> Gauge:
         return Gauge(f"trainer_hooks_{name}", text, labels, registry=registry)
 
-    gauge("rollout_id", "Present rollout").set(status["rollout_id"])
+    gauge("rollout_id", "Current rollout").set(status["rollout_id"])
     gauge("version", "Weight version").set(status["version"])
-    gauge("quorum_id", "Newest quorum").set(status["quorum"]["quorum_id"])
-    gauge("quorum_cells", "Its members").set(len(status["quorum"]["members"]))
-    state = gauge("cell_state", "1 for the state it is in", "side", "cell", "state")
-    incarnation = gauge("cell_incarnation", "Of its processes", "side", "cell")
+    gauge("quorum_id", "Id of the latest quorum").set(status["quorum"]["quorum_id"])
+    gauge("quorum_cells", "Trainer cells in the latest quorum").set(len(status["quorum"]["members"]))
+    state = gauge("cell_state", "1 for the cell's current state", "side", "cell", "state")
+    incarnation = gauge("cell_incarnation", "Increases each time the cell restarts", "side", "cell")
     for side in SIDES:
         for one in status[side]:
             name = "critic" if one.get("role") == "critic" else side
@@ -159,6 +174,7 @@ def prometheus(status: Mapping[str, Any]) -> bytes:
 
 
 def shown(cell: Cell) -> dict[str, Any]:
+    """Return a cell's entry in the status response."""
     return {
         "cell": cell.index,
         "state": cell.state.value,

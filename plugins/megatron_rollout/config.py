@@ -1,7 +1,6 @@
-"""Configuration of the rollout side: frozen dataclasses, every rule checked once, at construction.
+"""Configuration of rollout cells, as frozen dataclasses that validate themselves.
 
-A wrong configuration raises one `ConfigError` that lists all violations, each with the option's name and the values
-that disagree.
+An invalid configuration raises one `ConfigError` that lists every problem.
 """
 
 from __future__ import annotations
@@ -22,19 +21,18 @@ _ENGINE_CHOICES = {
     "attention_backend": ("auto", "flash", "triton", "torch"),
     "logprobs_mode": ("processed_logprobs", "raw_logprobs"),
 }
-#: One transport, under NeMo RL's names (None: "reshard"); with "mcore" the backend has to be given as well. With `colocate`
-#: it is the copy from one layout to the other inside the shared processes.
+#: NeMo RL's names, which all select the reshard transport. "mcore" also requires `refit_backend`.
 REFIT_TRANSPORTS = (None, "reshard", "mcore", "nccl_reshard")
 REFIT_BACKENDS = ("gloo", "nccl")
-_REFUSED_REFIT_BACKENDS = {
+_UNSUPPORTED_REFIT_BACKENDS = {
     "nvshmem": "megatron-core marks its nvshmem copy service as broken",
-    "nccl_m2n": "it has no deadline; use --refit-transport nccl_reshard",
+    "nccl_m2n": "it has no deadline; use refit_transport nccl_reshard",
 }
-#: Keys that true_on_policy's attention takes at once.
+#: The key tile size of batch-invariant attention.
 INVARIANT_TILE = 64
 #: The default token budget of an engine step.
 DEFAULT_MAX_TOKENS = 8192
-EXPERTS_OVER_TP = "experts are dealt out over the tensor-parallel ranks; leave it out"
+EXPERTS_OVER_TP = "experts are sharded across the tensor-parallel ranks; leave it out"
 
 
 class ConfigError(ValueError):
@@ -46,7 +44,7 @@ class ConfigError(ValueError):
 
 
 def raise_if(problems: Iterable[str]) -> None:
-    """One ConfigError with all `problems`, if there are any."""
+    """Raise a ConfigError with all `problems`, if there are any."""
     if found := list(problems):
         raise ConfigError(found)
 
@@ -58,7 +56,7 @@ def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]
 
 
 def _count(name: str, value: object) -> Iterator[str]:
-    """A whole number >= 1 (bool is none), or None: not given."""
+    """Yield a problem unless `value` is None or an integer >= 1. Booleans are rejected."""
     if value is not None and (type(value) is not int or value < 1):
         yield f"{name} must be an integer >= 1, got {value!r}"
 
@@ -83,13 +81,13 @@ class LayoutConfig:
 
     @property
     def span(self) -> int:
-        """GPUs that talk inside every layer and must share an NVLink domain: TP·CP."""
+        """The number of GPUs that communicate in every layer and must share an NVLink domain: TP x CP."""
         return self.tensor_model_parallel_size * self.context_parallel_size
 
     def shares_model_with(self, training: LayoutConfig) -> bool:
-        """Whether a model that trains in the layout `training` can generate in this one, without a copy of its own.
+        """Return whether this rollout layout can use the tensors of a model that trains in the layout `training`.
 
-        Training with context parallelism cannot, as generation has none. Sequence parallelism changes no weight.
+        TP and PP must match, and CP must be 1. Sequence parallelism does not affect the weights.
         """
         return replace(training, sequence_parallel=self.sequence_parallel) == self and self.context_parallel_size == 1
 
@@ -180,9 +178,9 @@ class EngineConfig:
 
     @classmethod
     def for_device(cls, kind: str, **overrides: Any) -> EngineConfig:
-        """Defaults for "cuda" or "cpu", with those of `overrides` on top that are not None.
+        """Return the defaults for "cuda" or "cpu", updated with the `overrides` that are not None.
 
-        On the CPU: float32, small blocks and a KV cache that a laptop holds.
+        The CPU defaults are float32 and a small KV cache.
         """
         raise_if(one_of("device", kind, ("cuda", "cpu")))
         cpu: dict[str, Any] = dict(
@@ -198,10 +196,15 @@ class EngineConfig:
 
 @dataclass(frozen=True)
 class Timeouts:
-    """Deadlines in seconds, each the longest that one call may take before it is an error.
+    """Timeouts in seconds.
 
-    start_s: actors, models and CUDA graphs. generate_s: one `generate`. lifecycle_s: one call of sleep, suspend, pause
-    or resume. refit_s: one sync of a pair. reserve_s: placement groups and HTTP addresses. shutdown_s: the end.
+    Attributes:
+        start_s: Starting actors, building models and capturing CUDA graphs.
+        generate_s: One `generate` call.
+        lifecycle_s: One call to sleep, suspend, pause or resume.
+        refit_s: One refit.
+        reserve_s: Reserving placement groups or HTTP addresses.
+        shutdown_s: Waiting for killed processes to exit.
     """
 
     start_s: float = 600.0
@@ -217,17 +220,24 @@ class Timeouts:
 
 @dataclass(frozen=True)
 class RolloutConfig:
-    """The rollout side of a run.
+    """The configuration of all rollout cells.
 
-    layout, engine: of every rollout cell. train_layout: of the trainer cells; needed with `colocate`.
-    rollout_num_gpus: GPUs of all rollout cells; num_rollout_cells: how many cells (the way to say it without GPUs).
-        One is enough, both must agree, neither means one cell.
-    colocate: the trainer's processes and GPUs also generate.
-    expose_http: every leader serves HTTP on `host`; wider than loopback needs `token`.
-    refit_transport, refit_backend: of a trainer that drives refits itself (`nemo_rl`), see REFIT_TRANSPORTS; "nccl" or
-        "gloo" (default: NCCL between GPUs, gloo without).
-    max_failed_fraction: share of a batch that may fail before the call fails. skip_weight_load: no weights from the
-        checkpoint; engine, CUDA graphs and HTTP appear with the first refit.
+    Attributes:
+        layout: The parallel layout of each cell.
+        engine: The engine settings of each cell.
+        train_layout: The layout of the trainer cells. Required with `colocate`.
+        rollout_num_gpus: Total GPUs of all cells.
+        num_rollout_cells: Number of cells, as an alternative to `rollout_num_gpus`. The default is one.
+        colocate: Generate in the trainer's processes.
+        expose_http: Serve HTTP from each cell's leader.
+        host: The address that those servers listen on.
+        token: Their bearer token. Required unless `host` is loopback.
+        refit_transport: One of `REFIT_TRANSPORTS`, for trainers that use the NeMo RL interface.
+        refit_backend: "nccl" or "gloo". The default is NCCL on GPUs.
+        max_failed_fraction: The fraction of a batch that may fail before the call raises.
+        skip_weight_load: Start engines and servers at the first refit instead of loading the checkpoint.
+        trust_remote_code: Allow custom tokenizer code from the checkpoint.
+        timeouts: The limits on all waits.
     """
 
     layout: LayoutConfig = field(default_factory=LayoutConfig)
@@ -249,7 +259,7 @@ class RolloutConfig:
     def __post_init__(self) -> None:
         raise_if([*self._cell_problems(), *self._refit_problems(), *self._service_problems()])
 
-    # -- what follows from the options ------------------------------------------------------------------------
+    # -- derived values ------------------------------------------------------------------------------------------------
 
     @property
     def ranks_per_cell(self) -> int:
@@ -269,7 +279,7 @@ class RolloutConfig:
     # -- rules ------------------------------------------------------------------------------------------------
 
     def _cell_problems(self) -> Iterator[str]:
-        """Why a rollout cell cannot have its layout, and what disagrees on the number of cells."""
+        """Yield the problems with the layout and the number of cells."""
         layout, gpus, cells, ranks = self.layout, self.rollout_num_gpus, self.num_rollout_cells, self.ranks_per_cell
         tp, pp = layout.tensor_model_parallel_size, layout.pipeline_model_parallel_size
         if (cp := layout.context_parallel_size) != 1:
@@ -285,18 +295,18 @@ class RolloutConfig:
 
     def _refit_problems(self) -> Iterator[str]:
         transport, backend = self.refit_transport, self.refit_backend
-        yield from one_of("--refit-transport", transport, REFIT_TRANSPORTS)
+        yield from one_of("refit_transport", transport, REFIT_TRANSPORTS)
         if backend is None:
             if transport == "mcore":
-                yield f"--refit-transport mcore needs --refit-backend (one of {list(REFIT_BACKENDS)}), got None"
+                yield f"refit_transport mcore needs refit_backend (one of {list(REFIT_BACKENDS)}), got None"
         elif transport not in ("reshard", "mcore"):
-            yield f"--refit-backend {backend} is only for --refit-transport reshard or mcore, which is {transport!r}"
-        elif backend in _REFUSED_REFIT_BACKENDS:
-            yield f"--refit-backend {backend} is refused: {_REFUSED_REFIT_BACKENDS[backend]}"
+            yield f"refit_backend {backend} is only for refit_transport reshard or mcore, which is {transport!r}"
+        elif backend in _UNSUPPORTED_REFIT_BACKENDS:
+            yield f"refit_backend {backend} is unsupported: {_UNSUPPORTED_REFIT_BACKENDS[backend]}"
         else:
-            yield from one_of("--refit-backend", backend, REFIT_BACKENDS)
+            yield from one_of("refit_backend", backend, REFIT_BACKENDS)
         if self.colocate and transport == "nccl_reshard":
-            yield "--refit-transport nccl_reshard is for separate processes; with --colocate they are the same"
+            yield "refit_transport nccl_reshard is for separate processes; with --colocate they are the same"
 
     def _service_problems(self) -> Iterator[str]:
         if self.colocate and self.train_layout is None:
@@ -310,7 +320,7 @@ class RolloutConfig:
 
 
 def rollout_spec(config: RolloutConfig, hf_checkpoint: str) -> RolloutSpec:
-    """What every rank of the rollout cells is built from."""
+    """Return the specification from which each rollout rank is built."""
     second_model = config.colocate and config.dedicated_model
     return RolloutSpec(
         hf_checkpoint=hf_checkpoint,

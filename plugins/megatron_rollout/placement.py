@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout.patches import patched
+
 logger = logging.getLogger(__name__)
 
 #: Ray gives its own node 30 s to come up, which a busy machine may miss.
@@ -60,12 +62,8 @@ def _alone() -> Iterator[None]:
     listen on every interface, and run what anybody sends it."""
     from ray._private import ray_constants
 
-    before = ray_constants.ENABLE_RAY_CLUSTER
-    ray_constants.ENABLE_RAY_CLUSTER = False
-    try:
+    with patched(ray_constants, "ENABLE_RAY_CLUSTER", False, reason="Make a local Ray node listen on loopback only."):
         yield
-    finally:
-        ray_constants.ENABLE_RAY_CLUSTER = before
 
 
 def _kill_ray_children() -> None:

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.cache_size import kv_bytes_per_token
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.weights import hf_shapes
 from megatron_rollout.serve.args import layout
@@ -49,12 +50,13 @@ def estimate_memory(args):
     stages = getattr(args, "sglang_pp_size", None) or 1
     tp, pp = layout(model, max(1, gpus // stages), stages)
     layers = max(model.stages(pp), key=len)
-    attention_layers = set(layers) - (model.delta.layers if model.delta else set())
     return Memory(
         gpus=gpus,
         weights=2 * sum(map(math.prod, hf_shapes(model).values())) * len(layers) / model.num_layers / tp,
-        kv_per_token=2 * 2 * len(attention_layers) * max(1, model.num_kv_heads // tp) * model.head_dim,
-        kv_share=0.5 if model.delta else 1.0,  # Gated DeltaNet states take up to half of the cache.
+        kv_per_token=kv_bytes_per_token(model, tp=tp, pp=pp),
+        kv_share=0.5
+        if model.delta
+        else 1.0,  # Gated DeltaNet states and their snapshots take up to about half of the cache.
         fraction=getattr(args, "sglang_mem_fraction_static", None),
         response_length=args.rollout_max_response_len or 1,
     )
@@ -81,8 +83,8 @@ Memory is calculated, not measured. A server fits if the script's `--sglang-mem-
 KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
 batch size. Activations, the trainer's memory and per-group settings in `--sglang-config` are not included.
 
-Quantized checkpoints run in bfloat16 and MLA caches every head, so [those models](models.md) need more memory than in
-SGLang. If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
+[Quantized checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
+If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
 """
     header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]

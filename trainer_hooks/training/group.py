@@ -1,4 +1,4 @@
-"""The built-in trainer's cells of one role: what each rank is built from, and what the loop asks of them."""
+"""The driver's handle to the built-in trainer's actor or critic cells, and their configuration."""
 
 from __future__ import annotations
 
@@ -18,10 +18,7 @@ from trainer_hooks.training.losses import PolicyLossConfig
 
 @dataclass(frozen=True)
 class OptimizerSpec:
-    """Adam as megatron-core's optimizer runs it; names are the trainers' options.
-
-    lr_decay_steps and lr_warmup_steps count optimizer steps. clip_grad 0 is off.
-    """
+    """Adam and learning rate settings. Steps are optimizer steps, and `clip_grad` 0 disables clipping."""
 
     lr: float = 1e-6
     min_lr: float = 0.0
@@ -38,15 +35,14 @@ class OptimizerSpec:
 
 @dataclass(frozen=True)
 class TrainSpec:
-    """hf_checkpoint: weights to begin from.
+    """The configuration of a trainer rank. Fields not listed here mirror the command-line options.
 
-    with_reference: keep a frozen copy of the initial policy for KL. temperature: of the rollout; logprobs are of
-    logits / temperature.
-    micro_batch_size, use_dynamic_batch_size, max_tokens_per_gpu, value_clip: as the trainers' options of these names.
-    qkv_format: "thd" packs the sequences of a micro-batch, "bshd" pads them to the longest.
-    make_sequence_length_divisible_by: pad each sequence to a multiple of it (default: the least that the layout takes).
-    true_on_policy: logprobs with the bits of the rollout's (`make_invariant`). check_weights: votes hold a sketch of the
-    gradient.
+    Attributes:
+        hf_checkpoint: The initial weights.
+        with_reference: Keep a frozen copy of the initial policy for the KL term.
+        temperature: The rollout's sampling temperature, which also scales the training logits.
+        true_on_policy: Use batch-invariant kernels, so that logprobs are bitwise equal to the rollout's.
+        check_weights: Include a sketch of the gradient in each vote.
     """
 
     hf_checkpoint: str
@@ -73,10 +69,14 @@ class TrainSpec:
 
 
 class ModelGroup(TrainGroup):
-    """Cells of `TrainerWorker`s that train the model of `spec`.
+    """The `TrainerWorker` cells that train one model.
 
-    make_actors(cell): new actors of the cell. args: the trainer's options, for the split. colocated: what every cell
-    generates with, in the same processes. cells: more of `TrainGroup`'s.
+    Args:
+        spec: The configuration of every rank.
+        make_actors: Creates the actors for a cell index.
+        args: The trainer's options, which control how batches are split.
+        colocated: If set, each cell also generates in the same processes.
+        **cells: Further arguments of `TrainGroup`.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class ModelGroup(TrainGroup):
         self._colocated = colocated
 
         def split(data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
-            """Without what belongs to the batch as a whole: it would grow with every cell, and no rank reads it."""
+            """Split a batch. Batch-wide columns are dropped, because they grow with the run and no rank reads them."""
             shares = []
             for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights):
                 own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
@@ -110,20 +110,20 @@ class ModelGroup(TrainGroup):
     # -- a rollout ------------------------------------------------------------------------------------------------
 
     def train_step(self, step: Step, data: Mapping[str, Any], *, objective: str = "policy") -> dict[str, Any]:
-        """One optimizer step on `data` by whoever is alive; returns its metrics. Raises StepFailed, NoLiveCells."""
+        """Take one optimizer step on the live cells and return its metrics, or raise StepFailed or NoLiveCells."""
         answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
         return dict(answers[min(answers)][0])
 
     def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
-        """Logprobs [R] of each sample's response, in the order of `data`."""
+        """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""
         return self._per_sample(data, lambda actor, shard: actor.logprobs.remote(shard, reference))
 
     def values(self, data: Mapping[str, Any]) -> list[Any]:
-        """A critic's values [R] of each sample's response, in the order of `data`."""
+        """Return the critic's values, [R] per sample, in the order of `data`."""
         return self._per_sample(data, lambda actor, shard: actor.values.remote(shard))
 
     def _per_sample(self, data: Mapping[str, Any], call: Callable[[Any, Any], Any]) -> list[Any]:
-        """What the cells make of each sample; split and done again if a cell dies."""
+        """Run `call` on each cell's shard and reassemble the rows. If a cell dies, the batch is split again."""
         rows: dict[int, Any] = {}
         for share, answers in self.on_shares(data, call):
             rows.update(zip(share.data["partition"], answers[0], strict=True))
@@ -132,37 +132,39 @@ class ModelGroup(TrainGroup):
     # -- weights --------------------------------------------------------------------------------------------------
 
     def use_optimizer(self, spec: OptimizerSpec) -> None:
-        """Let every live cell begin with a fresh optimizer and schedule."""
+        """Reset the optimizer and learning rate schedule of every live cell."""
         self.on_all(lambda a: a.use_optimizer.remote(spec), self.timeouts.progress_s)
 
     def load_hf(self, directory: str) -> None:
-        """Let every live cell take its weights from a Hugging Face checkpoint, with a fresh optimizer."""
+        """Load a Hugging Face checkpoint into every live cell, and reset the optimizer."""
         self.on_all(lambda a: a.load_hf.remote(directory), self.timeouts.checkpoint_s)
 
     def save_hf(self, directory: str) -> None:
         self.on_one(lambda a: a.save_hf.remote(directory), self.timeouts.checkpoint_s)
 
     def weight_checksums(self) -> dict[int, str]:
-        """Checksum over the whole model, of every live cell."""
+        """Return a checksum of the whole model for each live cell."""
         found = self.on_all(lambda a: a.checksum.remote(), self.timeouts.checkpoint_s)
         return {cell: ranks[0] for cell, ranks in found.items()}
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
 
     def begin_save(self, directory: str) -> Callable[[], dict[str, str]]:
-        """Let one live cell copy its state now and write it into `directory`, one file a rank, while it goes on.
+        """Snapshot one live cell, and write one file per rank to `directory` in the background.
 
-        Returns what waits for the files and gives their digests. It raises TimeoutError, or what a rank raised or died of.
+        Returns:
+            A function that waits for the files and returns their digests, or raises the error of a failed write.
         """
         cell, _ = self.on_one(lambda a: a.take_snapshot.remote(), self.timeouts.checkpoint_s)
         written = [a.write_snapshot.remote(directory) for a in cell.actors]
         return lambda: dict(get(written, self.timeouts.checkpoint_s))
 
     def restart_from(self, directory: str, digests: Mapping[str, str]) -> None:
-        """The run goes back to the files of `begin_save`: live cells load them; where there is none, wait for
-        replacements.
+        """Roll all cells back to a checkpoint from `begin_save`. If no cell is alive, wait for replacements.
 
-        Raises NoLiveCells: no cell comes back. CheckpointDamaged: nobody holds the run's state yet; take another one.
+        Raises:
+            NoLiveCells: No cell came back.
+            CheckpointDamaged: The files do not match `digests`. The caller can try an older checkpoint.
         """
         self.on_all(lambda a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s)
         while not self.live:

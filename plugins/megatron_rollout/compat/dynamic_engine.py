@@ -8,6 +8,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import copy
+import functools
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -39,10 +40,11 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.engine.memory import StaticMemory
 from megatron_rollout.engine.sampling import RequestSampler
 from megatron_rollout.model.architecture import Architecture, Delta
+from megatron_rollout.patches import patch
 
 
 def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollection | None) -> InferenceConfig:
-    """megatron-core's options for an `EngineConfig`. graphs: whether CUDA graphs are captured."""
+    """Translate an `EngineConfig` to megatron-core's options. `graphs` enables CUDA graphs."""
     asynchronous = on_gpu() and not config.return_routed_experts
     return InferenceConfig(
         # one more than asked for: a prompt as long as the context still gets its one token
@@ -66,16 +68,16 @@ def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollectio
 class Context(DynamicInferenceContext):
     """Batches, block tables and the KV cache of one engine."""
 
-    rotary_table: Any = None  # triton_attention.RotaryTable where `fuse_rotary` was called
+    rotary_table: Any = None  # A `RotaryTable`, set by `fuse_rotary`.
     _key_unrotated = False
 
     def __init__(
         self, architecture: Architecture, model_config: TransformerConfig, inference_config: InferenceConfig
     ) -> None:
         self.num_layers = architecture.num_layers  # of all pipeline stages
-        self.released: dict[int, np.ndarray | None] = {}  # {request that has given up its blocks: as `_noted`}
+        self.released: dict[int, np.ndarray | None] = {}  # The recorded routing of requests that released their blocks.
         if (experts := architecture.experts) is not None:
-            # the model's own config does not say so: its training would look for megatron-core's layers
+            # The model's own config omits these fields, because training would then expect megatron-core's MoE layers.
             model_config = copy.copy(model_config)
             model_config.num_moe_experts, model_config.moe_router_topk = experts.count, experts.chosen
             model_config.inference_grouped_gemm_backend = None  # no buffers for kernels of those layers
@@ -89,7 +91,7 @@ class Context(DynamicInferenceContext):
 
     is_tensor_state_allocated: bool
     memory_buffer: torch.Tensor
-    _static: Any = None  # StaticMemory behind the KV cache, where a suspend gives it back
+    _static: Any = None  # The `StaticMemory` behind the KV cache, if a suspend releases it.
     _backup: tuple[torch.Tensor, torch.Tensor] | None = None  # (blocks in use, their contents on the host)
 
     def _allocate_memory_buffer(self) -> None:
@@ -111,7 +113,7 @@ class Context(DynamicInferenceContext):
         self.static_kv_memory_pointers = True  # graphs stay valid over a suspend
 
     def deallocate_inference_state_buffers(self) -> None:
-        """Give the KV cache's memory back as the KV mode says."""
+        """Release the KV cache according to the KV mode."""
         if self._static is None:
             return super().deallocate_inference_state_buffers()
         if not self.is_tensor_state_allocated:
@@ -122,7 +124,7 @@ class Context(DynamicInferenceContext):
         self._static.release()
 
     def reinitialize_inference_state_buffers(self) -> None:
-        """Take the KV cache's memory again, with its contents if the KV mode keeps them."""
+        """Reallocate the KV cache, and restore its contents if they were offloaded."""
         if self._static is None:
             return super().reinitialize_inference_state_buffers()
         if self.is_tensor_state_allocated:
@@ -140,7 +142,7 @@ class Context(DynamicInferenceContext):
 
     @contextlib.contextmanager
     def pointers_stay(self) -> Iterator[None]:
-        """megatron-core deletes CUDA graphs at a suspend, and captures them anew, unless the cache never moves."""
+        """Mark the cache addresses as static, so that megatron-core keeps its CUDA graphs across a suspend."""
         static, self.static_kv_memory_pointers = self.static_kv_memory_pointers, True
         try:
             yield
@@ -148,7 +150,7 @@ class Context(DynamicInferenceContext):
             self.static_kv_memory_pointers = static
 
     def forget_prefixes(self) -> None:
-        """Blocks that running requests use stay theirs."""
+        """Clear the prefix cache. Running requests keep their blocks."""
         allocator = self.kv_block_allocator
         cached = allocator.block_hashes != -1
         unused = (cached & (allocator.block_ref_counts == 0)).nonzero(as_tuple=True)[0]
@@ -159,7 +161,7 @@ class Context(DynamicInferenceContext):
         allocator.kv_hash_to_block_id.clear()
 
     def _copy_used_blocks(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Layer by layer, so that the copy needs no device memory worth naming."""
+        """Copy the used blocks to the CPU, one layer at a time to limit temporary GPU memory."""
         allocator = self.kv_block_allocator
         in_use = torch.ones(allocator.pool_size, dtype=torch.bool)
         in_use[allocator.block_bag[: allocator.pool_avail].long()] = False
@@ -177,12 +179,11 @@ class Context(DynamicInferenceContext):
     # -- experts ------------------------------------------------------------------------------------------------
 
     def release_memory_blocks_from_request_indexes(self, request_indexes: torch.Tensor) -> None:
-        """As megatron-core's, which gives the blocks of requests that finish or are evicted to others at once, and forgets
-        the experts that are noted with them."""
+        """Save the recorded routing before megatron-core frees the blocks that store it."""
         if self.moe_enable_routing_replay:
             lengths = self.request_kv_length_offsets + self.request_query_lengths
             self.released |= {
-                int(self.request_ids[row]): self._noted(row, int(lengths[row])) for row in request_indexes
+                int(self.request_ids[row]): self._recorded_routing(row, int(lengths[row])) for row in request_indexes
             }
         super().release_memory_blocks_from_request_indexes(request_indexes)
 
@@ -190,22 +191,23 @@ class Context(DynamicInferenceContext):
         self.released.pop(req.request_id, None)
         super().add_request(req, *args, **kwargs)
 
-    def _noted(self, row: Any, tokens: int) -> np.ndarray | None:
-        """[tokens, sparse layers of this rank, k]; None if there are no such layers."""
-        blocks = self.request_to_kv_block_ids[row, : -(-tokens // self.block_size_tokens)]  # a further one has no notes
+    def _recorded_routing(self, row: Any, tokens: int) -> np.ndarray | None:
+        """Return the recorded routing as [tokens, this rank's MoE layers, top_k], or None without MoE layers."""
+        # Later blocks have no routing yet.
+        blocks = self.request_to_kv_block_ids[row, : -(-tokens // self.block_size_tokens)]
         return self.kv_block_allocator.reconstruct_routing_from_blocks(blocks.tolist(), tokens)
 
     def routed_experts(self, request_id: int, tokens: int, *, cached: bool) -> bytes:
         """See `GenerationOutput`. Collective over the pipeline stages, each of which knows its layers."""
-        noted = self.released.pop(request_id, None)
+        recorded = self.released.pop(request_id, None)
         if cached:
             [row] = (self.request_ids[: self.total_request_count] == request_id).nonzero()[:, 0]
-            noted = self._noted(row, tokens)
+            recorded = self._recorded_routing(row, tokens)
         chosen = self.moe_routing_metadata.moe_router_topk
         whole = torch.zeros(tokens, self.num_layers, chosen, dtype=torch.int32, device=device())
-        if noted is not None:
+        if recorded is not None:
             layers = [router.layer_number - 1 for router in RouterReplay.global_router_replay_instances]
-            whole[:, layers] = torch.from_numpy(noted).to(whole)
+            whole[:, layers] = torch.from_numpy(recorded).to(whole)
         if self.pipeline_parallel_group is not None:
             dist.all_reduce(whole, group=self.pipeline_parallel_group)
         return whole.cpu().numpy().tobytes()
@@ -261,7 +263,7 @@ class Context(DynamicInferenceContext):
         sampling: Any = None,
         row_to_request: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """(logprobs of `new_tokens`, distribution); the latter is only made where alternatives are asked for."""
+        """Return the logprobs of `new_tokens` and, if top logprobs are requested, the full distribution."""
         n = self.total_request_count - self.paused_request_count
         if not only_last_token_logits or row_to_request is not None or not isinstance(sampling, RequestSampler):
             return super().calculate_log_probs_tensors(
@@ -273,15 +275,14 @@ class Context(DynamicInferenceContext):
 
 
 def _delta_states(delta: Delta, config: TransformerConfig, engine: InferenceConfig) -> MambaInferenceStateConfig:
-    """What a request has in each gated delta layer of this rank. Raises ValueError if that leaves too little for keys and
-    values."""
+    """Describe the per-request Gated DeltaNet states. Raise ValueError if they need over half of the cache."""
     rank = 0 if engine.pg_collection is None else engine.pg_collection.pp.rank()
     first, tp = get_transformer_layer_offset(config, pp_rank=rank), config.tensor_model_parallel_size
     layers = range(first, first + get_num_layers_to_build(config, pp_rank=rank))
     needed = (engine.max_requests or 1) * delta.state_gb(layers, tp)
     if needed > engine.buffer_size_gb / 2:
         raise ValueError(
-            f"max_requests {engine.max_requests} needs {needed:.1f} GB for the states of gated delta layers, more than half "
+            f"max_requests {engine.max_requests} needs {needed:.1f} GB for Gated DeltaNet states, more than half "
             f"of buffer_size_gb {engine.buffer_size_gb:g}"
         )
     return MambaInferenceStateConfig(
@@ -294,7 +295,7 @@ def _delta_states(delta: Delta, config: TransformerConfig, engine: InferenceConf
 
 
 class Detokenizer:
-    """Stands for the tokenizer: text is the front end's business. An alternative has its id for a key."""
+    """A stub tokenizer that keys top logprobs by token id. The HTTP layer does the real detokenization."""
 
     eod = -1
 
@@ -303,7 +304,7 @@ class Detokenizer:
 
 
 class Controller(TextGenerationController):
-    """Samples and schedules."""
+    """megatron-core's controller, with a fast path for one logprob per request."""
 
     @staticmethod
     def _materialize_async_sched_log_probs(
@@ -322,15 +323,14 @@ class BatchEngine(DynamicInferenceEngine):
 
     def __init__(self, controller: TextGenerationController, context: Any) -> None:
         super().__init__(controller, context)
-        #: {request id: the step at which it would end if it need not wait}; of ended ones until their id is used again
+        #: The step at which each request would finish if it did not have to wait.
         self._due: dict[int, int] = {}
 
     def _add_request(self, request: Any, *args: Any, **kwargs: Any) -> Any:
-        """As megatron-core's, but the queue is in the order in which requests are due: a short one does not wait for all
-        long ones that came before it, and nobody is passed for ever."""
+        """Queue requests by their due step, so that short ones pass long ones without starving them."""
         future = super()._add_request(request, *args, **kwargs)
         waiting, request_id = self.waiting_request_ids, request.request_id
-        if not waiting or waiting[-1] != request_id:  # refused
+        if not waiting or waiting[-1] != request_id:  # The request was rejected.
             return future
         self._due[request_id] = self.context.step_count + request.sampling_params.num_tokens_to_generate
         waiting.pop()
@@ -350,8 +350,7 @@ class BatchEngine(DynamicInferenceEngine):
         top_n_logprobs: Any = None,
         **rest: Any,
     ) -> tuple[list[int], list[Any]]:
-        """As megatron-core's: hand the step's tokens to their requests; returns the ids still active and the records of
-        those that finished."""
+        """Append the step's tokens to their requests, and return the active ids and the finished records."""
         evicts = evict_request_ids is not None and evict_request_ids.numel() > 0
         chunked = consumed_chunked_prefill_request_id != -1
         if evicts or chunked or accepted_tokens is not None or top_n_logprobs or not log_probs:
@@ -389,7 +388,7 @@ class BatchEngine(DynamicInferenceEngine):
 
     @staticmethod
     def _complete_request(request_entry: Any) -> Any:
-        """Hands out the record itself: `Engine` reads records of running and of finished requests alike."""
+        """Return the record unmerged, so that running and finished requests can be read alike."""
         request_entry.future.set_result(request_entry.record)
         return request_entry.record
 
@@ -423,15 +422,11 @@ def enable_cuda_graphs(model: torch.nn.Module, groups: ProcessGroupCollection) -
         decoder.cudagraph_manager = _Graphs(config, need_backward=False, pg_collection=groups)
 
 
+@functools.cache
 def _accept_derived_contexts() -> None:
-    """megatron-core takes arguments of exactly its context's class; ours is derived from it."""
-    check = cuda_graphs._check_supported_type
-    if getattr(check, "accepts_derived", False):
-        return
-
     def check_or_derived(meta: Any) -> None:
         if not issubclass(meta.type, DynamicInferenceContext):
             check(meta)
 
-    check_or_derived.accepts_derived = True  # type: ignore[attr-defined]
-    cuda_graphs._check_supported_type = check_or_derived
+    reason = "Let CUDA graphs accept a subclass of the inference context."
+    check = patch(cuda_graphs, "_check_supported_type", check_or_derived, reason=reason, params=("meta",))

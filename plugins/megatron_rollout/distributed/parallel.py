@@ -14,6 +14,7 @@ import torch.distributed as dist
 from megatron_rollout.device import collective_backend, on_gpu
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.distributed.ports import bind_socket
+from megatron_rollout.patches import patch
 from megatron_rollout.patches.gloo import gloo_listens_on
 from megatron_rollout.types import OtherRankFailed
 
@@ -93,7 +94,9 @@ def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeo
     )
     # If generation allocated this buffer in inference mode, training could not write to it.
     buffer: Any = parallel_state.get_global_memory_buffer()
-    buffer.get_tensor = functools.partial(buffer.get_tensor, mem_alloc_context=lambda: torch.inference_mode(False))
+    get_tensor = functools.partial(buffer.get_tensor, mem_alloc_context=lambda: torch.inference_mode(False))
+    reason = "Allocate megatron-core's global buffer outside inference mode, so that training can write to it."
+    patch(buffer, "get_tensor", get_tensor, reason=reason, params=("mem_alloc_context",))
     torch.manual_seed(seed)
     model_parallel_cuda_manual_seed(seed, use_cudagraphable_rng=on_gpu())
 

@@ -1,4 +1,4 @@
-"""Memory that is given back while it is not needed, and taken again: of a KV cache, and of a model's weights."""
+"""Releasable GPU memory for the KV cache and the weights, so that a colocated trainer can use it in between."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from megatron_rollout.device import device, on_gpu, release_cached_memory
 
 
 def _checked(result: tuple[Any, ...]) -> Any:
-    """Value of a CUDA driver call, which gives (status, value...)."""
+    """Unpack the (status, value) result of a CUDA driver call, and raise on an error."""
     from cuda.bindings import driver
 
     status, *values = result
@@ -24,9 +24,9 @@ def _checked(result: tuple[Any, ...]) -> Any:
 
 
 class StaticMemory:
-    """`size` bytes at one address of `device` (CUDA), with memory behind it until `release`.
+    """`size` bytes of GPU memory whose virtual address survives `release` and `restore`, so CUDA graphs stay valid.
 
-    Raises torch.OutOfMemoryError where there is not enough.
+    Allocation raises torch.OutOfMemoryError if the GPU is full.
     """
 
     def __init__(self, size: int, device: torch.device) -> None:
@@ -36,7 +36,7 @@ class StaticMemory:
         self._handle: Any = None
         self._address = 0
         self.device = device
-        torch.zeros(1, device=device)  # the context of the device, before the driver is asked
+        torch.zeros(1, device=device)  # Create the CUDA context before calling the driver.
         where = driver.CUmemLocation()
         where.type = driver.CUmemLocationType.CU_MEM_LOCATION_TYPE_DEVICE
         where.id = device.index or 0
@@ -57,12 +57,12 @@ class StaticMemory:
         return {"shape": (self.size,), "typestr": "|u1", "data": (self._address, False), "version": 3}
 
     def tensor(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-        """A tensor over the first bytes; it keeps this object alive and must not be used while released."""
+        """Return a view of the first bytes. It keeps this object alive, and must not be used while released."""
         count = math.prod(shape) * dtype.itemsize
         return torch.as_tensor(self, device=self.device)[:count].view(dtype).view(shape)
 
     def release(self) -> None:
-        """Give the memory back to the device. Waits for the work that may use it. Idempotent."""
+        """Wait for pending GPU work, then free the physical memory. The call is idempotent."""
         if self._handle is None:
             return
         torch.cuda.synchronize(self.device)
@@ -71,7 +71,7 @@ class StaticMemory:
         self._handle = None
 
     def restore(self) -> None:
-        """Put memory behind the address again; what it holds is undefined. Idempotent."""
+        """Map new, uninitialized physical memory at the address. The call is idempotent."""
         if self._handle is not None:
             return
         handle = _checked(self._driver.cuMemCreate(self.size, self._properties, 0))
@@ -93,15 +93,15 @@ class StaticMemory:
 
 
 _ALIGNMENT = 256  # bytes; what CUDA's allocator guarantees too
-_PIECE = 1 << 28  # bytes on the host; torch rounds pinned memory up to a power of two
+_PIECE = 1 << 28  # Bytes per CPU buffer. torch rounds pinned allocations up to a power of two.
 
 
 class WeightMemory:
-    """Of the parameters of `model`. It can be given back; they are on the host then, and nothing may read them until it is
-    taken again. Whatever views it stays valid: parameters, flat buffers of an optimizer.
+    """Offload a model's weights to CPU memory and back. Views of them stay valid, but are unreadable while offloaded.
 
-    captured: CUDA graphs are captured with the weights, which move to memory that keeps its address: construct this before
-    the engine.
+    Args:
+        model: The model whose parameters are managed.
+        captured: Move the weights to `StaticMemory` for CUDA graphs. Do this before building the engine.
     """
 
     def __init__(self, model: torch.nn.Module, *, captured: bool = False) -> None:
@@ -115,7 +115,7 @@ class WeightMemory:
         return not self._host
 
     def release(self) -> int:
-        """Returns the bytes that are free on the device now. Idempotent."""
+        """Offload the weights unless they already are, and return their size in bytes."""
         if self.resident:
             for storage in self._storages:
                 self._host.append([_on_host(piece) for piece in _pieces(storage)])
@@ -127,7 +127,7 @@ class WeightMemory:
         return sum(len(piece) for host in self._host for piece in host)
 
     def restore(self) -> None:
-        """Idempotent."""
+        """Copy offloaded weights back to the device. The call is idempotent."""
         if self._static is not None:
             self._static.restore()
         for storage, host in zip(self._storages, self._host, strict=False):

@@ -1,35 +1,41 @@
-"""The two flash-attn calls that megatron-core's dynamic engine makes, on whatever this machine has.
+"""Paged attention in plain torch, and backend selection for megatron-core's own dynamic engine.
 
-flash-attn 4 / 3 / 2 where installed (megatron-core finds them itself), else our Triton kernel on CUDA, else plain
-torch. `install` puts the functions where megatron-core looks for them.
-
-Both calls read a paged KV cache `[blocks, block_size, kv_heads, head_dim]` through a block table and are causal with
-the last query aligned to the last key.
+`varlen` and `kvcache` follow flash-attn's interface. Both read a KV cache [blocks, block_size, kv_heads, head_dim]
+through a block table, and are causal with the last query aligned to the last key. Our `Engine` does not call `install`.
 """
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
 from megatron_rollout.model.layers.attention import varlen_attention
+from megatron_rollout.patches import patched
 
 
 def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invariant: bool = False) -> str:
-    """Choose the paged attention of this process. Returns the backend's name: flash, triton or torch.
+    """Select the paged attention that megatron-core's dynamic engine uses in this process.
 
-    backend: auto | flash | triton | torch. auto takes the first that works here for tensors of `dtype` (flash-attn has no
-    float32); with flash-attn 4, decoding then goes through our own kernel (returned as "flash+decode"). invariant: Triton's
-    that gives a token the same bits in every batch. Raises ValueError where the chosen one cannot work here.
+    Args:
+        backend: "flash", "triton", "torch", or "auto" for the first of these that works.
+        dtype: The activation dtype. flash-attn does not support float32.
+        invariant: Use the batch-invariant Triton kernels.
+
+    Returns:
+        The selected backend, or "flash+decode" for FlashAttention 4 with our decode kernel.
+
+    Raises:
+        ValueError: The backend is not available.
     """
     import megatron.core.transformer.attention as attention
 
     from megatron_rollout.device import on_gpu, runs_triton
 
     module: Any = attention
-    _restore(module)
+    _installed.close()
     flash_works = on_gpu() and dtype != torch.float32
     has_flash_4 = flash_works and getattr(module, "HAVE_FA4", False)
     has_flash = has_flash_4 or (flash_works and module.flash_attn_with_kvcache is not None)
@@ -54,33 +60,24 @@ def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invar
         from megatron_rollout.kernels import attention as kernels
     else:
         import megatron_rollout.engine.paged_attention as kernels  # type: ignore[no-redef]
-    module.is_fa_min_version = lambda *args, **kwargs: True
-    module.HAVE_FA4 = module.HAVE_FA3 = False
-    module.flash_attn_varlen_func = kernels.invariant_varlen if invariant else kernels.varlen
-    module.flash_attn_with_kvcache = kernels.invariant_kvcache if invariant else kernels.kvcache
+    reason = "Run megatron-core's own engine without flash-attn."
+    for name, replacement in {
+        "is_fa_min_version": lambda *args, **kwargs: True,
+        "HAVE_FA3": False,
+        "HAVE_FA4": False,
+        "flash_attn_varlen_func": kernels.invariant_varlen if invariant else kernels.varlen,
+        "flash_attn_with_kvcache": kernels.invariant_kvcache if invariant else kernels.kvcache,
+    }.items():
+        _installed.enter_context(patched(module, name, replacement, reason=reason))
     return backend
 
 
-_REPLACED = (
-    "is_fa_min_version", "HAVE_FA3", "HAVE_FA4", "flash_attn4_varlen_func", "flash_attn_varlen_func",
-    "flash_attn_with_kvcache",
-)  # fmt: skip
-_originals: dict[str, Any] = {}
-
-
-def _restore(module: Any) -> None:
-    """Undo an earlier choice: an engine built later in this process may ask for another backend."""
-    if not _originals:
-        _originals.update({name: getattr(module, name, None) for name in _REPLACED})
-    for name, value in _originals.items():
-        setattr(module, name, value)
+#: The patches of the current backend, which the next `install` undoes.
+_installed = ExitStack()
 
 
 def _wrap_flash_attn_4(module: Any, *, own_decode: bool) -> None:
-    """Give megatron-core a flash-attn 4 that works on Hopper, where it has no split-KV and must be told so.
-
-    own_decode: calls with one query a request go to our kernel.
-    """
+    """Wrap FlashAttention 4, which has no split-KV on Hopper. With `own_decode`, decoding uses our kernel."""
     from flash_attn.cute import flash_attn_varlen_func
 
     one_split = torch.cuda.get_device_capability()[0] == 9
@@ -95,7 +92,8 @@ def _wrap_flash_attn_4(module: Any, *, own_decode: bool) -> None:
             kwargs["num_splits"] = 1
         return flash_attn_varlen_func(q, k, v, **kwargs)
 
-    module.flash_attn4_varlen_func = varlen_func
+    reason = "Turn off split-KV on Hopper, where FlashAttention 4 lacks it."
+    _installed.enter_context(patched(module, "flash_attn4_varlen_func", varlen_func, reason=reason))
 
 
 def varlen(

@@ -1,7 +1,6 @@
-"""Triton kernels on the paged KV cache: attention where flash-attn is missing or slow, and rotary embedding.
+"""Triton attention on a paged KV cache, with flash-attn's interface and batch-invariant variants.
 
-Safe inside CUDA graphs: no host synchronisation, and grids depend on shapes only. The block size of the KV cache must be
-a power of two, at least 16.
+The kernels can be captured in CUDA graphs. The KV block size must be a power of two and at least 16.
 """
 
 from __future__ import annotations
@@ -13,11 +12,10 @@ import torch
 import triton
 import triton.language as tl
 
-# -- decoding: one query a request ---------------------------------------------------------------------------------------
+# -- decode: one query per request -------------------------------------------------------------------------------------
 
-# All query heads of a key head share one program, so the KV cache is read once; a request's keys are cut into splits, as
-# many as fill the GPU, and a second kernel joins them. (Kernels made for prefill read the cache with tiles of 128 query
-# rows of which decoding fills one group.)
+# All query heads of a KV head share one program, so the cache is read once. Split-KV divides a request's keys to fill
+# the GPU, and a second kernel merges the splits.
 
 
 _TILE = 64
@@ -79,7 +77,7 @@ def _attend(
 def _join(
     PARTS, LSE, OUT, o_token, o_head, D: tl.constexpr, D_PAD: tl.constexpr, SPLITS: tl.constexpr
 ):  # fmt: skip
-    """PARTS: [splits, requests, heads, dim] float32, LSE: [splits, requests, heads]. One program a request and head."""
+    """Merge PARTS [splits, requests, heads, dim] by LSE [splits, requests, heads], one program per request and head."""
     request = tl.program_id(0).to(tl.int64)
     head = tl.program_id(1)
     rows = tl.num_programs(0).to(tl.int64) * tl.num_programs(1)
@@ -101,10 +99,7 @@ def _multiprocessors(device: int) -> int:
 
 
 def split_count(requests: int, kv_heads: int, multiprocessors: int) -> int:
-    """Splits (a power of two): as many as give each multiprocessor two programs; more only cost the joining.
-
-    On an H200, 256 requests with two key heads take 22 us with one split and 26 with two, 64 requests 9.4 and 8.9.
-    """
+    """Return the power-of-two number of KV splits that gives each SM about two programs. More only add merge cost."""
     wanted = 2 * multiprocessors // max(1, requests * kv_heads)
     return max(1, min(_MAX_SPLITS, triton.next_power_of_2(wanted + 1) // 2))
 
@@ -118,10 +113,16 @@ def decode(
     scale: float | None = None,
     splits: int | None = None,
 ) -> torch.Tensor:
-    """Attention of q [requests, heads, dim] over the first `lengths` keys of each request; zeros where that is 0.
+    """Compute decode attention, and return [requests, heads, dim].
 
-    k_cache, v_cache: [blocks, block size, kv_heads, dim] of equal strides; the block size is a power of two, at least
-    16. table: [requests, ...] block numbers. lengths: int32 [requests]. splits: see `split_count`.
+    Args:
+        q: [requests, heads, dim].
+        k_cache: [blocks, block size, kv_heads, dim].
+        v_cache: The same shape and strides as `k_cache`.
+        lengths: int32 [requests], the number of keys. A length of 0 gives zeros.
+        table: The block table, [requests, max blocks].
+        scale: The softmax scale. The default is dim ** -0.5.
+        splits: The default is `split_count`.
     """
     (requests, heads, dim), (_, block, kv_heads, _) = q.shape, k_cache.shape
     if block < 16 or block & (block - 1):
@@ -149,11 +150,10 @@ def decode(
     return out
 
 
-# -- prefill, and several queries a request ------------------------------------------------------------------------------
+# -- prefill: several queries per request ------------------------------------------------------------------------------
 
-# Flash attention's online softmax; keys are read block by block through the table. The invariant variants take the same
-# number of query rows at once whatever the batch, and decode with the same kernel: a token's output then has the same
-# bits however it is computed (`make_invariant`).
+# This is FlashAttention's online softmax over the block table. The batch-invariant variants use a fixed query tile, and
+# the same kernel for prefill and decode.
 
 
 @triton.jit
@@ -205,7 +205,7 @@ def _kernel(
         )
 
 
-#: Query rows that the invariant variants take at once.
+#: The query tile size of the batch-invariant variants.
 _ROWS = 16
 
 

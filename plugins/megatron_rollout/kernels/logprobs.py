@@ -6,13 +6,13 @@ import torch
 import triton
 import triton.language as tl
 
-#: Of a row of logits in one go.
+#: The number of logits that a program loads at once.
 VOCAB_CHUNK = 4096
 
 
-# torch chooses how to reduce by the shape of the whole tensor; here the order within a row is always the same.
+# torch picks its reduction order by the tensor's shape. `logprobs` uses a fixed order, so it is batch-invariant.
 
-#: Of sums between 1 and the vocabulary's size: finer than float32 there, and they fit into 64 bits.
+#: The fixed-point scale for sums between 1 and the vocabulary size. It is finer than float32 and fits in 64 bits.
 _FIXED_POINT = 2.0**40
 
 
@@ -33,17 +33,21 @@ def _logprob(
         column = start + tl.arange(0, CHUNK)
         x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
         total += tl.exp(tl.div_rn(x, temperature) - largest)
-    # As integers, whose sum has no order: how a row is spread over threads depends on the type of the logits, which is
-    # the model's own in the rollout and may be float32 in training.
+    # Integer sums do not depend on their order. That order varies with the logits' dtype, which can differ between
+    # rollout and training.
     whole = tl.sum((total * FIXED_POINT).to(tl.int64), 0).to(tl.float32) / FIXED_POINT
     chosen = tl.load(LOGITS + row * row_stride + tl.load(TOKEN + row)).to(tl.float32)
     tl.store(OUT + row, tl.div_rn(chosen, temperature) - largest - tl.log(whole))
 
 
 def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tensor, vocab_size: int) -> torch.Tensor:
-    """log_softmax(logits[:, :vocab_size] / temperature) of one token a row: float32 [n].
+    """Return the batch-invariant logprob of one token per row, as float32 [n].
 
-    logits: [n, ≥ vocab_size], rows contiguous. tokens: int64 [n], valid ones. temperature: float32 [n].
+    Args:
+        logits: [n, >= vocab_size], with contiguous rows.
+        tokens: int64 [n].
+        temperature: float32 [n].
+        vocab_size: Columns beyond it are padding.
     """
     out = torch.empty(tokens.shape[0], dtype=torch.float32, device=logits.device)
     if out.numel():
@@ -54,7 +58,7 @@ def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tens
     return out
 
 
-# One pass over the logits for what a row sums up to, one for its gradient (`trainer_hooks.training.losses`).
+# Training reads the logits once in the forward pass and once in the backward pass (`trainer_hooks.training.logprobs`).
 
 
 @triton.jit
@@ -62,7 +66,7 @@ def _score_sums(
     LOGITS, TARGET, PEAK, SUMS, rows, row_stride, divisor,
     COLUMNS: tl.constexpr, LOG_ZERO: tl.constexpr, CHUNK: tl.constexpr,
 ):  # fmt: skip
-    """Each lane sums up its own columns relative to its own peak, rescaled where that rises; the lanes meet at the end."""
+    """Run an online softmax in each lane, and merge the lanes at the end."""
     row = tl.program_id(0).to(tl.int64)
     peak = tl.full([CHUNK], -1e30, tl.float32)
     total = tl.zeros([CHUNK], tl.float32)
@@ -92,8 +96,12 @@ def _score_sums(
 def score_sums(
     logits: torch.Tensor, column: torch.Tensor, divisor: float, log_zero: float
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Of x = logits / divisor and z = x - max(x): max(x) [n], and [3, n]: sum of exp(z), z[column], sum of exp(z) z.
-    z is at least log_zero. column: -1 where there is none."""
+    """Reduce each row of x = logits / divisor, with z = x - max(x) clamped below at `log_zero`.
+
+    Returns:
+        max(x) as [n], and (sum(exp(z)), z[column], sum(exp(z) * z)) as [3, n]. `column` is -1 if another rank has the
+            target.
+    """
     n, columns = logits.shape
     peak = torch.empty(n, dtype=torch.float32, device=logits.device)
     sums = torch.empty((3, n), dtype=torch.float32, device=logits.device)
@@ -130,7 +138,7 @@ def score_gradient_(
     divisor: float,
     log_zero: float,
 ) -> None:
-    """Write g · d logp[column] + h · d entropy of each row over its logits. column: -1 where another rank has it."""
+    """Overwrite each row of logits with the gradient of g * logprob[column] + h * entropy."""
     n, columns = logits.shape
     if n:
         _score_gradient[(n, triton.cdiv(columns, VOCAB_CHUNK))](

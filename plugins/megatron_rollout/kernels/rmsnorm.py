@@ -6,7 +6,7 @@ import torch
 import triton
 import triton.language as tl
 
-#: Elements of the rows that one program normalises.
+#: The number of elements that one program normalizes.
 _NORM_ELEMENTS = 4096
 
 
@@ -28,7 +28,7 @@ def rms_norm(x: torch.Tensor, weight: torch.Tensor, eps: float) -> torch.Tensor:
     rows = rows if rows.stride(-1) == 1 else rows.contiguous()
     out = torch.empty(rows.shape, dtype=x.dtype, device=x.device)
     count, width = rows.shape[0], triton.next_power_of_2(n)
-    at_once = max(1, _NORM_ELEMENTS // width)  # of the width alone: never of how many rows there are
+    at_once = max(1, _NORM_ELEMENTS // width)  # Independent of the row count, for batch invariance.
     if count:
         _rms_norm[(triton.cdiv(count, at_once),)](
             rows, weight, out, count, rows.stride(0), eps, N=n, N_PAD=width, ROWS=at_once

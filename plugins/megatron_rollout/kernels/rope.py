@@ -6,9 +6,8 @@ import torch
 import triton
 import triton.language as tl
 
-# One kernel for queries, one that also writes keys and values into the cache. megatron-core's unfused path takes about ten
-# kernels a layer for the queries and as many for the keys. These round where it rounds (cosine, sine, both products and
-# their sum each to the activations' type), so that rollout and training compute the same bits.
+# One kernel rotates queries, and another rotates keys and writes them and the values to the cache. Both round after
+# every operation, as megatron-core's unfused RoPE does, so the results are bitwise equal.
 
 
 @triton.jit
@@ -102,10 +101,14 @@ class RotaryTable:
         blocks: torch.Tensor,
         places: torch.Tensor,
     ) -> None:
-        """Write rotated keys and the values of n tokens into the cache.
+        """Rotate the keys of n tokens, and write them and the values to the cache.
 
-        k, v: [n, kv_heads, dim]. caches: [blocks, block size, kv_heads, dim], of equal strides. positions, blocks and
-        places: [n], the token's position, its block and its place in the block.
+        Args:
+            k, v: [n, kv_heads, dim].
+            k_cache, v_cache: [blocks, block size, kv_heads, dim], with equal strides.
+            positions: [n], each token's position in its sequence.
+            blocks: [n], each token's cache block.
+            places: [n], each token's offset in that block.
         """
         n, heads, dim = k.shape
         self._check(dim, k)

@@ -1,7 +1,4 @@
-"""Triton kernels on rows: a token drawn from each row of logits, its logprob, RMSNorm; and what training needs of logits.
-
-Safe inside CUDA graphs: nothing depends on the host.
-"""
+"""Triton kernels that sample one token per row of logits and compute its logprob. They are safe in CUDA graphs."""
 
 from __future__ import annotations
 
@@ -11,17 +8,14 @@ import triton.language as tl
 
 from megatron_rollout.kernels.logprobs import VOCAB_CHUNK
 
-# -- sampling ------------------------------------------------------------------------------------------------------------
-
-# A token and its logprob in two kernels and one pass over the logits. The first reduces each chunk of a row to (largest
-# value, sum of exponentials, place of the largest). The second finds, for one uniform number a row, the chunk in which the
-# cumulative distribution passes it and looks only there: the same inverse-transform draw, from the same number, as the
-# torch path in `sampling.py`, which also serves rows with top-k or top-p.
+# This is inverse-transform sampling in one pass over the logits. The first kernel reduces each chunk of a row to its
+# maximum, sum of exponentials and argmax. The second finds the chunk in which the CDF crosses the row's uniform draw,
+# and searches only that chunk.
 
 
 @triton.jit
 def _mix(x):
-    """splitmix64's finaliser on uint64."""
+    """Apply the splitmix64 finalizer to a uint64."""
     x = (x ^ (x >> 30)) * tl.full([], 0xBF58476D1CE4E5B9, tl.uint64)
     x = (x ^ (x >> 27)) * tl.full([], 0x94D049BB133111EB, tl.uint64)
     return x ^ (x >> 31)
@@ -101,10 +95,17 @@ def sample(
     tokens: torch.Tensor,
     vocab_size: int,
 ) -> torch.Tensor:
-    """Draw one token a row into `tokens` and count it in `draw`; returns the tokens' logprobs, float32 [n].
+    """Sample one token per row, and return the logprobs as float32 [n].
 
-    logits: [n, ≥ vocab_size], columns from vocab_size on are padding. slots: int64 [n], each row's place in the tables
-    temperature (float32), greedy (bool), seed and draw (int64).
+    Args:
+        logits: [n, >= vocab_size].
+        slots: int64 [n], each row's index into the four per-request tables that follow.
+        temperature: float32 table.
+        greedy: bool table.
+        seed: int64 table.
+        draw: int64 table of RNG counters, which this call increments.
+        tokens: [n], receives the sampled tokens.
+        vocab_size: Columns beyond it are padding.
     """
     n, chunks = logits.shape[0], triton.cdiv(vocab_size, VOCAB_CHUNK)
     scratch = torch.empty((3, n, chunks), dtype=torch.float32, device=logits.device)

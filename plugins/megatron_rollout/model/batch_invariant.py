@@ -8,27 +8,25 @@ import torch
 
 from megatron_rollout.model.layers.attention import CoreAttention
 from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.patches import patch
 
 
 def make_invariant(model: torch.nn.Module) -> None:
-    """Let the forward of `model` (bare, TP 1) give a token the same bits in every batch, packed or paged:
-    `--true-on-policy`. Needs Triton: a GPU, or its interpreter.
+    """Make the forward pass of an unwrapped model batch-invariant, for `--true-on-policy`.
 
-    Rollout and training then compute equal logprobs. Everything between a token's embedding and its logprob that torch or
-    flash-attn would reduce in an order that depends on the batch goes through one kernel for both: matrix products through
-    megatron-core's persistent one (tiles of fixed size), attention through our paged one with a fixed number of query
-    rows, norms and logprobs through `triton_rows`. (megatron-core's own switch for it needs Transformer Engine.) Gradients
-    are the ordinary ones. One rank holds the whole model: sums over tensor-parallel ranks have an order of their own.
+    Rollout and training then share kernels with a fixed reduction order: megatron-core's persistent matmul, and our
+    Triton attention, RMSNorm and logprobs. Gradients use the ordinary kernels. This requires Triton and TP 1.
+    megatron-core's own batch-invariant mode would require Transformer Engine.
     """
     import triton
     from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 
     triton.knobs.language.fp32_default = "ieee"  # megatron-core's kernel leaves it to the default, which is TF32
     config: Any = model.config
-    config.bias_activation_fusion = False  # compiled anew for other shapes
+    config.bias_activation_fusion = False  # The fused kernel is recompiled for each shape.
     for module in model.modules():
         if isinstance(module, ColumnParallelLinear | RowParallelLinear):
-            module._forward_impl = _linear  # type: ignore[method-assign,assignment]
+            patch(module, "_forward_impl", _linear, reason="Use a batch-invariant matmul in parallel linear layers.")
         elif isinstance(module, RMSNorm | CoreAttention):
             module.invariant = True
 
@@ -48,6 +46,6 @@ class _Linear(torch.autograd.Function):
 
 
 def _linear(input: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None, **_: Any) -> torch.Tensor:
-    """megatron-core's call of a linear layer; what else it passes concerns other layouts."""
+    """Apply a linear layer. megatron-core's other arguments matter only with tensor parallelism."""
     out = _Linear.apply(input, weight)
     return out if bias is None else out + bias

@@ -1,7 +1,6 @@
-"""Builds the megatron-core model of an `Architecture`: the one place that chooses the model class, and the sparse layers of
-mixtures of experts.
+"""Build the megatron-core model for an `Architecture`.
 
-Upstream deprecates `GPTModel` for `HybridModel`; whoever moves does it here.
+Only this module chooses the model class. Upstream is deprecating `GPTModel` in favor of `HybridModel`.
 """
 
 from __future__ import annotations
@@ -36,6 +35,7 @@ from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.yarn import with_rotary_scale
+from megatron_rollout.patches import patch
 
 
 def transformer_config(
@@ -48,9 +48,9 @@ def transformer_config(
     dtype: torch.dtype = torch.float32,
     **overrides: Any,
 ) -> TransformerConfig:
-    """TransformerConfig of `architecture` in a TP·PP·CP layout; `overrides` win over every field.
+    """Return the `TransformerConfig` for a model and a parallel layout.
 
-    Fused SwiGLU on CUDA; activations in `dtype`, which is also the parameters' dtype.
+    `dtype` applies to parameters and activations, and `overrides` take precedence over all other fields.
     """
     a = architecture
     fields: dict[str, Any] = dict(
@@ -106,11 +106,17 @@ def build_model(
     pg_collection: ProcessGroupCollection | None = None,
     invariant: bool = False,
 ) -> GPTModel:
-    """The model part of this rank, parameters uninitialised, on this process' device.
+    """Build this rank's part of the model on the current device, with uninitialized parameters.
 
-    invariant: a token's logprobs have the same bits in every batch, see `make_invariant`.
-    pg_collection: explicit process groups (a second layout in one process); default: megatron-core's global ones.
-    Raises ValueError where the layout does not divide the model.
+    Args:
+        architecture: The model's description.
+        config: The result of `transformer_config`.
+        max_sequence_length: The longest sequence.
+        pg_collection: The process groups. The default is megatron-core's global ones.
+        invariant: Apply `make_invariant`.
+
+    Raises:
+        ValueError: The parallel sizes do not divide the model.
     """
     from megatron.core.pipeline_parallel.utils import is_pp_first_stage, is_pp_last_stage
 
@@ -139,7 +145,12 @@ def build_model(
         pg_collection=groups,
     )
     if architecture.rope_scaling:
-        model.rotary_pos_emb.inv_freq = _scaled_frequencies(architecture)
+        patch(
+            model.rotary_pos_emb,
+            "inv_freq",
+            _scaled_frequencies(architecture),
+            reason="Scale RoPE as transformers does.",
+        )
     for module in model.modules():
         if isinstance(module, Attention):
             module.softmax_scale = config.softmax_scale  # generation looks for it here
@@ -149,7 +160,7 @@ def build_model(
 
 
 def _scaled_frequencies(a: Architecture) -> Tensor:
-    """[rotated / 2], as transformers computes them for the scaling that the config asks for."""
+    """Return the scaled inverse RoPE frequencies, [rotary dim / 2], as transformers computes them."""
     from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
     scaling = dict(a.rope_scaling)
@@ -188,7 +199,7 @@ def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
 
 @torch.no_grad()
 def randomize(model: torch.nn.Module, *, seed: int, std: float = 0.02) -> None:
-    """Normal matrices, norms of one, biases of zero, drawn on the model's own device."""
+    """Fill matrices with normal random values, norm weights with 1 and biases with 0."""
     generator = torch.Generator(device()).manual_seed(seed)
     for name, parameter in model.named_parameters():
         if parameter.ndim > 1:

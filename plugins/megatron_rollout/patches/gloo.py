@@ -11,6 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from megatron_rollout.patches import patch
+
 _address: ContextVar[str] = ContextVar("address", default="")
 
 
@@ -24,8 +26,7 @@ def _gloo_devices(address: str = "") -> list[Any]:
 
 
 class SharedGloo(dist.ProcessGroupGloo):
-    """gloo's groups on one device. torch makes one for each, whose thread wakes up a hundred times a second, and a cell's
-    process has dozens of groups: idle it took 4 % of a core."""
+    """A gloo group on a shared device. torch creates one device and polling thread per group, and a rank has dozens."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
         options = self._Options()
@@ -36,6 +37,8 @@ class SharedGloo(dist.ProcessGroupGloo):
 
 
 def gloo_listens_on(address: str) -> None:
-    """Where the groups that this thread makes from now on listen; "": as torch chooses it."""
-    distributed_c10d.ProcessGroupGloo = SharedGloo  # what every group is made of
+    """Set the address on which this thread's future gloo groups listen. "" selects torch's default."""
+    patch(
+        distributed_c10d, "ProcessGroupGloo", SharedGloo, reason="Share one device and its polling thread among groups."
+    )
     _address.set(address)

@@ -25,16 +25,19 @@ from megatron_rollout.refit.transports import RefitMember
 from megatron_rollout.refit.wire import WireUpdates
 from megatron_rollout.types import RolloutSpec
 
-#: What `release_memory` and `resume_memory` tell apart, by the tags of the SGLang wire.
+#: SGLang's memory tags that can be released separately.
 _PARTS = frozenset({"weights", "kv_cache"})
 
 
 class RolloutRank(WireUpdates):
-    """Model and engine of one rank. Inside an initialised cell (world and megatron-core groups).
+    """The model and engine of one rank. The cell's process groups must already exist.
 
-    model: share this model (colocated, same layout) instead of building one. trainer: colocated with another layout: the
-    trainer's part in this process, from which refits come. cell_group: the cell's ranks, default the whole world; CPU
-    tensors must work on it.
+    Args:
+        spec: The checkpoint, layout and engine settings.
+        model: A colocated trainer's model to share, instead of building one.
+        pg_collection: The model's process groups. The default is megatron-core's global ones.
+        cell_group: A group of the cell's ranks that supports CPU tensors. The default is the world.
+        trainer: The refit source in this process, if a colocated trainer uses another layout.
     """
 
     def __init__(
@@ -108,16 +111,16 @@ class RolloutRank(WireUpdates):
 
     @property
     def has_weights(self) -> bool:
-        """Whether they are of a version: not before the first refit, nor while or since one is half written."""
+        """Whether the weights are a complete version. False before the first refit, and during or after a partial one."""
         return not self.updates.lacking
 
-    # -- generation and memory; every one of these may be repeated: what is done already is not done again -------------
+    # -- generation and memory; these commands are idempotent ----------------------------------------------------------
 
     def do_ping(self) -> None:
-        """The loop turns."""
+        """Do nothing. A reply shows that the step loop is running."""
 
     def do_pause(self, mode: str = "in_place") -> None:
-        """Take no step until `resume`; requests wait. retract: their KV cache is given up and recomputed."""
+        """Stop stepping until `resume`. The mode "retract" also preempts the running requests."""
         if mode == "retract":
             self.engine.retract()
         self.updates.start_over()  # a trainer pauses before it sends its weights
@@ -128,23 +131,24 @@ class RolloutRank(WireUpdates):
         self.paused = False
 
     def do_flush_cache(self) -> bool:
-        """False if requests hold the cache. Those that came during a pause do not: they wait without it."""
+        """Drop the prefix cache, or return False if requests hold KV blocks. Requests queued during a pause do not."""
         if self.engine.holds_cache:
             return False
         self.engine.drop_prefix_cache()
         return True
 
     def do_drop_prefix_cache(self) -> None:
-        """Of KV blocks that no request uses."""
+        """Drop the cached KV blocks that no request uses."""
         self.engine.drop_prefix_cache()
 
     def do_suspend(self) -> None:
-        """Take no step until `resume_memory`; requests wait, their KV cache as its mode says. All memory is kept."""
+        """Stop stepping until `resume_memory`, without freeing memory. The KV mode applies to running requests."""
         self.engine.suspend(keep_memory=True)
 
     def do_release_memory(self, tags: tuple[str, ...] | None = None) -> None:
-        """Give memory back: of the KV cache as its mode says, of the weights where they are releasable (a copy stays on
-        the host). Nothing is stepped until `resume_memory` has brought back all that was released."""
+        """Suspend, release the KV cache according to its mode, and offload the weights if they are tagged and
+        releasable.
+        """
         self.engine.suspend()
         self.updates.released |= _PARTS & set(tags or _PARTS)
         if "weights" in self.updates.released and self._memory is not None:
@@ -152,7 +156,7 @@ class RolloutRank(WireUpdates):
         release_cached_memory()
 
     def do_resume_memory(self, tags: tuple[str, ...] | None = None) -> None:
-        """Bring it back; the engine goes on when nothing is missing and its weights are of a version."""
+        """Restore the tagged memory. The engine resumes once everything is restored and the weights are complete."""
         self.updates.released -= set(tags or _PARTS)
         if "weights" not in self.updates.released and self._memory is not None:
             self._memory.restore()
@@ -162,18 +166,20 @@ class RolloutRank(WireUpdates):
     # -- weights ------------------------------------------------------------------------------------------------------
 
     def do_join_refit_group(self, generation_rank: int, group: Mapping[str, Any], transport: str = "reshard") -> None:
-        """Become a destination of a refit group.
+        """Join a refit group as a receiver.
 
-        generation_rank: of this cell's first rank among the rollout ranks, which follow the trainer's. group: arguments of
-        the transport's class (see `refit.transports`) without `rank`.
+        Args:
+            generation_rank: The offset of this cell's first rank among the rollout ranks, which follow the trainer's.
+            group: The transport's constructor arguments, without `rank`.
+            transport: A name from `refit.transports`.
         """
         rank = group["source_ranks"] + generation_rank + self.cell_rank
         self.refit_member.join({**group, "rank": rank}, transport=transport, destination=self)
 
     def do_refit(self, version: int, within_s: float | None = None) -> None:
-        """Receive the trainer cell's weights over the group joined last, within `within_s` seconds.
+        """Receive weight `version` over the most recent refit group, within `within_s` seconds.
 
-        What fails, and what that leaves behind: see `refit.order`; the group is left then.
+        On a failure, the rank leaves the group. `refit.order` describes the resulting state of the weights.
         """
         member = self.refit_member
         try:
@@ -183,10 +189,10 @@ class RolloutRank(WireUpdates):
             raise
 
     def do_refit_colocated(self, version: int, name: str, within_s: float = 120.0) -> None:
-        """Take over the weights of the trainer in the same processes: its own tensors where the layouts are equal, so that
-        nothing moves, else resharded between the two models. Collective over the trainer cell's ranks.
+        """Adopt the colocated trainer's weights, resharding them if the layouts differ. Collective over the trainer
+        cell.
 
-        name: of the group that they form for it, once; a new one after a failure. Raises as `refit` does.
+        `name` identifies the process group for resharding. Pass a new name after a failure.
         """
         if self.shares_model:
             self.updates.refit(version, lambda: None, lambda: None)
@@ -201,11 +207,11 @@ class RolloutRank(WireUpdates):
         self.do_refit(version, within_s)
 
     def do_randomize_weights(self, version: int, seed: int = 0, std: float = 0.02) -> None:
-        """Draw the weights instead of receiving them: for load tests with a checkpoint that is only a config.json."""
+        """Fill the model with random weights, for benchmarks that have only a config.json."""
         seed += self.groups.tp.rank()
         self.updates.refit(version, lambda: None, lambda: randomize(self.model, seed=seed, std=std))
 
-    # -- profiling; both may be repeated ------------------------------------------------------------------------------
+    # -- profiling -----------------------------------------------------------------------------------------------------
 
     def do_start_profile(
         self,
@@ -215,10 +221,18 @@ class RolloutRank(WireUpdates):
         record_shapes: bool | None = None,
         **others: Any,
     ) -> None:
-        """output_dir: where `stop_profile` writes a Chrome trace of this rank. Without it the CUDA profiler's range begins,
-        which `nsys profile --capture-range=cudaProfilerApi` waits for. activities: of "CPU" and "GPU".
+        """Start profiling this rank.
 
-        Raises ValueError for the wire's other options, which have no counterpart here, and a directory that cannot be made.
+        Args:
+            output_dir: Where `stop_profile` writes a Chrome trace. If None, start the capture range for `nsys profile
+                --capture-range=cudaProfilerApi` instead.
+            activities: A subset of "CPU" and "GPU".
+            with_stack: Record Python stacks.
+            record_shapes: Record tensor shapes.
+            **others: SGLang's other options, which must be unset.
+
+        Raises:
+            ValueError: An option is unsupported, or the directory cannot be created.
         """
         if unsupported := sorted(name for name, value in others.items() if value is not None and value is not False):
             raise ValueError(f"{', '.join(unsupported)} are not supported: call stop_profile to end it")
@@ -244,7 +258,7 @@ class RolloutRank(WireUpdates):
         self._trace = profile, Path(output_dir) / f"rollout-{os.getpid()}.json"
 
     def do_stop_profile(self) -> None:
-        """End what was started; a trace is written now."""
+        """Stop profiling, and write the trace if there is one."""
         if self._trace is not None:
             (profile, path), self._trace = self._trace, None
             profile.stop()
@@ -254,7 +268,7 @@ class RolloutRank(WireUpdates):
 
 
 def _tokenizer(spec: RolloutSpec) -> Any:
-    """The checkpoint's, or None where it has none (token ids only)."""
+    """Load the checkpoint's tokenizer, or return None if it has none."""
     if not os.path.exists(os.path.join(spec.hf_checkpoint, "tokenizer_config.json")):
         return None
     from transformers import AutoTokenizer

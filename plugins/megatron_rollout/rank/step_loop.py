@@ -1,11 +1,10 @@
-"""The thread that drives one rank's engine, in lockstep with the other ranks of its cell.
+"""The thread that steps one rank's engine in lockstep with the other ranks of its cell.
 
-The leader drains its queue of commands, broadcasts them inside the cell, every rank executes them, then every rank
-takes one engine step. No extra process: it starts at once and dies with its rank, visibly. Commands therefore happen
-between two steps, in the order of the calls; requests that arrive meanwhile join the next step (continuous batching).
+In each iteration, the leader broadcasts its queued commands, every rank executes them in order, and every rank takes
+one engine step. New requests therefore join the next step (continuous batching).
 
-A failure of any rank ends the cell: the leader fails what is in flight with the first cause, a follower leaves its
-cause in the cell's store and exits, and whoever owns the cell replaces it.
+A failure on any rank ends the cell. A follower writes its error to the cell's store and exits, and the leader fails all
+pending requests with that error.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-#: An idle leader tells its followers that it lives this often; it must stay well below the world's collective timeout.
+#: Seconds between the broadcasts of an idle leader. It must be well below the collective timeout.
 HEARTBEAT_S = 20.0
 
 
@@ -54,9 +53,12 @@ class _Command:
 
 
 class StepLoop(threading.Thread):
-    """Drives `rank`, whose methods `do_…` are the commands; one that returns a future goes on beside the loop.
+    """The step loop of one rank. Only the leader's public methods may be called.
 
-    store: the cell's, where a failing follower leaves its cause. The public methods belong to the leader.
+    Args:
+        rank: Its `do_*` methods are the commands. A command that returns a future completes in the background.
+        store: The cell's store, through which followers report errors.
+        name: Identifies the thread in logs.
     """
 
     def __init__(self, rank: RolloutRank, store: dist.Store, *, name: str = "cell") -> None:
@@ -68,12 +70,12 @@ class StepLoop(threading.Thread):
         self._alone = self.group.size() == 1
         self._device = device()  # of the thread that built the engine
         self.turns = 0
-        #: since the engine got work: (when that was, end of the last step, steps)
+        #: The current busy period: (start time, end of the last step, number of steps).
         self._busy: tuple[float, float, int] | None = None
         self.error: EngineFailed | None = None
         self._commands: SimpleQueue[_Command] = SimpleQueue()
         self._taken: deque[_Command] = deque()  # from the queue, not executed yet
-        #: of what is in flight, on the leader: (its outcome, who wants its tokens meanwhile)
+        #: On the leader, the future and the streaming callback of each pending request.
         self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
         self._lock = threading.Lock()
 
@@ -82,8 +84,10 @@ class StepLoop(threading.Thread):
     def submit(
         self, requests: Sequence[GenerationRequest], on_delta: Callable[[TokenDelta], None] | None = None
     ) -> list[Future[GenerationOutput]]:
-        """Queue samples that the engine is to admit together, before its next step; one future each. At once it has the
-        ValueError of a sample that this engine can never run, or EngineFailed after a failure."""
+        """Queue requests to be added before the same engine step, and return one future per request.
+
+        A future fails immediately with ValueError if its request is invalid, or with EngineFailed after a failure.
+        """
         futures: list[Future[GenerationOutput]] = [Future() for _ in requests]
         admitted = []
         for request, future in zip(requests, futures, strict=True):
@@ -103,7 +107,7 @@ class StepLoop(threading.Thread):
         return futures
 
     def abort(self, request_ids: list[str] | None) -> None:
-        """End samples (all for None) keeping what they have; unknown ids are ignored."""
+        """Abort the given requests, or all if None, keeping their partial output. Unknown ids are ignored."""
         self._commands.put(_Command("abort", {"request_ids": request_ids}))
 
     def call(self, command: str, /, **arguments: Any) -> Future[Any]:
@@ -113,7 +117,7 @@ class StepLoop(threading.Thread):
             if self.error is not None:
                 future.set_exception(self.error)
                 return future
-            self._commands.put(_Command(command, arguments, future))  # before a failure empties the queue
+            self._commands.put(_Command(command, arguments, future))  # Under the lock, so that `_resolve_all` sees it.
         return future
 
     def outstanding(self) -> int:
@@ -127,7 +131,7 @@ class StepLoop(threading.Thread):
             while True:
                 if not self._has_step():
                     self._note_idle()
-                if self.is_leader:  # it waits for a command while there is nothing to step
+                if self.is_leader:  # An idle leader blocks until a command arrives.
                     self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
                 if not self._alone:
                     self._share()
@@ -138,11 +142,11 @@ class StepLoop(threading.Thread):
                 if self._has_step():
                     self._step()
                 self.turns += 1
-        except Exception as error:  # whatever it was, the cell is over and must say why
+        except Exception as error:  # Any error ends the cell.
             self._fail(error)
 
     def _share(self) -> None:
-        """Give the followers what the leader has taken. Collective."""
+        """Broadcast the leader's dequeued commands to the followers."""
         count = torch.tensor([len(self._taken)])
         dist.broadcast(count, group=self.group, group_src=0)
         if count.item():
@@ -205,8 +209,10 @@ class StepLoop(threading.Thread):
             answer.set_result(result)
 
     def _cause(self, name: str, error: Exception | None) -> Exception | None:
-        """What the caller of a command gets: this rank's error, unless only others know the cause. A ValueError if all
-        that they say is that the caller was wrong. Collective over the cell."""
+        """Gather the errors of all ranks, and return the one to report.
+
+        This rank's own error takes precedence. Errors of other ranks stay a ValueError only if all of them are one.
+        """
         mine = None
         if error is not None and not isinstance(error, OtherRankFailed):
             mine = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
@@ -220,7 +226,7 @@ class StepLoop(threading.Thread):
             return ValueError(said)
         return CommandError(f"{name}: {said}")
 
-    # -- ends ---------------------------------------------------------------------------------------------------
+    # -- completion and failure ----------------------------------------------------------------------------------------
 
     def _resolve(self, output: GenerationOutput) -> None:
         with self._lock:
@@ -251,7 +257,7 @@ class StepLoop(threading.Thread):
         self._resolve_all(EngineFailed(self._first_cause(cause)))
 
     def _first_cause(self, cause: str) -> str:
-        """A follower's own error says more than the leader's broken collective."""
+        """Prefer a follower's error, which is more informative than the leader's failed collective."""
         if self._alone:
             return cause
         try:

@@ -1,4 +1,4 @@
-"""Configuration rules: what is refused, that everything wrong is said at once, and how layouts merge."""
+"""Validation of model, layout, engine and rollout configuration."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TRAIN = LayoutConfig()
 # -- model ----------------------------------------------------------------------------------------------------
 
 
-def test_every_end_of_a_response_counts(tmp_path: Path) -> None:
+def test_all_eos_token_ids_are_read(tmp_path: Path) -> None:
     """Chat models name a second one in generation_config.json."""
     config = dict(model_type="qwen2", num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1)
     (tmp_path / "config.json").write_text(
@@ -115,7 +115,7 @@ def test_engine_rules(options: dict[str, Any], message: str) -> None:
     assert message in problem
 
 
-def test_engine_defaults_per_device_and_a_step_that_holds_the_longest_sample() -> None:
+def test_engine_defaults_per_device() -> None:
     gpu, cpu = EngineConfig.for_device("cuda"), EngineConfig.for_device("cpu", max_requests=8)
     assert (gpu.cuda_graph_impl, gpu.dtype) == ("local", "bfloat16")
     assert (cpu.dtype, cpu.max_requests) == ("float32", 8)
@@ -153,18 +153,18 @@ def test_number_of_cells_from_gpus_or_as_given() -> None:
         ),
         ({"num_rollout_cells": 0}, "--num-rollout-cells must be an integer >= 1, got 0"),
         ({"engine": EngineConfig(max_requests=7)}, "max_requests 7 is not divisible by --tensor-model-parallel-size 2"),
-        ({"refit_transport": "carrier-pigeon"}, "--refit-transport must be one of"),
-        ({"refit_transport": "mcore", "refit_backend": "mpi"}, "--refit-backend must be one of ['gloo', 'nccl'], got"),
-        ({"refit_transport": "mcore"}, "--refit-transport mcore needs --refit-backend"),
-        ({"refit_transport": "mcore", "refit_backend": "nvshmem"}, "--refit-backend nvshmem is refused"),
-        ({"refit_backend": "gloo"}, "--refit-backend gloo is only for --refit-transport reshard or mcore, which is No"),
+        ({"refit_transport": "carrier-pigeon"}, "refit_transport must be one of"),
+        ({"refit_transport": "mcore", "refit_backend": "mpi"}, "refit_backend must be one of ['gloo', 'nccl'], got"),
+        ({"refit_transport": "mcore"}, "refit_transport mcore needs refit_backend"),
+        ({"refit_transport": "mcore", "refit_backend": "nvshmem"}, "refit_backend nvshmem is unsupported"),
+        ({"refit_backend": "gloo"}, "refit_backend gloo is only for refit_transport reshard or mcore, which is No"),
         ({"expose_http": True, "host": "0.0.0.0"}, "--host 0.0.0.0 is wider than loopback: a token is required"),
         ({"max_failed_fraction": 1.5}, "--max-failed-fraction must be in [0, 1], got 1.5"),
         ({"colocate": True}, "--colocate needs the trainer's layout"),
         ({"colocate": True, "train_layout": TRAIN, "skip_weight_load": True}, "skip_weight_load excludes --colocate"),
         (
             {"colocate": True, "train_layout": TRAIN, "refit_transport": "nccl_reshard"},
-            "--refit-transport nccl_reshard is for separate processes",
+            "refit_transport nccl_reshard is for separate processes",
         ),
     ],
 )

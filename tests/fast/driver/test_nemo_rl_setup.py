@@ -55,7 +55,7 @@ def test_explicit_generation_cp_is_rejected(colocated: bool) -> None:
 def test_expert_parallelism_is_rejected() -> None:
     config = layouts({TP: 2}, {"expert_model_parallel_size": 2})
     [problem] = problems_of(rollout_config, config, device="cpu", world_size=2)
-    assert problem.startswith("expert_model_parallel_size 2: experts are dealt out over the tensor-parallel ranks")
+    assert problem.startswith("expert_model_parallel_size 2: experts are sharded across the tensor-parallel ranks")
 
 
 @pytest.mark.parametrize(
@@ -164,7 +164,7 @@ def test_configured_refit_backend_reaches_the_cells() -> None:
     config = rollout_config(policy, device="cpu", world_size=2)
     assert (config.refit_transport, config.refit_backend) == ("mcore", "nccl")
     policy["generation"]["mcore_generation_config"]["refit_backend"] = "nvshmem"
-    assert "--refit-backend nvshmem is refused" in problems_of(rollout_config, policy, device="cpu", world_size=2)[0]
+    assert "refit_backend nvshmem is unsupported" in problems_of(rollout_config, policy, device="cpu", world_size=2)[0]
 
 
 def test_options_without_a_counterpart_are_named(caplog: pytest.LogCaptureFixture) -> None:

@@ -22,10 +22,14 @@ if not hasattr(utils, "InferenceMode"):  # the hosts' megatron-core is older tha
 
 from megatron_rollout.model.layers.attention import layer_spec  # noqa: E402
 from megatron_rollout.model.layers.norm import RMSNorm  # noqa: E402
+from megatron_rollout.patches import patch  # noqa: E402
 
 moe_utils.te_general_gemm = None  # megatron-core forgets it where Transformer Engine is absent
-token_dispatcher.maybe_move_tensor_to_cpu = lambda x, as_numpy=False, record_stream=False: (
-    x.numpy() if as_numpy and torch.is_tensor(x) else x  # its own leaves a CPU tensor as it is
+patch(
+    token_dispatcher,
+    "maybe_move_tensor_to_cpu",
+    lambda x, as_numpy=False, record_stream=False: x.numpy() if as_numpy and torch.is_tensor(x) else x,
+    reason="The original ignores `as_numpy` for CPU tensors.",
 )
 
 

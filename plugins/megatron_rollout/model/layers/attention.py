@@ -1,14 +1,10 @@
-"""Core attention on torch alone: dense, packed (`thd`), grouped-query and context parallel.
+"""Attention layers in plain torch, with sequence packing (`thd`), grouped queries and context parallelism (CP).
 
-Without Transformer Engine megatron-core's own local attention refuses context parallelism and packed sequences, and its
-RMSNorm refuses sequence parallelism; the classes here take their places in the layer spec. Packed sequences run
-through torch's varlen flash kernel on CUDA and through padded SDPA elsewhere.
+megatron-core's attention needs Transformer Engine for packing and CP, so these classes replace it in the layer spec.
+They use torch's varlen flash kernel for 16-bit CUDA tensors, and padded SDPA otherwise.
 
-Multi-head latent attention is here an ordinary one, over keys and values that are made for every head before they enter
-the KV cache: it then runs on every kernel, with a cache that is larger than need be.
-
-Context parallelism is by zigzag: of 2·CP chunks of a sequence rank r holds r and 2·CP−1−r; keys and values are
-all-gathered, and each of the two chunks attends to its own prefix.
+CP uses the zigzag split of `packing.zigzag_indices`. Keys and values are all-gathered, and each local chunk attends to
+its own prefix.
 """
 
 from __future__ import annotations
@@ -44,9 +40,9 @@ def varlen_attention(
     k_lens: list[int],
     scale: float | None = None,
 ) -> torch.Tensor:
-    """Causal attention of packed pieces; the last query of a piece is aligned with its last key.
+    """Compute causal attention over packed sequences, aligning each one's last query with its last key.
 
-    q: [sum(q_lens), heads, d]; k, v: [sum(k_lens), kv_heads, d]. Returns [sum(q_lens), heads, d].
+    `q` and the result are [sum(q_lens), heads, d]. `k` and `v` are [sum(k_lens), kv_heads, d].
     """
     if q.is_cuda and q.dtype in (torch.bfloat16, torch.float16):
         return _varlen_flash(q, k, v, q_lens, k_lens, scale)
@@ -65,17 +61,17 @@ def _varlen_flash(
 
 @functools.lru_cache(maxsize=16)  # the same in every layer
 def _bounds(lens: tuple[int, ...], device: torch.device) -> torch.Tensor:
-    with torch.inference_mode(False):  # what an engine of this process cached, a backward pass may keep
+    with torch.inference_mode(False):  # A tensor cached during generation may later be saved for backward.
         return torch.tensor([0, *lens]).cumsum(0, dtype=torch.int32).to(device)
 
 
 def _size_class(length: int) -> int:
-    """Lengths of one class differ by a fifth at most, the shortest ones by less than a call costs."""
+    """Bucket a length. Lengths in a bucket differ by at most 20%, except that all up to 32 share one."""
     return 0 if length <= 32 else math.ceil(4 * math.log2(length / 32))
 
 
 def _padded_rows(lens: torch.Tensor, starts: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Index [n, longest] into the packed rows (any row where padded) and the mask of real places."""
+    """Return indices [n, longest] into the packed rows, and the mask of those that are not padding."""
     place = torch.arange(int(lens.max()), device=lens.device)
     real = place < lens[:, None]
     return torch.where(real, starts[:, None] + place, torch.zeros_like(place)), real
@@ -89,7 +85,7 @@ def _varlen_padded(
     k_lens: list[int],
     scale: float | None,
 ) -> torch.Tensor:
-    """Pieces of like lengths are padded to each other: attention is quadratic, one long piece must not stretch all."""
+    """Run SDPA on groups of similar length, so that one long sequence does not inflate the padding of all others."""
     groups: dict[tuple[int, int], list[int]] = {}
     for piece, lens in enumerate(zip(q_lens, k_lens, strict=True)):
         groups.setdefault((_size_class(lens[0]), _size_class(lens[1])), []).append(piece)
@@ -124,9 +120,9 @@ def _varlen_padded(
 def _zigzag_pieces(
     lens: tuple[int, ...], cp: int, rank: int, device: torch.device
 ) -> tuple[list[int], list[int], torch.Tensor]:
-    """How this rank's tokens attend: query lengths, key lengths, and the gathered rows of each piece's keys.
+    """Return the query lengths, key lengths and key indices of this CP rank's chunks.
 
-    lens: full (padded) lengths. Keys were gathered rank by rank, each with its two chunks of every sequence.
+    `lens` are the full padded lengths. The indices refer to the keys after an all-gather in rank order.
     """
     gathered = torch.cat([zigzag_indices(lens, cp, other) for other in range(cp)])  # positions, in that order
     row_of = gathered.argsort()
@@ -143,7 +139,7 @@ def _zigzag_pieces(
 
 
 def padded_lengths(params: Any) -> list[int]:
-    """Of a pack's segments. Read from the device once a pack, not once a layer."""
+    """Return the padded sequence lengths of a pack. They are cached on `params` to avoid a GPU sync per layer."""
     if (lens := getattr(params, "segment_lengths", None)) is None:
         cu = params.cu_seqlens_q if params.cu_seqlens_q_padded is None else params.cu_seqlens_q_padded
         lens = params.segment_lengths = [n for n in (cu[1:] - cu[:-1]).tolist() if n]
@@ -166,7 +162,7 @@ class CoreAttention(MegatronModule):
     def forward(
         self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
     ) -> torch.Tensor:
-        """What else megatron-core passes is a mask, which is always the causal one."""
+        """Apply attention. megatron-core's mask arguments are ignored, because the mask is always causal."""
         cp = self.cp_group.size()
         if packed_seq_params is not None and packed_seq_params.qkv_format == "thd":
             out = self._packed(query, key, value, padded_lengths(packed_seq_params), cp)
@@ -186,13 +182,14 @@ class CoreAttention(MegatronModule):
             )
         if cp == 1:
             return varlen_attention(q, k, v, lens, lens, self.softmax_scale)
-        k, v = (gather_from_sequence_parallel_region(x, group=self.cp_group) for x in (k, v))  # backward adds up
+        # Backward is a reduce-scatter.
+        k, v = (gather_from_sequence_parallel_region(x, group=self.cp_group) for x in (k, v))
         q_lens, k_lens, index = _zigzag_pieces(tuple(lens), cp, self.cp_group.rank(), q.device)
         return varlen_attention(q, k[index], v[index], q_lens, k_lens, self.softmax_scale)
 
 
 class GatedAttention(SelfAttention):
-    """Attention whose output is gated. Each head's gate lies beside its query, as checkpoints have it."""
+    """Attention with an output gate. As in the checkpoints, each head's gate is stored next to its query."""
 
     def get_query_key_value_tensors(
         self, hidden_states: torch.Tensor, *_: Any, **__: Any
@@ -205,7 +202,7 @@ class GatedAttention(SelfAttention):
 
 
 class PairedAttention(SelfAttention):
-    """Attention whose first `rotated` numbers of a head are pairs of neighbours."""
+    """Attention with interleaved RoPE on the first `rotated` dimensions of each head."""
 
     def __init__(self, *args: Any, rotated: int, **rest: Any) -> None:
         super().__init__(*args, **rest)
@@ -232,7 +229,7 @@ class NormedProjection(RowParallelLinear):
 
 
 class ValueProjection(RowParallelLinear):
-    """Output projection of latent attention, for values of `size` that come filled up to the size of a key."""
+    """The output projection of MLA. It strips the padding that extends values from `size` to the key size."""
 
     def __init__(self, input_size: int, output_size: int, *, config: Any, size: int, **rest: Any) -> None:
         super().__init__(config.num_attention_heads * size, output_size, config=config, **rest)
@@ -245,7 +242,7 @@ class ValueProjection(RowParallelLinear):
 
 
 def layer_spec(*, qk_layernorm: bool) -> ModuleSpec:
-    """Of a dense decoder layer with the classes above."""
+    """Return the spec of a dense decoder layer that uses our attention and RMSNorm."""
     layer: ModuleSpec = get_gpt_layer_local_spec(normalization="RMSNorm", qk_layernorm=qk_layernorm)
     parts = layer.submodules
     attention = parts.self_attention.submodules
@@ -259,7 +256,7 @@ def layer_spec(*, qk_layernorm: bool) -> ModuleSpec:
 def _paged_attention(
     q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], scale: float | None
 ) -> torch.Tensor:
-    """The rollout's kernel, on keys laid out as in its cache: each sequence begins a block."""
+    """Run the rollout's kernel on a temporary paged cache, in which each sequence starts a new block."""
     from megatron_rollout.kernels import attention as attention_kernels
 
     blocks, places, table, bounds = _blocks(tuple(lens), q.device)
@@ -273,7 +270,7 @@ def _paged_attention(
 
 @functools.lru_cache(maxsize=8)  # the same in every layer
 def _blocks(lens: tuple[int, ...], device: torch.device) -> tuple[int, torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Sequences as blocks of a cache: how many, the place of each token, the block table, and the sequences' bounds."""
+    """Return the block count, each token's cache slot, the block table and the cumulative lengths."""
     counts = [-(-n // TILE) for n in lens]
     first = [0, *accumulate(counts)]
     places = torch.cat([torch.arange(n) + block * TILE for n, block in zip(lens, first, strict=False)])

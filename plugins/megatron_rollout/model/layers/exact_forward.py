@@ -9,7 +9,7 @@ import torch
 
 
 class ExactForward(torch.autograd.Function):
-    """The forward of `exact`, the gradient of `ordinary`, which computes the same up to rounding."""
+    """Return the result of `exact`, but differentiate `ordinary`, which must be equal up to rounding."""
 
     @staticmethod
     def forward(

@@ -1,11 +1,8 @@
-"""Gated delta layers (Yang et al. 2024, arXiv:2412.06464), which take attention's place in three of four layers of
-Qwen3-Next and Qwen3.5: a head keeps one matrix, its state, instead of keys and values.
+"""Gated DeltaNet (Yang et al. 2024, arXiv:2412.06464), the linear attention of Qwen3-Next and Qwen3.5.
 
-megatron-core's own layers need flash-linear-attention, which runs on GPUs only. These need torch alone; its context keeps
-the states of the requests, as it does for those.
-
-Everything that belongs to a key head lies together, in the parameters as in the activations: so tensor parallelism deals
-out whole heads.
+Each head keeps a recurrent state matrix instead of a KV cache. megatron-core's layer needs flash-linear-attention and a
+GPU, whereas this one needs only torch. Parameters and activations are grouped by key head, so tensor parallelism shards
+whole heads.
 """
 
 from __future__ import annotations
@@ -31,12 +28,12 @@ from megatron_rollout.device import device
 from megatron_rollout.model.architecture import Delta
 from megatron_rollout.model.layers.attention import padded_lengths
 
-#: Tokens whose updates of the state are condensed into matrix products.
+#: The chunk length of the chunkwise-parallel delta rule.
 _CHUNK = 64
 
 
 class GatedDelta(MegatronModule):
-    """hidden [S, B, H] → (hidden [S, B, H], None), as megatron-core calls a layer's attention."""
+    """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
 
     def __init__(self, *, delta: Delta, config: Any, layer_number: int, pg_collection: Any, **_: Any) -> None:
         super().__init__(config=config)
@@ -70,7 +67,7 @@ class GatedDelta(MegatronModule):
     # -- generation ---------------------------------------------------------------------------------------------
 
     def _generate(self, tokens: Tensor, context: Any) -> Tensor:
-        """One engine step: first a token of each request that decodes, then whole prompts, then padding."""
+        """Run a step of megatron-core's own engine, whose batch has decode tokens, then whole prompts, then padding."""
         inputs, states = context.mamba_states_cache(self.number)
         slots, dimensions = context.mamba_metadata, context.padded_batch_dimensions
         out = tokens.new_zeros(len(tokens), states.shape[1] * states.shape[3])
@@ -88,8 +85,8 @@ class GatedDelta(MegatronModule):
         return out
 
     def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
-        """One more token of each request. slots: where its state is, -1 for padding."""
-        # padding does what the first request does, so that nothing is written but what belongs there
+        """Decode one token per request, updating `inputs` and `states` at `slots` in place. Slot -1 marks padding."""
+        # Padding rows repeat the first request, so their writes are harmless duplicates.
         rows = torch.arange(len(slots), device=slots.device).where(slots >= 0, 0)
         tokens, slots = tokens[rows], slots[rows]
         mixed, rest = self._split(tokens)
@@ -123,8 +120,12 @@ class GatedDelta(MegatronModule):
     # -- whole sequences ----------------------------------------------------------------------------------------
 
     def _sequences(self, tokens: Tensor, lens: list[int]) -> tuple[Tensor, Tensor, Tensor]:
-        """tokens: [T, …], sequences of these lengths end to end. → [T, value heads · value], and what the next token of
-        each needs: the last inputs [n, window - 1, …] of the convolution, and the state [n, value heads, key, value]."""
+        """Run packed sequences [T, width] from an empty state.
+
+        Returns:
+            The output [T, value heads * value], the last convolution inputs [n, window - 1, channels] and the final
+                states [n, value heads, key, value].
+        """
         mixed, rest = self._split(tokens)
         back = self.delta.window - 1
         place, last = _places(tuple(lens), back, tokens.device)
@@ -134,21 +135,20 @@ class GatedDelta(MegatronModule):
         for distance in range(1, back + 1):
             shifted = before[back - distance : back - distance + len(mixed)]
             convolved = convolved + shifted * (place >= distance)[:, None] * weight[back - distance]
-        # its chunks hold several GB a layer, which a backward pass computes again; to keep the random state, of which it has
-        # no use, would wait for the GPU
+        # The chunks take several GB per layer, so backward recomputes them. Saving the unused RNG state would sync the
+        # GPU.
         heads = self._heads(F.silu(convolved), rest)
         out, states = checkpoint(delta_rule, *heads, lens, use_reentrant=False, preserve_rng_state=False)
         return self._output(out, rest), F.pad(mixed, (0, 0, 0, 1))[last], states
 
     def _split(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
-        """What is convolved, [T, …], and the gates, [T, key heads, …]."""
+        """Split the projection into the convolution input [T, channels] and the gates [T, key heads, ...]."""
         rows = self.delta.rows
         mixed, rest = tokens.unflatten(-1, (-1, sum(rows))).split([sum(rows[:3]), sum(rows[3:])], -1)
         return mixed.flatten(1), rest
 
     def _heads(self, mixed: Tensor, rest: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
-        """query, key [T, value heads, key], value [T, value heads, value], decay (its logarithm) and beta [T, value heads],
-        in float32."""
+        """Return float32 query, key and value [T, value heads, dim], and log decay and beta [T, value heads]."""
         delta, rows = self.delta, self.delta.rows
         query, key, value = mixed.unflatten(-1, (-1, sum(rows[:3]))).split(rows[:3], -1)
         query, key = (
@@ -161,7 +161,7 @@ class GatedDelta(MegatronModule):
         return query * delta.key**-0.5, key, value, decay, beta.flatten(1).float().sigmoid()
 
     def _output(self, out: Tensor, rest: Tensor) -> Tensor:
-        """[T, value heads, value], normalised and gated → [T, value heads · value]."""
+        """Normalize and gate [T, value heads, value], and flatten the heads."""
         gate = rest[..., : self.delta.rows[3]].unflatten(-1, (-1, self.delta.value)).flatten(1, 2)
         weight = copy_to_tensor_model_parallel_region(
             self.norm, group=self.tp
@@ -185,19 +185,26 @@ def delta_rule(
     lens: list[int],
     initial: Tensor | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """The gated delta rule over sequences of these lengths, end to end: what is read [T, heads, value], and the last state
-    of each sequence [n, heads, key, value]. Arguments: see `GatedDelta._heads`.
+    """Apply the gated delta rule, S_t = e^decay_t S_{t-1} + k_t ⊗ beta_t (v_t - k_t · e^decay_t S_{t-1}).
 
-    With the state S, S_t = e^decay_t S_{t-1} + k_t ⊗ beta_t (v_t - k_t · e^decay_t S_{t-1}). All updates of a chunk are one
-    triangular system; only from chunk to chunk there is a loop, over the sequences that have as many.
+    The updates within a chunk are solved as one triangular system, and only the chunks run sequentially.
+
+    Args:
+        query, key, value: [T, heads, dim], for packed sequences.
+        decay, beta: [T, heads]. `decay` is a logarithm.
+        lens: The lengths of the n sequences.
+        initial: The initial state. The default is zero.
+
+    Returns:
+        The output [T, heads, value] and the final states [n, heads, key, value].
     """
     rows, place, widths, order = _chunks(tuple(lens), query.device)
 
-    def cut(x: Tensor) -> Tensor:
+    def chunked(x: Tensor) -> Tensor:
         """[T, heads, …] → [chunks, heads, tokens, …]; padding is 0, which changes no state."""
         return F.pad(x, (0, 0) * (x.ndim - 1) + (0, 1))[rows].transpose(1, 2)
 
-    query, key, value, decay, beta = map(cut, (query, key, value, decay, beta))
+    query, key, value, decay, beta = map(chunked, (query, key, value, decay, beta))
     since = decay.cumsum(-1)
     between = since[..., None] - since[..., None, :]
     later = torch.ones(_CHUNK, _CHUNK, dtype=torch.bool, device=rows.device).triu(1)
@@ -239,13 +246,13 @@ def delta_rule(
     return torch.cat(found).transpose(1, 2).flatten(0, 1)[place], torch.cat(ended[::-1])[order]
 
 
-# What follows is the same in every layer, generating and training.
+# These indices are the same in every layer, so they are cached.
 
 
 @functools.lru_cache(maxsize=8)
 @torch.inference_mode(False)
 def _places(lens: tuple[int, ...], back: int, where: torch.device) -> tuple[Tensor, Tensor]:
-    """[T]: where each token stands in its sequence. [n, back]: the last tokens of each sequence, T where it has fewer."""
+    """Return each token's position [T], and the indices of each sequence's last tokens [n, back], padded with T."""
     ends = torch.tensor([*accumulate(lens)])
     starts = ends - torch.tensor(lens)
     last = ends[:, None] + torch.arange(-back, 0)
@@ -256,10 +263,13 @@ def _places(lens: tuple[int, ...], back: int, where: torch.device) -> tuple[Tens
 @functools.lru_cache(maxsize=8)
 @torch.inference_mode(False)
 def _chunks(lens: tuple[int, ...], where: torch.device) -> tuple[Tensor, Tensor, list[int], Tensor]:
-    """Sequences as chunks: the first one of each, then the second ones, longest sequences first.
+    """Order chunks by their number within the sequence, and then by decreasing sequence length.
 
-    rows [chunks, 64]: the tokens of each, T for padding. place [T]: where a token is among all of these. widths: how many
-    first, second, … chunks there are. order [n]: where each sequence is among the sorted ones.
+    Returns:
+        rows: [chunks, 64], the token indices, padded with T.
+        place: [T], each token's index in the flattened `rows`.
+        widths: The number of sequences that have a first chunk, a second chunk, and so on.
+        order: [n], each sequence's index in the sorted order.
     """
     starts = [0, *accumulate(lens)]
     counts = [-(-n // _CHUNK) for n in lens]

@@ -19,9 +19,10 @@ from megatron_rollout.model.layers.rope import deinterleave
 
 
 class LatentAttention(Attention):
-    """Multi-head latent attention (DeepSeek-V2, arXiv:2405.04434, section 2.1) with megatron-core's names for its parts.
+    """MLA (DeepSeek-V2, arXiv:2405.04434, section 2.1), with megatron-core's parameter names.
 
-    A head's first numbers are those that are rotated, as the rotary embedding wants them; checkpoints have them last.
+    Training expands the latent to keys and values for every head. The RoPE dimensions are moved to the front of each
+    head, where megatron-core expects them. Checkpoints store them last.
     """
 
     def __init__(self, config: Any, submodules: Any, layer_number: int, *, latent: Latent, **rest: Any) -> None:
@@ -31,13 +32,13 @@ class LatentAttention(Attention):
         heads, hidden, tp = config.num_attention_heads, config.hidden_size, self.pg_collection.tp
 
         def shared(size: int) -> torch.nn.Linear:
-            """Of all heads, so every tensor-parallel rank has it."""
+            """Build a down projection, which is replicated on all TP ranks."""
             linear = torch.nn.Linear(hidden, size, bias=False, dtype=config.params_dtype)
             linear.weight.sequence_parallel = config.sequence_parallel  # type: ignore[assignment]
             return linear
 
         def of_heads(rank: int, size: int) -> ColumnParallelLinear:
-            """`size` for each head."""
+            """Build an up projection with `size` outputs per head, sharded across TP ranks."""
             return ColumnParallelLinear(
                 rank, heads * size, config=config, init_method=config.init_method, bias=False, tp_group=tp
             )
@@ -63,7 +64,7 @@ class LatentAttention(Attention):
     def get_query_key_value_tensors(
         self, hidden_states: torch.Tensor, *_: Any, **__: Any
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """[s, b, H] → three of [s, b, heads, d]; values are filled up with zeros."""
+        """Project [s, b, H] to query, key and value, each [s, b, heads, d]. Values are zero-padded to the key size."""
         latent, tp = self.latent, self.pg_collection.tp
         query = self.project_query(hidden_states)
         content, rotated = query.split([latent.content, latent.rotated], -1)
@@ -82,5 +83,5 @@ class LatentAttention(Attention):
         return query, key, F.pad(value, (0, key.shape[-1] - value.shape[-1]))
 
 
-#: Of the norms inside latent attention, whatever the model's others have: transformers takes its default there.
+#: The epsilon of the norms inside MLA. transformers uses this default regardless of `rms_norm_eps`.
 _LATENT_EPS = 1e-6

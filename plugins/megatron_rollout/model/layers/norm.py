@@ -13,8 +13,10 @@ from megatron_rollout.model.layers.exact_forward import ExactForward
 
 
 class RMSNorm(torch.nn.Module):
-    """RMSNorm that is legal under sequence parallelism: its weight is marked, so its gradient is summed over TP. A centred
-    one (`layernorm_zero_centered_gamma`) multiplies by 1 + weight, in float32."""
+    """RMSNorm whose weight gradient is all-reduced across TP ranks under sequence parallelism.
+
+    With `layernorm_zero_centered_gamma`, it multiplies by 1 + weight in float32.
+    """
 
     invariant = False  # see `make_invariant`
 

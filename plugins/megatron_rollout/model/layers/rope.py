@@ -9,27 +9,36 @@ import torch
 from megatron.core.models.common.embeddings import rope_utils
 
 from megatron_rollout.device import on_gpu
+from megatron_rollout.patches import patch
 
 
 def deinterleave(x: torch.Tensor) -> torch.Tensor:
-    """Pairs that are rotated together, [..., (x0, y0, x1, y1, …)], as the rotary embedding wants them: all x, then all y."""
+    """Convert the interleaved RoPE layout (x0, y0, x1, y1, ...) to the half-split layout (x0, x1, ..., y0, y1, ...)."""
     return x.unflatten(-1, (-1, 2)).transpose(-1, -2).flatten(-2)
 
 
-# Of packed sequences, with one kernel (and a copy) where megatron-core's takes about 35, for queries and for keys of every
-# layer. Cosine, sine, products and sums round where megatron-core rounds: the bits are the same.
-
-
 def rotate_packs_at_once() -> None:
-    """Let megatron-core's models rotate packed sequences this way, in this process."""
-    rope_utils._apply_rotary_pos_emb_thd = _rotate_pack
+    """Replace megatron-core's RoPE for packed sequences with a fused, bitwise equal version in this process."""
+    patch(
+        rope_utils,
+        "_apply_rotary_pos_emb_thd",
+        _rotate_pack,
+        reason="Rotate packed sequences with one kernel instead of about 35.",
+        params=("t", "cu_seqlens", "freqs", "cp_group"),
+    )
 
 
 def _rotate_pack(
     t: torch.Tensor, cu_seqlens: torch.Tensor, freqs: torch.Tensor, *, cp_group: Any, **_: Any
 ) -> torch.Tensor:
-    """t: [T/CP, heads, d], this context-parallel rank's part of a pack. cu_seqlens: of the whole pack. freqs:
-    [longest, 1, 1, r], halves alike; what a head has beyond r is not rotated."""
+    """Apply RoPE to this context-parallel rank's part of a pack.
+
+    Args:
+        t: [T / CP, heads, d].
+        cu_seqlens: The cumulative lengths of the whole pack.
+        freqs: [longest, 1, 1, r]. Only the first r dimensions of a head are rotated.
+        cp_group: The context-parallel process group.
+    """
     positions = _positions(cu_seqlens, t.shape[0], cp_group.size(), cp_group.rank())
     size = freqs.shape[-1]
     if size == t.shape[-1]:
@@ -60,7 +69,7 @@ def _rotated(t: torch.Tensor, freqs: torch.Tensor, positions: torch.Tensor, sign
     return torch.cat((first * cos + second * sin, second * cos - first * sin), -1)
 
 
-# What follows is the same in every layer; tensors are told apart by their identity.
+# These results are the same in every layer. The caches compare tensors by identity.
 
 
 @functools.lru_cache(maxsize=8)
@@ -72,15 +81,14 @@ def _table(freqs: torch.Tensor, dtype: torch.dtype, sign: int) -> Any:
 
 @functools.lru_cache(maxsize=8)
 def _cos_sin(freqs: torch.Tensor, positions: torch.Tensor, dtype: torch.dtype) -> tuple[torch.Tensor, torch.Tensor]:
-    """[T/CP, 1, d/2] each."""
+    """Return the cosines and sines, each [T / CP, 1, d / 2]."""
     angles = freqs[positions, 0, :, : freqs.shape[-1] // 2]
     return angles.cos().to(dtype), angles.sin().to(dtype)
 
 
 @functools.lru_cache(maxsize=8)
 def _positions(cu_seqlens: torch.Tensor, tokens: int, cp: int, rank: int) -> torch.Tensor:
-    """[tokens]: where each token of a context-parallel rank's part stands in its sequence, of which the rank holds chunks
-    `rank` and `2 cp - 1 - rank` of 2 cp."""
+    """Return the position in its sequence of each token that a CP rank holds under the zigzag split."""
     lengths = cu_seqlens.diff() // cp
     starts = cu_seqlens[:-1] // cp
     place = torch.arange(tokens, device=cu_seqlens.device) - starts.repeat_interleave(lengths, output_size=tokens)

@@ -1,0 +1,114 @@
+"""Rules for the source tree: imports run downward, and other packages are patched only through `patches`."""
+
+import ast
+import sys
+from pathlib import Path
+
+import pytest
+
+from megatron_rollout.compat import moved as rollout_moved
+from trainer_hooks.compat import moved as trainer_moved
+
+ROOT = Path(__file__).parents[3]
+#: Lowest layer first. A module may import from its own layer and from those before it.
+LAYERS = {
+    "megatron_rollout": [
+        "lazy_exports patches types device directories ray_utils threads tracing fault_injection process",
+        "distributed placement",
+        "config sharding packing",
+        "kernels",
+        "model",
+        "engine",
+        "refit",
+        "http",
+        "rank",
+        "driver",
+        "generation nemo_rl serve",
+    ],
+    "trainer_hooks": [
+        "formats sample_table log arguments",
+        "cells faults",
+        "audit view control training",
+        "trainer hosts slime miles",
+        "chaos doctor __main__",
+    ],
+}
+LEVELS = {
+    f"{package}.{name}": (order, level)
+    for order, (package, layers) in enumerate(LAYERS.items())
+    for level, names in enumerate(layers)
+    for name in names.split()
+}
+
+
+@pytest.fixture(scope="module")
+def modules():
+    return {
+        ".".join(path.relative_to(package.parent).with_suffix("").parts): ast.parse(path.read_text())
+        for package in (ROOT / "plugins/megatron_rollout", ROOT / "trainer_hooks")
+        for path in package.rglob("*.py")
+    }
+
+
+def imports(node):
+    """Yield (local name, dotted path) for every import that runs, including those inside functions."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        yield from ((alias.asname or alias.name.split(".")[0], prefix + alias.name) for alias in node.names)
+    elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+        for child in ast.iter_child_nodes(node):
+            yield from imports(child)
+
+
+def level(path):
+    return LEVELS.get(".".join(path.split(".")[:2]))
+
+
+def test_every_module_has_a_layer(modules):
+    assert [name for name in modules if not level(name) and name.split(".")[1] not in ("__init__", "compat")] == []
+
+
+def test_no_import_runs_upward(modules):
+    pairs = [(name, path) for name, tree in modules.items() for _, path in imports(tree)]
+    assert [(name, path) for name, path in pairs if level(name) and level(path) and level(path) > level(name)] == []
+
+
+def test_source_imports_no_test_code_and_no_deprecated_path(modules):
+    banned = {"tests", "unittest", "pytest"} | {path.stem for path in (ROOT / "tests").rglob("*.py")}
+    for table in (rollout_moved, trainer_moved):
+        banned |= {*table.MODULES, *(f"{module}.{name}" for module, names in table.NAMES.items() for name in names)}
+    prefixes = tuple(f"{path}." for path in banned)
+    pairs = [(name, path) for name, tree in modules.items() for _, path in imports(tree)]
+    assert [(name, path) for name, path in pairs if f"{path}.".startswith(prefixes)] == []
+
+
+def unchecked_patches(tree):
+    """Yield assignments to attributes of third-party imports. Targets passed in as arguments are not detected."""
+    foreign = {name for name, path in imports(tree) if path.split(".")[0] not in {*sys.stdlib_module_names, *LAYERS}}
+
+    def is_foreign(node):
+        while isinstance(node, ast.Attribute):
+            node = node.value
+        if isinstance(node, ast.Call):
+            return ast.unparse(node.func).endswith("import_module")
+        return isinstance(node, ast.Name) and node.id in foreign
+
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign([ast.Name(name)], value) | ast.AnnAssign(ast.Name(name), _, value) if is_foreign(value):
+                foreign.add(name)
+            case ast.Attribute(owner, _, ast.Store()) | ast.Call(ast.Name("setattr"), [owner, *_]) if is_foreign(owner):
+                yield ast.unparse(node)
+
+
+def test_unchecked_patch_is_detected():
+    source = "import torch\ncuda = torch.cuda\ncuda.Event = None\nself.device = cuda"
+    assert list(unchecked_patches(ast.parse(source))) == ["cuda.Event"]
+
+
+def test_other_packages_are_patched_only_through_the_checked_mechanism(modules):
+    found = [(name, target) for name, tree in modules.items() for target in unchecked_patches(tree)]
+    settings = ("triton.knobs.", "torch.backends.")
+    # The chaos testbed adds these names because an older megatron-core lacks them, so there is no target to check.
+    added = ("moe_utils.te_general_gemm", "utils.InferenceMode")
+    assert [(name, target) for name, target in found if not target.startswith(settings + added)] == []
