@@ -25,8 +25,8 @@ from value_model_support import (
     relative,
 )
 
-#: (values, absolute: on average, at most; gradient, relative norm). Each cut rounds in another order: in bfloat16 that moves
-#: single values of this model, up to 0.24, by 0.003 (as seen on the CPU), where bfloat16 itself moves them by 0.007.
+#: The mean and maximum absolute error of values, and the relative error of the gradient. Each packing rounds in a different
+#: order. In bfloat16 that changes values of up to 0.24 by 0.003, while bfloat16 itself changes them by 0.007.
 TOLERANCES = {"float32": (1e-5, 1e-5, 1e-4), "bfloat16": (1e-3, 5e-3, 5e-2)}
 LAYOUTS = [
     pytest.param({}, marks=pytest.mark.gpus(1), id="one rank"),

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 #: A plain tensor, or the data and scales of a Transformer Engine quantized tensor by name.
-Raw = Tensor | dict[str, Tensor]
+type Raw = Tensor | dict[str, Tensor]
 
 
 def raw_tensor(tensor: Any) -> Raw:

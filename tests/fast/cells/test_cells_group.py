@@ -90,7 +90,7 @@ def test_disagreement_leaves_the_group_usable(members: Members) -> None:
 
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
 @pytest.mark.parametrize("victim", [0, 2])
-def test_a_member_lost_in_the_middle_frees_all_others_at_once(members: Members, how: str, victim: int) -> None:
+def test_an_abort_frees_survivors_during_an_all_reduce(members: Members, how: str, victim: int) -> None:
     """The driver aborts the survivors from a side thread; a stopped member is not even fenced yet. Then the survivors
     form the next quorum and reduce."""
     lost = members.live[victim]
@@ -134,8 +134,8 @@ def test_without_an_abort_a_killed_member_frees_the_others_too(members: Members)
     assert all("quorum" in error.message and "all-reduce" in error.message for error in errors)
 
 
-def test_what_was_left_behind_ends(members: Members) -> None:
-    """A short deadline: the waiting call ends in time, and the thread that gloo holds ends a little later."""
+def test_threads_of_a_timed_out_group_exit(members: Members) -> None:
+    """The caller returns at its deadline, and the thread blocked in gloo exits soon afterwards."""
     lost, *survivors = members.live
     lost.signal(signal.SIGSTOP)
     for member in survivors:
@@ -155,8 +155,8 @@ def test_what_was_left_behind_ends(members: Members) -> None:
     assert each(survivors, "reduce", elements=10) == [9.0] * 3
 
 
-def test_a_continued_member_is_alone_in_its_old_quorum(members: Members) -> None:
-    """F09: what was stopped, declared dead and then continued (before its SIGKILL) reaches nobody."""
+def test_a_resumed_member_cannot_reach_the_new_quorum(members: Members) -> None:
+    """A stopped process may resume after it was declared dead and before it is killed."""
     lost = members.live[3]
     survivors = members.live[:3]
     lost.signal(signal.SIGSTOP)
@@ -169,7 +169,7 @@ def test_a_continued_member_is_alone_in_its_old_quorum(members: Members) -> None
     members.drop(lost)
 
 
-def test_a_member_that_never_comes_ends_the_forming(members: Members) -> None:
+def test_an_abort_interrupts_the_rendezvous(members: Members) -> None:
     """Aborted by the driver, long before the deadline of forming a group."""
     members.quorum_id += 1
     present = members.live[:3]
@@ -185,7 +185,7 @@ def test_a_member_that_never_comes_ends_the_forming(members: Members) -> None:
     assert each(members.live, "reduce", elements=10) == [10.0] * 4
 
 
-def test_an_abort_that_comes_before_its_quorum_is_formed_holds(members: Members) -> None:
+def test_an_abort_can_precede_the_rendezvous(members: Members) -> None:
     member = members.live[0]
     member.abort("cell 1 died", through=members.quorum_id + 1)
     member.start("configure", address=members.store.address, number=members.quorum_id + 1, rank=0, world=4)
@@ -212,7 +212,7 @@ def test_shrink_to_one_and_grow_again(members: Members) -> None:
     assert each(members.live, "reduce", elements=10) == [10.0] * 4
 
 
-def test_a_group_alone_needs_nobody_and_can_be_aborted() -> None:
+def test_a_group_of_one_needs_no_store_and_can_be_aborted() -> None:
     group = CrossCellGroup("actor")
     with pytest.raises(GroupError, match="no quorum"):
         group.all_reduce([torch.ones(2)])

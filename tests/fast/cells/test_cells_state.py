@@ -48,7 +48,7 @@ def _healed_goes_on_as_its_source(
 
 @pytest.mark.parametrize("distributed", [False, True])
 @pytest.mark.parametrize(("dtype", "steps"), [("float32", 0), ("float32", 2), ("bfloat16", 2)])
-def test_a_healed_rank_goes_on_bitwise(
+def test_a_restored_rank_continues_bitwise(
     one_rank: RankPool, checkpoints: dict[str, Path], dtype: str, steps: int, distributed: bool
 ) -> None:
     (sums,) = one_rank.run(_healed_goes_on_as_its_source, str(checkpoints["qwen3"]), dtype, distributed, steps)
@@ -79,9 +79,7 @@ def _step_of_the_live_cells(
     return found
 
 
-def test_F05_any_number_of_samples_over_the_cells_that_are_alive(
-    one_rank: RankPool, checkpoints: dict[str, Path]
-) -> None:
+def test_uneven_shards_sum_to_the_gradient_of_one_cell(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     """16 over 3 live cells of 4; 206 over 4; 5 over 4: the step is the one that a single cell takes."""
     cases = [(16, 3, "equal"), (16, 3, "free"), (206, 4, "free"), (5, 4, "free")]
     (found,) = one_rank.run(_step_of_the_live_cells, str(checkpoints["qwen3"]), cases)
@@ -92,10 +90,10 @@ def test_F05_any_number_of_samples_over_the_cells_that_are_alive(
             assert sorted(shards, reverse=True) == [6, 5, 5]
 
 
-def test_random_states_travel_as_tensors_where_cuda_graphs_know_the_generators(
+def test_rng_generators_are_restored_in_place(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On GPUs megatron-core's tracker holds generators, which can be neither sent nor written, and must stay the same."""
+    """On GPUs the tracker holds generators, which cannot be serialized and which CUDA graphs refer to."""
     from trainer_hooks.cells.state import load_random_states, random_states
 
     class Tracker:
@@ -126,9 +124,7 @@ def test_random_states_travel_as_tensors_where_cuda_graphs_know_the_generators(
 
 
 @pytest.mark.parametrize(("steps", "moment"), [(0, None), (3, [0.25, 0.25])])
-def test_an_optimizer_that_is_offloaded_to_the_cpu_travels(
-    one_rank: RankPool, steps: int, moment: list[float] | None
-) -> None:
+def test_a_cpu_offloaded_optimizer_is_restored(one_rank: RankPool, steps: int, moment: list[float] | None) -> None:
     assert one_rank.run(_offloaded_state, steps) == [([1.5, 1.5], moment)]
 
 

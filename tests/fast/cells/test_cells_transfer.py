@@ -61,7 +61,7 @@ def test_a_state_arrives_bitwise(members: Members, chunk_bytes: int) -> None:
     assert 4 << 20 <= got["nbytes"] == nbytes < (4 << 20) + 20_000
 
 
-def test_what_cannot_be_loaded_is_refused_and_the_source_is_told(members: Members) -> None:
+def test_a_failed_load_also_fails_on_the_source(members: Members) -> None:
     source, _, healing = members.live
     source.start("send", peer=2)
     healing.start("receive", peer=0, refuse=True)
@@ -121,7 +121,7 @@ def test_an_abort_ends_a_transfer(members: Members) -> None:
     members.drop(source)
 
 
-def test_everything_a_cell_has_travels() -> None:
+def test_all_supported_types_are_transferred() -> None:
     state = sample_state(3)
     again = sent(state)
     assert digest(again) == digest(state)
@@ -172,6 +172,6 @@ def test_any_views_of_any_dtype_arrive(data: st.DataObject) -> None:
         assert mine.data_ptr() - again[first].data_ptr() == apart, "what shared a storage shares it again"
 
 
-def test_nothing_that_arrives_can_call_what_is_no_part_of_a_state() -> None:
+def test_the_unpickler_rejects_other_callables() -> None:
     with pytest.raises(pickle.UnpicklingError, match=r"names builtins\.print"):
         sent({"f": print})
