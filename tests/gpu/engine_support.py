@@ -54,6 +54,14 @@ def plain_logits(rank: Any, output: GenerationOutput) -> torch.Tensor:
 
 def _logits(model: torch.nn.Module, output: GenerationOutput, vocab: int) -> torch.Tensor:
     ids = torch.tensor([[*output.prompt_ids, *output.output_ids]], device="cuda")
+    if output.routed_experts:  # replay them as training does, because rounding decides near-ties between experts
+        layers = model.decoder.layers
+        experts = torch.frombuffer(bytearray(output.routed_experts), dtype=torch.int32).view(
+            ids.shape[1] - 1, len(layers), -1
+        )
+        for layer, chosen in zip(layers, torch.cat((experts, experts[:1])).long().cuda().unbind(1), strict=True):
+            if hasattr(layer.mlp, "router"):
+                layer.mlp.router.replayed = chosen
     logits = model(ids, torch.arange(ids.shape[1], device="cuda")[None], None)
     return logits[0, len(output.prompt_ids) - 1 : -1, :vocab].float()
 

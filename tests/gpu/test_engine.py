@@ -46,7 +46,7 @@ def check_greedy(rank: Any, outputs: list[GenerationOutput]) -> None:
 )
 def test_greedy_tokens_are_those_of_the_plain_forward(make_rank: Make, model: str, backend: str) -> None:
     """A mixture of experts generates with one kernel, under CUDA graphs, and its plain forward has another."""
-    rank = make_rank(model, attention_backend=backend)
+    rank = make_rank(model, attention_backend=backend, return_routed_experts=model == "latent")
     outputs = generate(rank, prompts(24, rank.architecture.vocab_size), greedy(48))
     assert all(len(o.output_ids) == 48 for o in outputs)
     check_greedy(rank, outputs)

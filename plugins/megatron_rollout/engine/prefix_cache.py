@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from megatron.core.inference.contexts.kv_block_allocator import KVBlockAllocator
 
@@ -61,6 +62,9 @@ class BlockAllocator(KVBlockAllocator):
         self._deregister_blocks(idle[self.block_timestamps[idle].topk(count, largest=False).indices])
         return True
 
+    def get_evictable_block_count(self) -> int:
+        return int(np.count_nonzero(self._idle_mask()))
+
     def forget(self) -> None:
         """Empty the prefix cache. Blocks that requests use stay theirs."""
         if self.enable_prefix_caching:
@@ -69,7 +73,10 @@ class BlockAllocator(KVBlockAllocator):
             self.kv_hash_to_block_id.clear()
 
     def _idle(self) -> torch.Tensor:
-        return ((self.block_ref_counts == 0) & (self.block_hashes != -1)).nonzero()[:, 0]
+        return torch.from_numpy(np.flatnonzero(self._idle_mask()))
+
+    def _idle_mask(self) -> np.ndarray:
+        return (self.block_ref_counts.numpy() == 0) & (self.block_hashes.numpy() != -1)
 
 
 class StateSnapshots:

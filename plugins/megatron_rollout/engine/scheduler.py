@@ -62,6 +62,7 @@ class Scheduler(DynamicInferenceEngine):
     Attributes:
         samples: The waiting and running samples, by their ids in megatron-core.
         preemptions: How many samples were preempted for lack of memory.
+        free_blocks: The KV blocks that no request holds, as a plain number that other threads may read.
     """
 
     context: PagedContext
@@ -70,6 +71,7 @@ class Scheduler(DynamicInferenceEngine):
         super().__init__(_Controller(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self.samples: dict[int, Sample] = {}
         self.preemptions = 0
+        self._count_free_blocks()
         self._on_preempt = on_preempt
         self._ids = itertools.count()
 
@@ -99,11 +101,12 @@ class Scheduler(DynamicInferenceEngine):
         context = self.context
         ending = np.flatnonzero(self._tokens_left() <= 0)  # their last token is on its way
         self.remove([self.samples[int(context.request_ids[row])] for row in ending])
-        while not context.can_prepare_requests():
+        while self.free_blocks < context.total_request_count and not context.can_prepare_requests():
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()
         self.step_modern()
+        self._count_free_blocks()
         if (batch := self.controller.batch) is None:
             return None
         samples = [self.samples[request_id] for request_id in context.running]
@@ -174,6 +177,10 @@ class Scheduler(DynamicInferenceEngine):
                     context.cache_response(sample.id, sample.hashes)
         if resident:
             context.remove(resident)
+            self._count_free_blocks()
+
+    def _count_free_blocks(self) -> None:
+        self.free_blocks: int = self.context.kv_block_allocator.get_allocatable_count()
 
     def drop_prefix_cache(self) -> None:
         """Forget all prefixes. What running samples compute from now on rests on old blocks, so it is not cached either."""

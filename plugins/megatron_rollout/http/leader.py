@@ -125,7 +125,7 @@ class LeaderClient:
             running = min(outstanding, int(engine.context.total_request_count))
             blocks, block = engine.context.kv_block_allocator, engine.context.block_size_tokens
             capacity = (blocks.pool_size - 1) * block
-            used = 0 if engine.suspended else capacity - blocks.get_allocatable_count() * block
+            used = 0 if engine.suspended else capacity - engine.scheduler.free_blocks * block
         return EngineStatus(
             state=state,
             reason=reason,

@@ -9,8 +9,6 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels.launch import await_inputs, early_launch
-
 
 @triton.jit
 def _rotate(x, partner, cos, signed_sin, TYPE: tl.constexpr):
@@ -36,7 +34,7 @@ def _append(
     Q, K, V, OUT, KEYS, VALUES, Q_NORM, K_NORM, COS, SIN, POSITIONS, PLACES, eps,
     q_token, q_group, q_head, k_token, k_head, v_token, v_head, c_block, c_place, c_head,
     GROUP: tl.constexpr, GROUP_PAD: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, HALF: tl.constexpr,
-    BLOCK: tl.constexpr, CENTERED: tl.constexpr, PDL: tl.constexpr,
+    BLOCK: tl.constexpr, CENTERED: tl.constexpr,
 ):  # fmt: skip
     token, kv_head = tl.program_id(0).to(tl.int64), tl.program_id(1)
     dims, heads = tl.arange(0, D_PAD)[None], tl.arange(0, GROUP_PAD)[:, None]
@@ -45,7 +43,6 @@ def _append(
     cos = tl.load(COS + angle, mask=dims < 2 * HALF, other=1.0).to(tl.float32)
     sin = tl.load(SIN + angle, mask=dims < 2 * HALF, other=0.0).to(tl.float32) * tl.where(dims < HALF, -1.0, 1.0)
     place = tl.load(PLACES + token).to(tl.int64)
-    await_inputs(PDL)
     real = (heads < GROUP) & (dims < D)
     v = tl.load(V + token * v_token + kv_head * v_head + dims, mask=dims < D)
     queries, key = Q + token * q_token + kv_head * q_group + heads * q_head, K + token * k_token + kv_head * k_head
@@ -86,7 +83,6 @@ def append_kv(
         *q.stride()[:3], *k.stride()[:2], *v.stride()[:2], *cache[0].stride()[:3],
         GROUP=group, GROUP_PAD=group_pad, D=width, D_PAD=width_pad, HALF=rope[0].shape[1], BLOCK=cache[0].shape[1],
         CENTERED=int(centered), num_warps=min(8, max(1, group_pad * width_pad // 512)), enable_fp_fusion=False,
-        **early_launch(),
     )  # fmt: skip
     return out
 
@@ -95,7 +91,7 @@ def append_kv(
 def _append_latent(
     Q_ROPE, DOWN, OUT, CACHE, NORM, COS, SIN, POSITIONS, PLACES, eps, q_token, q_head,
     HEADS: tl.constexpr, HEADS_PAD: tl.constexpr, RANK: tl.constexpr, RANK_PAD: tl.constexpr, ROPE: tl.constexpr,
-    ROPE_PAD: tl.constexpr, PDL: tl.constexpr,
+    ROPE_PAD: tl.constexpr,
 ):  # fmt: skip
     token = tl.program_id(0).to(tl.int64)
     dims, heads, columns = tl.arange(0, ROPE_PAD)[None], tl.arange(0, HEADS_PAD)[:, None], tl.arange(0, RANK_PAD)
@@ -104,7 +100,6 @@ def _append_latent(
     sin = tl.load(SIN + angle, mask=dims < ROPE, other=0.0).to(tl.float32) * tl.where(dims % 2 == 0, -1.0, 1.0)
     weight = tl.load(NORM + columns, mask=columns < RANK, other=0.0).to(tl.float32)
     source, target = DOWN + token * (RANK + ROPE), CACHE + tl.load(PLACES + token).to(tl.int64) * (RANK + ROPE)
-    await_inputs(PDL)
     real = (heads < HEADS) & (dims < ROPE)
     x = tl.load(source + columns, mask=columns < RANK, other=0.0).to(tl.float32)
     q = _norm_and_rotate(Q_ROPE + token * q_token + heads * q_head, real, None, dims, dims ^ 1, cos, sin, eps, ROPE, 0)
@@ -135,5 +130,5 @@ def append_latent(
     _append_latent[(tokens,)](
         q_rope, down, queries, cache, norm, *rope, positions, places, eps, *q_rope.stride()[:2],
         HEADS=heads, HEADS_PAD=pad(heads), RANK=rank, RANK_PAD=pad(rank), ROPE=width, ROPE_PAD=pad(width),
-        enable_fp_fusion=False, **early_launch(),
+        enable_fp_fusion=False,
     )  # fmt: skip

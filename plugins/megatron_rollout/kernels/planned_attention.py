@@ -19,8 +19,6 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels.launch import await_inputs, early_launch
-
 
 @triton.jit
 def _load_rows(ROW, real, WIDTH: tl.constexpr, PAD: tl.constexpr, MASKED: tl.constexpr):
@@ -66,10 +64,10 @@ def _attend(
 
 @triton.jit
 def _decode(
-    Q, K, V, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, scale,
+    Q, K, V, OUT, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, MERGES, scale,
     K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
     D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
-    TILE: tl.constexpr, ROWS: tl.constexpr, PDL: tl.constexpr,
+    TILE: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
     kv_head, worker = tl.program_id(0), tl.program_id(1)
     member = tl.arange(0, ROWS) // GROUP
@@ -81,7 +79,8 @@ def _decode(
         real = member < tl.load(item + 4)
         token = tl.load(MEMBERS + tl.load(item + 3) + member, mask=real, other=0)
         part = (tl.load(item + 5) + member) * HEADS + head
-        await_inputs(PDL)
+        merge = MERGES + tl.load(MEMBERS + tl.load(item + 3)) * 5
+        only_part = tl.load(merge + 1) + tl.load(merge + 3) == 1
         row = Q + (token * HEADS + head) * (D + ROPE)
         q = _load_rows(row, real, D, D_PAD, True)
         q_rope = _load_rows(row + D, real, ROPE, ROPE_PAD, True)
@@ -90,16 +89,18 @@ def _decode(
             q, q_rope, stop - 1, K + kv_head * K_HEAD, V + kv_head * K_HEAD, blocks, start, stop, scale,
             K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
         )  # fmt: skip
-        tl.store(PARTS + part[:, None] * D + dims, acc * (1 / total)[:, None], mask=real[:, None] & (dims < D))
-        tl.store(LSE + part, largest + tl.log2(total), mask=real)
-    await_inputs(PDL)  # a kernel must not end before the previous one
+        out, inside = acc * (1 / total)[:, None], real[:, None] & (dims < D)
+        if only_part:
+            tl.store(OUT + (token * HEADS + head)[:, None] * D + dims, out.to(OUT.dtype.element_ty), mask=inside)
+        else:
+            tl.store(PARTS + part[:, None] * D + dims, out, mask=inside)
+            tl.store(LSE + part, largest + tl.log2(total), mask=real)
 
 
 @triton.jit
 def _merge(
     PARTS, LSE, OUT, MERGES,
     HEADS: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, SPLITS: tl.constexpr, AT_ONCE: tl.constexpr,
-    PDL: tl.constexpr,
 ):  # fmt: skip
     token = tl.program_id(0)
     head = tl.program_id(1) * AT_ONCE + tl.arange(0, AT_ONCE)
@@ -107,10 +108,11 @@ def _merge(
     merge = MERGES + token * 5
     own_first, own, shared_first = tl.load(merge), tl.load(merge + 1), tl.load(merge + 2)
     count, stride = own + tl.load(merge + 3), tl.load(merge + 4)
+    if count == 1:  # `_decode` has written the result itself
+        return
     largest = tl.full([AT_ONCE], -1e30, tl.float32)
     total = tl.zeros([AT_ONCE], tl.float32)
     acc = tl.zeros([AT_ONCE, D_PAD], tl.float32)
-    await_inputs(PDL)
     for first in range(0, count, SPLITS):
         split = first + tl.arange(0, SPLITS)
         part = (
@@ -176,14 +178,16 @@ class Tiling:
     occupancy: int = 1
 
 
-def _tilings(row_bytes: int) -> tuple[Tiling, Tiling]:
+def _tilings(width: int, dtype: torch.dtype) -> tuple[Tiling, Tiling]:
     """Return the tilings for decode and prefill, given the size of one value vector."""
-    if row_bytes <= 256:
-        return Tiling(32, 64, 4, 3, 3), Tiling(128, 64, 8, 3)
-    if row_bytes <= 512:
-        return Tiling(32, 32, 4, 3, 2), Tiling(64, 32, 4, 3)
-    if row_bytes <= 1024:
-        return Tiling(16, 32, 4, 3, 2), Tiling(32, 32, 8, 2)
+    if dtype == torch.float32:  # without tensor cores, large tiles only take long to compile
+        return Tiling(16, 16, 4, 1, 2), Tiling(16, 16, 4, 1)
+    if width <= 128:
+        return Tiling(64, 32, 4, 5, 3), Tiling(64, 64, 4, 5)
+    if width <= 256:
+        return Tiling(32, 32, 4, 5, 2), Tiling(128, 64, 8, 3)
+    if width <= 512:
+        return Tiling(16, 64, 4, 3, 2), Tiling(32, 64, 4, 3)
     return Tiling(16, 16, 8, 1), Tiling(16, 16, 8, 1)
 
 
@@ -214,7 +218,7 @@ class PlannedAttention:
         self.group = heads // kv_heads
         if kv_heads == 1:  # MLA has up to 128 query heads on its one KV head: several programs share them
             self.group = max(size for size in range(1, 17) if heads % size == 0)
-        self.decode_tiling, self.prefill_tiling = _tilings(_padded(width) * keys.itemsize)
+        self.decode_tiling, self.prefill_tiling = _tilings(width, keys.dtype)
         self._sms = torch.cuda.get_device_properties(keys.device).multi_processor_count if keys.is_cuda else 4
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
@@ -251,14 +255,14 @@ class PlannedAttention:
         parts = torch.empty((most, self.heads, self.width), dtype=torch.float32, device=q.device)
         lse = torch.empty((most, self.heads), dtype=torch.float32, device=q.device)
         _decode[(self.heads // self.group, self.workers)](
-            q, keys, values, parts, lse, plan["table"], plan["work"], plan["decode_items"], plan["members"], self.scale,
-            **self._options(self.decode_tiling), **early_launch(),
+            q, keys, values, out, parts, lse, plan["table"], plan["work"], plan["decode_items"], plan["members"],
+            plan["merges"], self.scale, **self._options(self.decode_tiling),
         )  # fmt: skip
         splits = 2 if rows >= 2 * self.workers else 8 if 4 * rows >= self.workers else 32
         at_once = max(1, 2048 // (splits * _padded(self.width)))
         _merge[(rows, triton.cdiv(self.heads, at_once))](
             parts, lse, out, plan["merges"],
-            HEADS=self.heads, D=self.width, D_PAD=_padded(self.width), SPLITS=splits, AT_ONCE=at_once, **early_launch(),
+            HEADS=self.heads, D=self.width, D_PAD=_padded(self.width), SPLITS=splits, AT_ONCE=at_once,
         )  # fmt: skip
 
     def prefill(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor]) -> None:

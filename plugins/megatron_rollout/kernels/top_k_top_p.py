@@ -28,7 +28,8 @@ def _value(bits):
 
 @triton.jit
 def _load(ROW, column, VOCAB: tl.constexpr):
-    return tl.load(ROW + column, mask=column < VOCAB, other=_MINUS_INFINITY).to(tl.int32)
+    # Triton 3.6 fills a vectorized int16 load wrongly if `other` is negative.
+    return tl.where(column < VOCAB, tl.load(ROW + column, mask=column < VOCAB, other=0).to(tl.int32), _MINUS_INFINITY)
 
 
 @triton.jit
