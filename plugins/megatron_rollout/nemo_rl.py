@@ -18,11 +18,13 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from megatron_rollout.config import RolloutConfig, raise_if
+from megatron_rollout.config import ConfigError, RolloutConfig, raise_if
 from megatron_rollout.driver import nemo_rl_setup as setup
 from megatron_rollout.driver.batches import batch_of, requests_of
 from megatron_rollout.driver.cell import MakeActors, RolloutCell
+from megatron_rollout.driver.images import with_images
 from megatron_rollout.generation import Generation, GenerationFailed, describe_failure
+from megatron_rollout.model.vision.processor import ImageProcessor
 from megatron_rollout.placement import Cluster
 from megatron_rollout.ray_utils import get
 from megatron_rollout.sharding import take_rows
@@ -64,7 +66,7 @@ class MegatronGeneration(Generation):
         cluster: Where to place dedicated cells, or a function that creates the actors for a cell index.
         policy: For colocated generation, a function that returns the running actors of a trainer cell.
         name_prefix: Prefix of the Ray actor names.
-        processor: Must be None, because VLM inputs are unsupported.
+        processor: The model's transformers processor. With it, batches may have images (see `driver.images`).
         skip_weight_load: Start the engines and HTTP servers at the first refit instead of loading the checkpoint.
         reserved_http_server_ports: The ports returned by `reserve_http_server_addresses`.
         hf_checkpoint: A checkpoint directory or Hugging Face Hub name. The default is the configuration's `model_name`.
@@ -79,7 +81,8 @@ class MegatronGeneration(Generation):
     _membership: Any = None
     _refits: Sequence[tuple[RolloutCell, Any, int]] = ()  # (cell, Ray reference, version) of pending refits
     _refit_backend: str | None = None  # The backend that the trainer passed to `init_collective`.
-    _captures_tokens = False
+    _captures_tokens = _captures_media = False
+    _images: ImageProcessor | None = None
     _failed_wakes = 0
 
     def __init__(
@@ -112,7 +115,7 @@ class MegatronGeneration(Generation):
             (policy and not own.colocate, "policy means generation in the trainer's processes: colocate must be set"),
             (cluster and own.colocate, "cluster means rollout cells of their own: colocate must not be set"),
             (policy and skip_weight_load, "skip_weight_load goes with cluster, not with policy, which has its weights"),
-            (processor is not None, "processor: vision-language models are not supported"),
+            (processor is not None and not callable(processor), "processor must be a transformers processor"),
             (policy and ports is not None, "reserved_http_server_ports go with cluster, not with policy"),
             (ports and not own.expose_http, "reserved_http_server_ports need expose_http, which is not set"),
             (
@@ -121,6 +124,12 @@ class MegatronGeneration(Generation):
             ),
         ]
         raise_if(text for broken, text in rules if broken)
+        checkpoint = setup.local_checkpoint(str(hf_checkpoint))
+        if processor is not None:
+            try:
+                self._images = ImageProcessor(checkpoint, processor)
+            except ValueError as error:
+                raise ConfigError([f"processor: {error}"]) from error
         if skip_weight_load:
             own = replace(own, skip_weight_load=True)
         self.sampling = sampling or SamplingParams()
@@ -132,7 +141,7 @@ class MegatronGeneration(Generation):
         super().__init__(
             own,
             setup.actors_on(cluster, own, name_prefix) if isinstance(cluster, Cluster) else cluster or policy,  # type: ignore[arg-type]
-            hf_checkpoint=setup.local_checkpoint(str(hf_checkpoint)),
+            hf_checkpoint=checkpoint,
             ports={cell: ports[rank] for cell, rank in enumerate(leaders)} if ports is not None else None,
             **options,
         )
@@ -204,7 +213,8 @@ class MegatronGeneration(Generation):
         indices = data.get("sample_indices", range(len(data["input_lengths"])))
         seeds = [sample_seed(self.seed, call, int(index)) for index in indices]
         defaults = replace(self.sampling, temperature=0.0) if greedy else self.sampling
-        return requests_of(data, defaults, prefix=f"{self._run}-{call}", pad_token_id=self.pad_token_id, seeds=seeds)
+        rows = requests_of(data, defaults, prefix=f"{self._run}-{call}", pad_token_id=self.pad_token_id, seeds=seeds)
+        return with_images(rows, data, self._images, self.spec.engine.max_sequence_length) if self._images else rows
 
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
@@ -252,24 +262,24 @@ class MegatronGeneration(Generation):
     ) -> None:
         """Start recording the samples that are served over HTTP. Fetch them with `captured_tokens`.
 
-        `dp_cfg` and `staging_partition` configure NeMo RL's data plane and are ignored.
+        `dp_cfg` and `staging_partition` configure NeMo RL's data plane and are ignored. With `capture_media`, each
+        output has the `images` of its prompt.
 
         Raises:
-            ValueError: HTTP is not exposed, or `capture_media` is set.
+            ValueError: HTTP is not exposed.
         """
-        if capture_media:
-            raise ValueError("capture_media: the rollout models take text only")
         if not self.config.expose_http:
             raise ValueError("setup_token_capture needs the HTTP servers, but expose_http is False")
         if dp_cfg is not None:
             logger.warning("setup_token_capture: nothing goes to the data plane; fetch it with captured_tokens()")
-        self._captures_tokens = True
+        self._captures_tokens, self._captures_media = True, capture_media
         self.captured_tokens()
 
     def captured_tokens(self) -> list[GenerationOutput]:
         """Return the outputs that were served over HTTP since the last call."""
         cells = [cell for _, cell in sorted(self._living.items()) if cell.url]
-        return [replace(o, cell=c.index) for c in cells for o in c.captured(self.config.timeouts.lifecycle_s)]
+        limit = self.config.timeouts.lifecycle_s
+        return [replace(o, cell=c.index) for c in cells for o in c.captured(limit, self._captures_media)]
 
     def set_rollout_weight_version(self, version: int) -> None:
         """Label all tokens sampled from now on with weight `version`. Later refits count up from it.

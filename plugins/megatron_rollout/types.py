@@ -135,6 +135,37 @@ class SamplingParams:
 
 
 @dataclass(frozen=True)
+class PromptImage:
+    """A resized image and its place in a prompt. `model.vision.processor.ImageProcessor` makes it.
+
+    Attributes:
+        start: The index of its first placeholder in the prompt.
+        rows, columns: Its size in tokens.
+        patch_shape: The processor's patch size, merge size and temporal patch size.
+        mean, std: The normalization of each color channel, on the scale of `pixels`.
+        digest: Identifies the image, whatever its `start`.
+        pixels: uint8 [patches, 3, patch size, patch size], an eighth of the size of the processor's float32 output.
+    """
+
+    start: int
+    rows: int
+    columns: int
+    patch_shape: tuple[int, int, int]
+    mean: tuple[float, ...]
+    std: tuple[float, ...]
+    digest: bytes
+    pixels: bytes = field(repr=False)
+
+    @property
+    def tokens(self) -> int:
+        return self.rows * self.columns
+
+    @property
+    def end(self) -> int:
+        return self.start + self.tokens
+
+
+@dataclass(frozen=True)
 class GenerationRequest:
     """One sample to generate.
 
@@ -143,6 +174,7 @@ class GenerationRequest:
         group: Shared by the samples of one prompt, for prefix affinity.
         output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from
             there with the rest of `sampling.max_new_tokens`.
+        images: The images of the prompt, in order.
     """
 
     request_id: str
@@ -152,6 +184,7 @@ class GenerationRequest:
     output_ids: tuple[int, ...] = ()
     logprobs: tuple[float, ...] = ()
     weight_versions: tuple[tuple[int, int], ...] = ()
+    images: tuple[PromptImage, ...] = ()
 
     @property
     def cost(self) -> int:
@@ -199,6 +232,7 @@ class GenerationOutput:
         prompt_top_ids, prompt_top_logprobs: int32 and float32 [scored positions, `PromptScoring.top_k`], best first.
         prompt_chosen_logprobs: The float32 logprobs of `PromptScoring.token_ids`, concatenated over the scored
             positions.
+        images: The images of the prompt, in outputs that were captured with `capture_media`.
     """
 
     request_id: str
@@ -219,6 +253,7 @@ class GenerationOutput:
     prompt_top_ids: bytes = b""
     prompt_top_logprobs: bytes = b""
     prompt_chosen_logprobs: bytes = b""
+    images: tuple[PromptImage, ...] = ()
 
 
 class EngineFailed(RuntimeError):

@@ -64,9 +64,9 @@ class RolloutCell:
     def abort(self, request_ids: list[str] | None = None) -> None:
         self.leader.abort.remote(request_ids)
 
-    def captured(self, timeout_s: float) -> list[GenerationOutput]:
+    def captured(self, timeout_s: float, media: bool = False) -> list[GenerationOutput]:
         """Return the outputs that were served over HTTP since the last call."""
-        return self._ask(self.leader.captured.remote(), timeout_s)
+        return self._ask(self.leader.captured.remote(media), timeout_s)
 
     def _ask(self, reference: Any, timeout_s: float) -> Any:
         import ray

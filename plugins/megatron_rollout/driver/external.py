@@ -187,6 +187,8 @@ def external_engine(address: str) -> Any:
 
 def payload(request: GenerationRequest) -> dict[str, Any]:
     """Build the body of a `/generate` request. A resumed sample appends its partial output to the prompt."""
+    if request.images:
+        raise ValueError("images cannot be sent to an external server; use Megatron rollout cells")
     sampling = request.sampling
     return {
         "rid": request.request_id,

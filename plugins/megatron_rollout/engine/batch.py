@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+
+from megatron_rollout.types import PromptImage
 
 
 @dataclass
@@ -26,6 +29,8 @@ class Batch:
         places: [tokens], each token's place in the KV cache, block * block size + offset.
         states: [requests, 4], for Gated DeltaNet: the slot to read (-1 for an empty state), the slot to write, the slot of
             a snapshot, and the token count after which the snapshot is taken (0 for none).
+        position_offsets: [decoding], the mRoPE offsets. Like `images`, it is empty until the engine has had an image.
+        images: The images of each prefill's request.
     """
 
     decoding: int
@@ -39,6 +44,8 @@ class Batch:
     positions: np.ndarray
     places: np.ndarray
     states: np.ndarray
+    position_offsets: Sequence[int] = ()
+    images: Sequence[Sequence[PromptImage]] = ()
 
     @property
     def has_prefill(self) -> bool:

@@ -17,6 +17,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
 from megatron_rollout.engine import paged_attention
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
@@ -91,7 +92,18 @@ class Forward:
         self.batch = batch
         self.inputs.upload(self._arrays(batch, size))
 
-    def __call__(self, residual: Tensor) -> Tensor:
+    def with_images(self, hidden: Tensor, images: ImageTokens) -> Tensor:
+        """Run a step that has image tokens. Its `positions` must be the indices of its tokens."""
+        if self.model.pre_process:
+            images.embed(hidden)
+        cos, sin = self.rope
+        self.rope = images.per_token(cos), images.per_token(sin)
+        try:
+            return self(hidden, images)
+        finally:
+            self.rope = cos, sin
+
+    def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         """Run this pipeline stage, overwriting its input. The last stage includes the final norm."""
         decoder, update = self.model.decoder, None
         for layer in decoder.layers:
@@ -110,6 +122,8 @@ class Forward:
                 update, _ = layer.mlp(x, routing=routing, run_shared=self._mlp)
             else:
                 update = self._mlp(layer.mlp, x)
+            if images is not None:
+                images.add_deepstack(residual, number)
         return (
             self._add_norm(update, residual, decoder.final_layernorm) if self.model.post_process else residual + update
         )

@@ -26,10 +26,12 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
 from megatron_rollout.engine.forward import Forward
+from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampling import Draws, RequestSampler
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
@@ -113,6 +115,7 @@ class ModelRunner:
         size: CacheSize,
         groups: ProcessGroupCollection,
         sampler: RequestSampler,
+        vision: VisionEncoder | None = None,
     ) -> None:
         self.model, self.architecture, self.config, self.groups, self.sampler = (
             model,
@@ -121,6 +124,7 @@ class ModelRunner:
             groups,
             sampler,
         )
+        self._vision = vision
         self._dtype, self._spare_block = model.config.params_dtype, size.blocks
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
         self._multiple = self._shards * (
@@ -205,6 +209,9 @@ class ModelRunner:
         return Launched(samples, [sample.id for sample in samples], version, draws, routing, done)
 
     def _decoder(self, batch: Batch, size: int) -> Tensor:
+        images = None
+        if self._vision and (batch.position_offsets or batch.images):
+            batch, images = place_images(batch, self._vision, self.model)
         self.forward.load(batch, size)
         inputs, model = self.forward.inputs, self.model
         if model.pre_process:
@@ -214,7 +221,9 @@ class ModelRunner:
         else:
             hidden = self._graph_hidden.new_empty(size // self._shards, 1, self.architecture.hidden_size)
             recv_from_prev_pipeline_rank_(hidden, self.groups.pp)
-        if (graph := self.graphs.get((batch.has_prefill, size))) is None:
+        if images is not None:
+            hidden = self.forward.with_images(hidden, images)
+        elif (graph := self.graphs.get((batch.has_prefill, size))) is None:
             hidden = self.forward(hidden)
         else:
             hidden = self._graph_hidden[: len(hidden)].copy_(hidden)

@@ -7,6 +7,7 @@ from zlib import crc32
 
 import numpy as np
 
+from megatron_rollout.engine.images import position_offset
 from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
 
 
@@ -30,6 +31,7 @@ class Sample:
         self.seed = crc32(request.request_id.encode()) if self.params.seed is None else self.params.seed
         self.stop_ids = frozenset((*(() if self.params.ignore_eos else eos_token_ids), *self.params.stop_token_ids))
         self.tokens = [*request.prompt_ids, *request.output_ids]
+        self.position_offset = position_offset(request.images)
         self.remaining = budget
         self.logprobs = list(request.logprobs)
         self.spans = [span for span in request.weight_versions if span[0] < len(request.output_ids)]

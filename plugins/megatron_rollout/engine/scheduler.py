@@ -26,6 +26,7 @@ from megatron.core.inference.text_generation_controllers.text_generation_control
 
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.context import PagedContext
+from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.prefix_cache import extend_hashes
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.patches import require
@@ -74,10 +75,12 @@ class Scheduler(DynamicInferenceEngine):
         self._count_free_blocks()
         self._on_preempt = on_preempt
         self._ids = itertools.count()
+        self._had_images = False
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
         sample.due = self.context.step_count + min(sample.remaining, _HEAD_START)
+        self._had_images |= bool(sample.request.images)
         self._enqueue(sample)
 
     def _enqueue(self, sample: Sample) -> None:
@@ -85,7 +88,7 @@ class Scheduler(DynamicInferenceEngine):
         sample.stale = False
         self.samples[sample.id] = sample
         if self.context.enable_prefix_caching:
-            extend_hashes(sample.hashes, sample.tokens, self.context.block_size_tokens)
+            self._hash_blocks(sample)
         request = DynamicInferenceRequest(
             request_id=sample.id,
             prompt_tokens=torch.from_numpy(np.array(sample.tokens)),
@@ -95,6 +98,9 @@ class Scheduler(DynamicInferenceEngine):
         self._add_request(request)
         waiting, chunked = self.waiting_request_ids, self.context.chunked_prefill_request_id != -1
         bisect.insort(waiting, waiting.pop(), lo=chunked, key=lambda request_id: self.samples[request_id].due)
+
+    def _hash_blocks(self, sample: Sample) -> None:
+        extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
 
     def next_batch(self) -> tuple[Batch, list[Sample]] | None:
         """Return the next step and the samples that get a token from it, or None if nothing is left to compute."""
@@ -113,6 +119,10 @@ class Scheduler(DynamicInferenceEngine):
         for sample in samples[batch.decoding :]:
             if not sample.started:
                 sample.cached_tokens = self.get_request(sample.id).num_cached_tokens
+        if self._had_images:
+            chunked = [self.samples[context.chunked_prefill_request_id]] if batch.sampling < len(batch.slots) else []
+            batch.position_offsets = [sample.position_offset for sample in samples[: batch.decoding]]
+            batch.images = [sample.request.images for sample in samples[batch.decoding :] + chunked]
         return batch, samples
 
     def schedule_waiting_requests(self) -> None:
@@ -173,7 +183,7 @@ class Scheduler(DynamicInferenceEngine):
             else:
                 sample.blocks = context.blocks_of(sample.id)
                 if context.enable_prefix_caching and not sample.stale:
-                    extend_hashes(sample.hashes, sample.tokens, context.block_size_tokens)
+                    self._hash_blocks(sample)
                     context.cache_response(sample.id, sample.hashes)
         if resident:
             context.remove(resident)

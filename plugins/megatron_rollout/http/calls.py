@@ -25,10 +25,18 @@ from starlette.responses import Response
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import errors, tokenization, wire
 from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.images import ImageLoader
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.wire import finite
-from megatron_rollout.types import GenerationOutput, GenerationRequest, PromptScoring, SamplingParams, TokenDelta
+from megatron_rollout.types import (
+    GenerationOutput,
+    GenerationRequest,
+    PromptImage,
+    PromptScoring,
+    SamplingParams,
+    TokenDelta,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -125,6 +133,7 @@ class Frontend:
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
         self.client, self.settings = client, settings
         self.tokens = tokenization.TokenText(client.tokenizer)
+        self.images = ImageLoader(client.spec)
         self.model_name = os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
         self.started = int(time.time())
         #: {id that the client gave (`rid`) or that was made here: {id of each of its samples: its output}}
@@ -202,6 +211,7 @@ class Frontend:
         own_seed: bool = False,
         scoring: PromptScoring | None = None,
         return_nucleus: bool = False,
+        images: tuple[PromptImage, ...] = (),
     ) -> None:
         """Add the `shown.n` samples of one prompt, which is called `name`, to those of its call.
 
@@ -227,7 +237,8 @@ class Frontend:
         first = 0 if own_seed else len(samples)
         for i in range(shown.n):
             sampling = SamplingParams(**{**common, "seed": choice_seed(shown.seed, first + i)})
-            request = GenerationRequest(name if shown.n == 1 else f"{name}_{i}", tuple(ids), sampling, group=name)
+            request_id = name if shown.n == 1 else f"{name}_{i}"
+            request = GenerationRequest(request_id, tuple(ids), sampling, group=name, images=images)
             samples.append(Sample(len(samples), request, shown))
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:

@@ -6,7 +6,7 @@ import collections
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -64,6 +64,7 @@ class LeaderClient:
         self._outstanding_tokens = 0
         self._prompt_tokens = 0
         self._captured: collections.deque[GenerationOutput] | None = None
+        self._captures_media = False
 
     @property
     def max_request_tokens(self) -> int:
@@ -93,11 +94,12 @@ class LeaderClient:
             self._outstanding_tokens -= request.cost
             self._prompt_tokens += len(request.prompt_ids)
             if self._captured is not None and done.exception() is None:
-                self._captured.append(done.result())
+                self._captured.append(replace(done.result(), images=request.images if self._captures_media else ()))
 
-    def capture(self) -> list[GenerationOutput]:
-        """What was served over HTTP since the last call. The first call begins the recording and gives nothing."""
+    def capture(self, media: bool = False) -> list[GenerationOutput]:
+        """Return what was served since the last call, and record from now on, with the images if `media` is set."""
         with self._lock:
+            self._captures_media = media
             captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
         return list(captured or ())
 

@@ -21,6 +21,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field, short
+from megatron_rollout.http.images import chat_images, is_image_part
 from megatron_rollout.http.logprobs import top_rows
 from megatron_rollout.http.sglang import Asked, Experts, check_experts, meta_info
 from megatron_rollout.http.tokenization import LONG_TEXT, Prompt, TokenText, is_token_ids, split_prompts
@@ -177,8 +178,10 @@ async def _answer(
     # any model name is accepted: a cell serves one, and RL code sends names of its own
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
     samples: list[Sample] = []
+    sources = chat_images(body.messages) if isinstance(body, ChatRequest) else []
     for position, (where, prompt) in enumerate(prompts.items()):
         ids = await frontend.prompt_ids(prompt, where, add_special_tokens)
+        ids, images = await frontend.images.load(ids, sources, where)
         if isinstance(body, ChatRequest):
             check_experts(frontend, body, len(ids))
         name = f"{call_id}-{position}"
@@ -191,6 +194,7 @@ async def _answer(
             top_logprobs=top_logprobs,
             prompt_logprobs=scored,
             scoring=PromptScoring(top_k=top_logprobs),
+            images=images,
         )
 
     readers = [_reader(frontend, body, tools, sample) for sample in samples]
@@ -345,7 +349,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
     if reserved := sorted(own & body.chat_template_kwargs.keys()):
         raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
     try:
-        plain = [plain_message(message, f"messages.{position}") for position, message in enumerate(body.messages)]
+        plain = [_template_message(message, f"messages.{position}") for position, message in enumerate(body.messages)]
     except ValueError as error:
         raise RequestError(400, str(error), str(error).partition(":")[0]) from None
 
@@ -377,6 +381,17 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         raise bad_field("messages", f"the chat template refused them: {error}") from error
 
 
+def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
+    """Like `plain_message`, but content with images stays a list of parts, from which the template makes placeholders."""
+    if not chat_images([message]):
+        return plain_message(message, where)
+    parts = [
+        {"type": "image"} if is_image_part(part) else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
+        for i, part in enumerate(message["content"])
+    ]
+    return plain_message(message | {"content": ""}, where) | {"content": parts}
+
+
 def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
     """A message as templates read it: its content a string, the arguments of tool calls objects. Raises ValueError."""
     if not isinstance(message.get("role"), str):
@@ -399,7 +414,7 @@ def _part_text(part: Any, where: str) -> str:
     if kind == "text" and isinstance(part.get("text"), str):
         return part["text"]
     if isinstance(kind, str) and kind != "text":
-        raise ValueError(f"{where}: {kind} parts are not supported: the model takes text only")
+        raise ValueError(f"{where}: {kind} parts are not supported here")
     raise ValueError(f"{where}: must be a text part, got {short(part)}")
 
 

@@ -15,6 +15,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
     LogprobFields,
     entries,
@@ -92,6 +93,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     frontend.check_adapter(call.lora_path)
     param, prompts, listed = _prompts(call)
     call_id, names = _request_ids(call.rid, len(prompts))
+    sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
     samples: list[Sample] = []
     asked: list[Asked] = []  # of each sample
@@ -101,6 +103,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         if len(samples) + one.sampling_params.n > (limit := frontend.max_samples_per_call):
             raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
         ids = await frontend.prompt_ids(prompts[i], where)
+        ids, images = await frontend.images.load(ids, sources[i], f"image_data[{i}]" if listed else "image_data")
         check_experts(frontend, one, len(ids))
         vocab_size = frontend.client.architecture.vocab_size
         scoring = prompt_scoring(one, len(ids), vocab_size, one.sampling_params.max_new_tokens)
@@ -115,6 +118,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             scoring=scoring,
             return_nucleus=_needs_nucleus(frontend, one),
             own_seed=own_seeds,
+            images=images,
         )
         asked += [one] * one.sampling_params.n
     batch = listed or len(samples) > 1

@@ -31,6 +31,14 @@ _DTYPES = {
 }  # fmt: skip
 
 
+def is_transposed(name: str, shape: Sequence[int], hidden_size: int) -> bool:
+    """Return whether this is a fused tensor [experts, inputs, outputs], as Qwen3-VL has them. Only its shape can tell."""
+    if not name.endswith(_FUSED) or len(shape) != 3:
+        return False
+    usual, other = (shape[1], shape[2]) if name.endswith("down_proj") else (shape[2], shape[1])
+    return usual != hidden_size == other
+
+
 def fused_experts(name: str, shape: Sequence[int]) -> dict[str, tuple[int, slice]]:
     """Map each expert's weight name to its index in a fused tensor [experts, rows, columns]; {} for other tensors."""
     if not name.endswith(_FUSED) or len(shape) != 3:
@@ -89,6 +97,7 @@ class HFReader:
         self._check_quantization()
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
         self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}  # {weight: the tensor that it is in, and where}
+        self._transposed = self._find_transposed()
         for stored in [name for name in self.files if name.endswith(_FUSED)]:
             file = self.files.pop(stored)
             for name, index in fused_experts(stored, self.shape(stored)).items():
@@ -98,6 +107,16 @@ class HFReader:
             raise FileNotFoundError(f"{self.directory}: it was replaced by another version")
         #: Identifies this version of the directory on every host that shares it.
         self.identity = after.st_ino, after.st_mtime_ns
+
+    def _find_transposed(self) -> set[str]:
+        """Return the fused tensors that are stored as [experts, inputs, outputs], as in Qwen3-VL checkpoints."""
+        found = set()
+        for gate_up in self._stored:
+            if gate_up.endswith(_FUSED[0]) and (down := gate_up.replace(*_FUSED)) in self._stored:
+                *_, inputs, outputs = self._slice(down).get_shape()
+                if self._slice(gate_up).get_shape()[1:] == [outputs, 2 * inputs]:
+                    found |= {gate_up, down}
+        return found
 
     def _check_quantization(self) -> None:
         tensors: dict[str, TensorInfo] = {}
@@ -124,7 +143,9 @@ class HFReader:
             piece = unpacked(self._slice(f"{name}{PACKED}")[rows], self._slice(f"{name}_scale")[rows])
             return piece if dim == 0 else piece[:, start:stop]
         stored, index = self._fused.get(name, (name, None))
-        tensor = self._slice(stored) if index is None else self._slice(stored)[index]
+        tensor = self._slice(stored)
+        if index is not None:
+            tensor = tensor[index[0], :, index[1]].T if stored in self._transposed else tensor[index]
         piece = tensor[start:stop] if dim == 0 else tensor[:, start:stop]
         for end in SCALES:
             if f"{name}{end}" in self._stored:
@@ -138,7 +159,8 @@ class HFReader:
         if name in self._fused:
             stored, (_, part) = self._fused[name]
             return part.stop - part.start, self.shape(stored)[-1]
-        return tuple(self._slice(name).get_shape())
+        shape = tuple(self._slice(name).get_shape())
+        return (shape[0], shape[2], shape[1]) if name in self._transposed else shape
 
     def _slice(self, name: str) -> Any:
         if name not in self._stored:

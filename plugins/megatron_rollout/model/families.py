@@ -36,7 +36,7 @@ class Family:
         joint_gate_up: Whether checkpoints store a dense MLP's gate and up projections as one tensor.
         delta: The names of the input projections of Gated DeltaNet layers. Such models also have gated attention and
             zero-centered norms.
-        prefix: The prefix of all tensor names but `head`. VLMs have their own; only their language model runs.
+        prefix: The prefix of all tensor names but `head`. VLMs have their own.
         head: The name of the output layer's weight.
         partial_rotary: Whether the family reads `partial_rotary_factor`.
         config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
@@ -99,6 +99,10 @@ FAMILIES = {
     ),
     "qwen3_next": Family(
         qk_norm=True, experts=_GATED_SHARED, normalized=True, partial_rotary=True, delta=("in_proj_qkvz", "in_proj_ba")
+    ),
+    "qwen3_vl": Family(qk_norm=True, prefix=_VLM_PREFIX, config_type="qwen3_vl_text"),
+    "qwen3_vl_moe": Family(
+        qk_norm=True, experts=ExpertNames(), normalized=True, prefix=_VLM_PREFIX, config_type="qwen3_vl_moe_text"
     ),
     "qwen3_5_text": _QWEN3_5,
     "qwen3_5": replace(_QWEN3_5, prefix=_VLM_PREFIX, config_type="qwen3_5_text"),

@@ -106,7 +106,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         norm_eps=resolved["rms_norm_eps"],
         rope_theta=float(rope["rope_theta"]),
         rope_scaling=() if rope["rope_type"] == "default" else _hashable(rope),
-        tied_embeddings=bool(resolved["tie_word_embeddings"]),
+        tied_embeddings=bool((stated | resolved)["tie_word_embeddings"]),
         qkv_bias=_is_set(resolved, family.qkv_bias),
         qk_norm=_is_set(resolved, family.qk_norm),
         rotary_share=latent.rotated / latent.key if latent else float(rope.get("partial_rotary_factor") or 1),
@@ -125,6 +125,8 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
 def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the config of a VLM's language model, with the keys that may stand at either level."""
     outer = {key: config[key] for key in ("tie_word_embeddings", "quantization_config") if config.get(key)}
+    if config["model_type"].startswith("qwen3_vl"):  # transformers ignores the inner value, whose default is true.
+        outer.setdefault("tie_word_embeddings", False)
     return dict(config.get("text_config") or {}) | outer
 
 

@@ -17,6 +17,7 @@ from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
@@ -84,6 +85,7 @@ class RolloutRank(WireUpdates):
         if spec.load_weights and not self.shares_model:
             load_hf(model, self.weight_map, spec.hf_checkpoint)
         self._memory = WeightMemory(model, captured=True) if spec.releasable_weights and not self.shares_model else None
+        self.vision = VisionEncoder(spec.hf_checkpoint, model.config.params_dtype)
         self.loader = HFLoader(self)
         self.adapter = Adapter(self.loader)
         has_weights = self.shares_model or spec.load_weights
@@ -94,6 +96,7 @@ class RolloutRank(WireUpdates):
             groups=self.groups,
             tokenizer=tokenizer,
             deferred=not has_weights,
+            vision=self.vision,
         )
         self.updates = WeightUpdates(
             self.engine,
@@ -153,6 +156,7 @@ class RolloutRank(WireUpdates):
         self.updates.released |= _PARTS & set(tags or _PARTS)
         if "weights" in self.updates.released and self._memory is not None:
             self._memory.release()
+        self.vision.release()
         release_cached_memory()
 
     def do_resume_memory(self, tags: tuple[str, ...] | None = None) -> None:

@@ -117,11 +117,11 @@ class RolloutWorker(CellProcess):
         if self._http is not None:
             self._http.expected_version = max(self._http.expected_version, version)
 
-    def captured(self) -> list[GenerationOutput]:
+    def captured(self, media: bool = False) -> list[GenerationOutput]:
         """Return the outputs that the leader served over HTTP since the last call."""
         if self._http is None:
             raise RuntimeError("this cell serves no HTTP")
-        return self._http.capture()
+        return self._http.capture(media)
 
     # -- requests (leader) ----------------------------------------------------------------------------------------
 

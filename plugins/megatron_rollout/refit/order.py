@@ -178,6 +178,10 @@ class WeightUpdates:
         if self.missing is not None and not self.has_end:
             self.missing = set(self._expected)
 
+    def is_complete(self, version: int | None) -> bool:
+        """Return whether the weights are those of `version` and no update is open."""
+        return self.missing is None and not self._lacking and version == self._engine.version
+
     def arrived(self, names: Iterable[str], version: int | None) -> None:
         """These tensors have been written. Complete the update if it lacks nothing any more."""
         if self.missing is None and version is None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import torch
 
-from megatron_rollout.model.checkpoint import HFReader, fused_experts
+from megatron_rollout.model.checkpoint import HFReader, fused_experts, is_transposed
 from megatron_rollout.model.quantization import PACKED, SCALES, check_tensors, dequantised, unpacked, weights_among
 from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, check_tied_head, hf_shapes, own_parameters
 
@@ -92,9 +92,11 @@ def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
     return weights
 
 
-def unfused(tensors: Iterable[Named]) -> Iterator[Named]:
+def unfused(tensors: Iterable[Named], hidden_size: int = 0) -> Iterator[Named]:
     """Tensors of all experts of a layer as views, those of each expert."""
     for name, tensor in tensors:
+        if is_transposed(name, tensor.shape, hidden_size):
+            tensor = tensor.mT
         if experts := fused_experts(name, tensor.shape):
             yield from ((weight, tensor[index]) for weight, index in experts.items())
         else:

@@ -21,6 +21,7 @@ from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
 from megatron_rollout.distributed.parallel import together
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
 from megatron_rollout.refit.checksums import hf_checksums
 from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale
@@ -55,6 +56,7 @@ class WireUpdates:
     groups: Any
     updates: WeightUpdates
     loader: HFLoader
+    vision: VisionEncoder
     adapter: Adapter
     shares_model: bool
     cell_group: dist.ProcessGroup
@@ -191,8 +193,16 @@ class WireUpdates:
         dist.all_gather_object(opened, reader.identity, group=self.cell_group)
         if len(set(opened)) > 1:
             raise VersionGone(f"{model_path} was replaced by another version while the ranks of the cell opened it")
-        expected = self.loader.expected
-        self.updates.refit(version, lambda: self.loader.check_files(reader), lambda: self.loader.load(expected, reader))
+
+        def check() -> None:
+            self.loader.check_files(reader)
+            self.vision.check_files(reader)
+
+        def load() -> None:
+            self.loader.load(self.loader.expected, reader)
+            self.vision.load_files(reader)
+
+        self.updates.refit(version, check, load)
 
     def _broadcast(
         self,
@@ -257,11 +267,17 @@ class WireUpdates:
         """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
         with self._received(receive, version) as tensors:
             tensors = self._dequantize(self._without_matrices(tensors))
-            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(tensors)]
+            hidden_size = self.weight_map.architecture.hidden_size
+            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(tensors, hidden_size)]
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
+            self.vision.check_weights((name, tensor.shape) for name, tensor in tensors)
+        required = any_rank(self.cell_group, any(name in self.loader.expected for name, _ in tensors))
+        if not required and self.updates.is_complete(version):
+            version = None  # Vision tensors may follow the last required one. They must not open another update.
         if any_rank(self.cell_group, bool(tensors)):
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
+                self.vision.load_tensors(tensors)
         synchronize()  # the sender uses its memory again when it has the answer
         self.updates.arrived([name for name, _ in tensors], version)
 

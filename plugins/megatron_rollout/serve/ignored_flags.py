@@ -35,6 +35,8 @@ HARMLESS = (
     "enable-mscclpp", "enable-nccl-nvls", "enable-prefill-cp", "enable-symm-mem", "enable-torch-symm-mem",
     "enforce-disable-flashinfer-", "enforce-shared-experts-fusion", "ep-dispatch-algorithm", "ep-num-redundant-experts",
     "eplb-", "moe-", "pre-warm-nccl",
+    # Images, which need no flag here
+    "enable-multimodal", "keep-mm-feature-on-device", "mm-enable-dp-encoder",
     # Tokenizer workers
     "detokenizer-worker-num", "disable-tokenizer-batch-decode", "dynamic-batch-tokenizer-",
     "enable-dynamic-batch-tokenizer", "enable-tokenizer-batch-encode", "tokenizer-",

@@ -370,11 +370,6 @@ def test_the_sglang_api_and_captured_tokens(generation: MegatronGeneration) -> N
     assert generation.captured_tokens() == []
 
 
-def test_unsupported_features_are_rejected_by_name(generation: MegatronGeneration) -> None:
-    with pytest.raises(ValueError, match="capture_media"):
-        generation.setup_token_capture(capture_media=True)
-
-
 # -- deaths and the end -----------------------------------------------------------------------------------------------
 
 

@@ -44,7 +44,7 @@ class Cell(FakeCell):
         self.call(command, **arguments)
         return "reference"
 
-    def captured(self, timeout_s: float) -> list[Any]:
+    def captured(self, timeout_s: float, media: bool) -> list[Any]:
         return []
 
 

@@ -191,7 +191,7 @@ def nobody(cell: int) -> list[Any]:
         ({}, {"policy": nobody, "reserved_http_server_ports": {0: 1}}, "reserved_http_server_ports go with cluster"),
         ({}, {"policy": nobody}, "colocate must be set"),
         ({"colocate": True, "train_layout": TRAIN}, {"cluster": nobody}, "colocate must not be set"),
-        ({}, {"cluster": nobody, "processor": object()}, "processor: vision-language models are not supported"),
+        ({}, {"cluster": nobody, "processor": object()}, "processor must be a transformers processor"),
         ({}, {"cluster": nobody, "reserved_http_server_ports": {0: 1}}, "need expose_http"),
         (
             {"expose_http": True, "num_rollout_cells": 2},

@@ -328,7 +328,7 @@ CHAT_BAD = [
     ({"messages": [{"role": "user", "content": 5}]}, "messages.0.content: must be a string or a list of parts, got 5"),
     (
         {"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": "x"}}]}]},
-        "messages.0.content.0: image_url parts are not supported",
+        "messages: images are not supported",
     ),
     ({"top_logprobs": 2}, "top_logprobs: needs logprobs to be true"),
     ({"response_format": {"type": "json_object"}}, "response_format: only text is supported"),

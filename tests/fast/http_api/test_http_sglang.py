@@ -259,7 +259,7 @@ BAD = [
     ({"text": ["x", "y"], "return_logprob": [True]}, "return_logprob: 1 values for 2 prompts"),
     ({"text": "x", "return_logprob": True, "logprob_start_len": 99}, "logprob_start_len: 99 is outside the prompt"),
     ({"text": "x", "return_logprob": True, "top_logprobs_num": 999}, "top_logprobs_num: 999 is more than"),
-    ({"text": "x", "image_data": ["u"]}, "image_data is not supported"),
+    ({"text": "x", "image_data": ["u"]}, "image_data: images are not supported"),
     ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
     ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not note them"),
     ({"input_ids": [5] * 257}, "input_ids: the prompt has 257 tokens, the model's context 256"),

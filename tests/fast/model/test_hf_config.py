@@ -114,7 +114,23 @@ def test_logprobs_match_transformers_with_each_key_left_out(one_rank, checkpoint
     one_rank.run(_compare, accepted)
 
 
-@pytest.mark.parametrize("name", sorted(FAMILIES.keys() - WITH_OWN_CLASS))
+WITHOUT_TEXT_FAMILY = ["qwen3_vl", "qwen3_vl_moe"]
+
+
+@pytest.mark.parametrize("name", WITHOUT_TEXT_FAMILY)
+def test_qwen3_vl_resolves_as_in_transformers_with_each_key_left_out(name):
+    from transformers import AutoConfig
+
+    text = AutoConfig.for_model(name).text_config.to_dict()
+    for outer in ({}, {"tie_word_embeddings": False}, {"tie_word_embeddings": True}):
+        for key in text.keys() - REQUIRED:
+            stated = outer | {"model_type": name, "text_config": without(text, key)}
+            ours, theirs = architecture_from_config(stated), AutoConfig.for_model(**stated)
+            assert ours == architecture_from_config(theirs.to_dict())
+            assert ours.tied_embeddings == theirs.tie_word_embeddings
+
+
+@pytest.mark.parametrize("name", sorted(FAMILIES.keys() - {*WITH_OWN_CLASS, *WITHOUT_TEXT_FAMILY}))
 def test_derived_families_resolve_as_their_base_with_each_key_left_out(checkpoints, name):
     def outcome(config):
         try:

@@ -91,6 +91,7 @@ def _replace_by_experts(directory: Path, experts: int) -> None:
 def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False) -> list[str]:
     """Return the framework's command line for a job. Unless `generates` is set, it trains on the synthetic rollouts."""
     config = json.loads((directory / "hf" / "config.json").read_text())
+    config = config.get("text_config", config)
     load = {"miles": f"--ref-load {directory}/iter_0000000", "slime": f"--load {directory}/hf"}[HOST]
     experts = ""
     if "num_experts" in config:

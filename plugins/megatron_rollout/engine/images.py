@@ -1,0 +1,142 @@
+"""Puts images into a forward pass: their features in place of the placeholders, and interleaved mRoPE positions.
+
+With mRoPE a token has three positions: time, row and column. They are equal for text, so text after an image differs
+from plain RoPE only by an offset, and runs under the usual CUDA graphs. A step with image tokens runs without a graph
+and gets RoPE tables with one row per token.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from megatron_rollout.device import device, to_device
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.model.vision.encoder import VisionEncoder
+from megatron_rollout.types import GenerationRequest, PromptImage
+
+#: An image, the range of its tokens that a forward pass computes, and the index of the first of those in the pass.
+Span = tuple[PromptImage, range, int]
+
+
+def position_offset(images: Sequence[PromptImage]) -> int:
+    """Return the position minus the index of a token after `images`. An image takes the positions of its longer side."""
+    return sum(max(image.rows, image.columns) - image.tokens for image in images)
+
+
+def mrope_positions(images: Sequence[PromptImage], length: int) -> np.ndarray:
+    """Return [3, length], the positions of the first tokens of a sequence."""
+    positions = np.tile(np.arange(max(length, images[-1].end)), (3, 1))
+    for image in images:
+        grid = np.indices((1, image.rows, image.columns)).reshape(3, -1)
+        positions[:, image.start : image.end] = positions[0, image.start] + grid
+        positions[:, image.end :] += position_offset([image])
+    return positions[:, :length]
+
+
+def cache_tokens(tokens: list[int], images: Sequence[PromptImage]) -> list[int]:
+    """Return the tokens to hash for the prefix cache: an image's first placeholder becomes its digest, below zero."""
+    if images:
+        tokens = list(tokens)
+        for image in images:
+            tokens[image.start] = ~(int.from_bytes(image.digest[:8]) >> 1)
+    return tokens
+
+
+def _spans(images: Sequence[PromptImage], start: int, end: int, at: int) -> Iterator[Span]:
+    """Yield the image tokens among tokens [start, end) of a sequence, which a forward pass has from index `at` on."""
+    for image in images:
+        if part := range(max(start, image.start) - image.start, min(end, image.end) - image.start):
+            yield image, part, at + image.start + part.start - start
+
+
+class ImageTokens:
+    """The image tokens of one forward pass.
+
+    Args:
+        encoder: The source of the features.
+        model: This rank's part of the language model.
+        positions: [3, tokens], for all tokens of the pass.
+        spans: Where the images are.
+    """
+
+    def __init__(self, encoder: VisionEncoder, model: Any, positions: np.ndarray, spans: list[Span]) -> None:
+        self._config, self._positions = encoder.config, positions
+        self._shard = model.pg_collection.tp.rank() if model.config.sequence_parallel else 0
+        self._features: list[tuple[int, Tensor]] = []
+        if model.pre_process or model.decoder.layers[0].layer_number <= self._config.deepstack_layers:
+            self._features = [(at, encoder.features(image)[:, part.start : part.stop]) for image, part, at in spans]
+
+    def embed(self, hidden: Tensor) -> None:
+        """Overwrite the placeholders' embeddings in `hidden` [tokens, 1, hidden]."""
+        for rows, features in self._rows(hidden, 0):
+            rows.copy_(features)
+
+    def add_deepstack(self, hidden: Tensor, layer: int) -> None:
+        """Add the features that belong after decoder layer `layer`, counted from 0."""
+        if layer < self._config.deepstack_layers:
+            for rows, features in self._rows(hidden, layer + 1):
+                rows.add_(features)
+
+    def _rows(self, hidden: Tensor, level: int) -> Iterator[tuple[Tensor, Tensor]]:
+        for at, features in self._features:
+            at -= self._shard * len(hidden)  # With sequence parallelism, `hidden` is one shard of the tokens.
+            start, end = max(at, 0), min(at + features.shape[1], len(hidden))
+            if start < end:
+                yield hidden[start:end, 0], features[level, start - at : end - at]
+
+    def per_token(self, table: Tensor) -> Tensor:
+        """Turn a RoPE table [positions, frequencies] into [tokens, frequencies]."""
+        axes = torch.zeros(table.shape[1], dtype=torch.long, device=device())
+        for axis in (1, 2):
+            axes[axis : 3 * self._config.mrope_section[axis] : 3] = axis
+        positions = to_device(torch.tensor(self._positions.T, dtype=torch.long), device())
+        return table.gather(0, positions[:, axes]).contiguous()
+
+
+def place_images(batch: Batch, encoder: VisionEncoder, model: Any) -> tuple[Batch, ImageTokens | None]:
+    """Return the batch with the RoPE table rows as its `positions`, and its image tokens if it has any."""
+    positions, bounds, n = np.tile(batch.positions, (3, 1)), batch.bounds, batch.decoding
+    positions[:, :n] += np.array(batch.position_offsets, positions.dtype)
+    spans: list[Span] = []
+    for row, images in enumerate(batch.images, n):
+        if images:
+            at, start, count = int(bounds[row]), int(batch.cached[row]), int(batch.counts[row])
+            positions[:, at : at + count] = mrope_positions(images, start + count)[:, start:]
+            spans += _spans(images, start, start + count, at)
+    if not spans:
+        return replace(batch, positions=positions[0]), None
+    return replace(batch, positions=np.arange(len(batch.tokens))), ImageTokens(encoder, model, positions, spans)
+
+
+@contextlib.contextmanager
+def prompt_images(request: GenerationRequest, encoder: VisionEncoder | None, model: Any) -> Iterator[None]:
+    """Give a request's images to the model's own forward pass, which scores prompts."""
+    if encoder is None or not (request.images and request.sampling.prompt_logprobs):
+        yield
+        return
+    length = len(request.prompt_ids)
+    spans = list(_spans(request.images, 0, length, 0))
+    tokens = ImageTokens(encoder, model, mrope_positions(request.images, length), spans)
+
+    def rotary(module: Any, inputs: Any, angles: Tensor) -> Tensor:
+        own = tokens.per_token(angles[:, 0, 0].chunk(2, -1)[0])
+        return torch.cat((own.repeat(1, 2)[:, None, None], angles[length:]))
+
+    def deepstack(number: int, module: Any, inputs: Any, outputs: tuple[Tensor, Any]) -> None:
+        tokens.add_deepstack(outputs[0], number)
+
+    with contextlib.ExitStack() as hooks:
+        hooks.enter_context(model.rotary_pos_emb.register_forward_hook(rotary))
+        if model.pre_process:
+            hooks.enter_context(model.embedding.register_forward_hook(lambda _, __, hidden: tokens.embed(hidden)))
+        for layer in model.decoder.layers:
+            hooks.enter_context(layer.register_forward_hook(functools.partial(deepstack, layer.layer_number - 1)))
+        yield
