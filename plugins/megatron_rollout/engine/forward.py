@@ -21,7 +21,7 @@ from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.layers.lora import adapter_of
+from megatron_rollout.model.layers.lora import adapter_of, add_product
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
 
@@ -193,12 +193,12 @@ class Forward:
         else:
             b_keys, b_values = lora.b.unflatten(0, (heads, -1)).split([latent.content, latent.value], 1)
             by_head = content.transpose(0, 1)
-            q[..., : latent.kv_rank] = (by_head @ b_keys @ lora.a).baddbmm_(by_head, to_keys).transpose(0, 1)
+            q[..., : latent.kv_rank] = add_product(by_head @ b_keys @ lora.a, by_head, to_keys).transpose(0, 1)
         self._append_latent(q_rope, down[:, 0], q, cache[0], module.kv_layernorm)
         attended = self._attend(q, *cache)[..., : latent.kv_rank]
         if lora is not None:
             by_head = attended.transpose(0, 1)
-            return out.copy_((by_head @ lora.a.t() @ b_values.mT).baddbmm_(by_head, to_values.mT).transpose(0, 1))
+            return out.copy_(add_product(by_head @ lora.a.t() @ b_values.mT, by_head, to_values.mT).transpose(0, 1))
         torch.bmm(attended.transpose(0, 1), to_values.mT, out=out.transpose(0, 1))
         return out
 

@@ -243,7 +243,10 @@ class PlannedAttention:
 
     def _options(self, tiling: Tiling) -> dict[str, Any]:
         rows, keys = max(tiling.rows, _padded(self.group)), math.gcd(tiling.keys, self.block_size)
-        return dict(self._shape, ROWS=rows, TILE=keys, num_warps=tiling.warps, num_stages=tiling.stages)
+        registers = min(255, 2048 // (tiling.occupancy * tiling.warps) // 8 * 8)  # so that all workers run at once
+        return dict(
+            self._shape, maxnreg=registers, ROWS=rows, TILE=keys, num_warps=tiling.warps, num_stages=tiling.stages
+        )
 
     def decode(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor], rows: int) -> None:
         """Write the attention of the decoding tokens into `out`, and zeros into the rest of its first `rows` rows.

@@ -35,7 +35,14 @@ def lora_linear(x: Tensor, weight: Tensor, adapter: LowRank | None) -> Tensor:
     if adapter is None:
         return F.linear(x, weight)
     rows = x.reshape(-1, x.shape[-1])
-    return (rows @ adapter.a.t() @ adapter.b.t()).addmm_(rows, weight.t()).unflatten(0, x.shape[:-1])
+    return add_product(rows @ adapter.a.t() @ adapter.b.t(), rows, weight.t()).unflatten(0, x.shape[:-1])
+
+
+def add_product(delta: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    """Add the matrix product, or batch of products, x y to `delta` in place, with a single rounding."""
+    if x.is_cuda and x.dtype != torch.float32:  # cuBLAS may round the product before it adds it, which loses `delta`
+        return delta.add_((torch.mm if x.ndim == 2 else torch.bmm)(x, y, out_dtype=torch.float32))
+    return delta.addmm_(x, y) if x.ndim == 2 else delta.baddbmm_(x, y)
 
 
 def add_lora(output: Tensor, x: Tensor, adapter: LowRank | None) -> Tensor:
