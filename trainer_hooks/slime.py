@@ -74,8 +74,6 @@ def problems(args: Any) -> list[str]:
         found.append(
             "--update-weight-local-checkpoint-dir: cells read from --update-weight-disk-dir itself; leave it out"
         )
-    if getattr(args, "rollout_top_p", 1.0) != 1.0:
-        found.append(f"--rollout-top-p {args.rollout_top_p}: slime wants the nucleus of each token then; use 1.0")
     if getattr(args, "use_score_centering", False):
         found.append("--use-score-centering: cells do not send the likeliest tokens in slime's format; leave it out")
     if getattr(args, "update_weight_transport", None) == "p2p":

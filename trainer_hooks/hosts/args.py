@@ -33,6 +33,11 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
             "(default: the trainer's)",
         )
         parser.add_argument(
+            "--rollout-request-timeout",
+            type=positive,
+            help="Seconds after which a rollout server aborts a generation call (default: 3600)",
+        )
+        parser.add_argument(
             "--rollout-http-token",
             default=NO_TOKEN,
             help="bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",

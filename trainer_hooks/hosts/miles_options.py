@@ -48,10 +48,10 @@ _REFUSED = {
 }
 #: Options that are unsupported if the servers receive a LoRA adapter.
 _REFUSED_OF_LORA = {
-    "multi_lora": "--multi-lora: one adapter is merged into a cell's weights; train one at a time",
+    "multi_lora": "--multi-lora: a cell serves one adapter; train one at a time",
     "lora_adapter_path": "--lora-adapter-path: servers load adapters only from the trainer; merge this one into "
     "--hf-checkpoint",
-    "check_lora_weight_equal": "--check-lora-weight-equal: an adapter is merged into the weights; leave it out",
+    "check_lora_weight_equal": "--check-lora-weight-equal: cells have no checksums of adapters; leave it out",
 }
 #: Options of Miles that trainer cells restrict, with the supported values.
 _SUPPORTED_IN_CELLS: dict[str, tuple[Any, ...]] = {
@@ -139,6 +139,9 @@ def problems(args: Any) -> list[str]:
         if (value := getattr(args, name, None)) not in (None, "ray"):
             found.append(f"--{name.replace('_', '-')} {value}: the launcher supports only Ray workers; use ray")
     found += [line for name, line in _REFUSED.items() if getattr(args, name, None)]
+    scores_student = getattr(args, "opd_top_k_strategy", None) in ("only-teacher", "union", "xor")
+    if scores_student and getattr(args, "opd_topk_per_position", False) and not args.use_miles_router:
+        logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     if hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0):
         found.append("--rollout-top-p, --rollout-top-k: this Miles needs sampling masks for them; leave them out")
     if not getattr(args, "lora_train_only", False):

@@ -41,6 +41,8 @@ def server_command(args: Any) -> list[str]:
     for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
         if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
             command += [option, str(value)]
+    if timeout := getattr(args, "rollout_request_timeout", None):
+        command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
     return command
 
@@ -143,8 +145,8 @@ class Server:
         print(moment, how, file=self._process.stdin, flush=True)
 
 
-def start_server(args: Any, options: Any) -> Server:
-    """Start a server from SGLang's `ServerArgs`. On its first node, wait until it generates."""
+def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
+    """Start a server from SGLang's `ServerArgs` and further `flags`. On its first node, wait until it generates."""
     defaults = type(options)(model_path="")
     names = getattr(options, "__struct_fields__", None) or vars(options)  # SGLang 0.5.21 has no dataclass
     asked = {
@@ -153,7 +155,7 @@ def start_server(args: Any, options: Any) -> Server:
         if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
     }
     asked["host"] = str(options.host).strip("[]")
-    server = Server(server_command(args), asked)
+    server = Server([*server_command(args), *flags], asked)
     if options.node_rank == 0:
         server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
     return server

@@ -27,7 +27,9 @@ class MegatronEngine(upstream.SGLangEngine):
         return super().init(*given, **named)
 
     def _start(self, options: Any) -> Server:
-        return start_server(self.args, options)
+        # slime asks for nuclei in each request, but the router drops that field.
+        top_p = getattr(self.args, "rollout_top_p", 1.0) != 1.0
+        return start_server(self.args, options, ["--enable-return-top-p-token-ids"] if top_p else [])
 
     def arm_fault(self, moment: str, how: str) -> None:
         """Arm an injected fault in the server."""

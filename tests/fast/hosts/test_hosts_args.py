@@ -151,7 +151,7 @@ def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints, monkeypat
     wrong |= dict(use_score_centering=True, update_weight_transport="p2p")
     found = slime.problems(host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
-        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--rollout-top-p", "--use-score-centering",
+        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--use-score-centering",
         "--update-weight-transport",
     ]  # fmt: skip
     assert slime.problems(host_args(checkpoints["qwen3"])) == []

@@ -62,24 +62,22 @@ def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
 
     with ExitStack() as stack:
         if isinstance(module, ColumnParallelLinear | RowParallelLinear):
-            parallel_linear = module
             stack.enter_context(
                 patched(
-                    parallel_linear,
+                    module,
                     "_forward_impl",
                     product,
-                    reason="Adds a LoRA adapter before rounding and the TP all-reduce.",
+                    reason="Add a LoRA adapter inside megatron-core's linear layers, before rounding and all-reduce.",
                     params=("input", "weight"),
                 )
             )
         elif isinstance(module, torch.nn.Linear):
-            linear = module
             stack.enter_context(
                 patched(
-                    linear,
+                    module,
                     "forward",
-                    lambda x: product(x, linear.weight, linear.bias, False),
-                    reason="Adds a LoRA adapter before rounding.",
+                    lambda x: product(x, module.weight, module.bias, False),
+                    reason="Add a LoRA adapter inside torch's linear layers, before rounding.",
                 )
             )
         setattr(module, f"{parameter}_lora", adapter)
