@@ -51,19 +51,24 @@ def main() -> None:
     parser.add_argument("--batch", type=int, nargs="+", default=[8, 64])
     parser.add_argument("--prompt", type=int, default=128)
     parser.add_argument("--steps", type=int, default=64)
+    parser.add_argument("--repeats", type=int, default=1, help="alternate this often and take medians")
     args = parser.parse_args()
     config = EngineConfig.for_device(
         "cuda" if device.on_gpu() else "cpu", max_sequence_length=args.prompt + args.steps, max_requests=max(args.batch)
     )
     rank = start_rank(args.model, hold_all(args.model, config))
-    base = [tokens_per_second(rank.engine, batch, args.prompt, args.steps) for batch in args.batch]
-
     shapes = {name: shape for name, shape in rank.loader.expected.items() if "_proj" in name and len(shape) == 2}
     matrix = torch.randn(args.rank, max(map(max, shapes.values())), device=device.device()) * 1e-3
-    rank.adapter.load("bench", {name: (matrix[:, :n], matrix[:, :m].T) for name, (m, n) in shapes.items()}, 1.0)
-    rank.engine.recapture_graphs()
-    for batch, plain in zip(args.batch, base, strict=True):
-        adapted = tokens_per_second(rank.engine, batch, args.prompt, args.steps)
+    pairs = {name: (matrix[:, :columns], matrix[:, :rows].T) for name, (rows, columns) in shapes.items()}
+    rates: dict[tuple[int, bool], list[float]] = {}
+    for lora in (False, True) * args.repeats:
+        rank.adapter.load("bench", pairs if lora else {}, 1.0)
+        if rank.adapter.reallocated:
+            rank.engine.recapture_graphs()
+        for batch in args.batch:
+            rates.setdefault((batch, lora), []).append(tokens_per_second(rank.engine, batch, args.prompt, args.steps))
+    for batch in args.batch:
+        plain, adapted = (statistics.median(rates[batch, lora]) for lora in (False, True))
         print(f"batch {batch}: {plain:.0f} tokens/s, with LoRA {adapted:.0f} ({adapted / plain - 1:+.0%})")
 
 

@@ -1,4 +1,4 @@
-"""One app for both wires, built for one cell's leader, and the server that runs it in a thread of the leader's process."""
+"""The ASGI app with the SGLang and OpenAI APIs, and the server thread that runs it in a cell's leader process."""
 
 from __future__ import annotations
 
@@ -33,14 +33,13 @@ from megatron_rollout.http.errors import RequestError, as_answer, error_body
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.wire import JSONReply
 
-#: Longer than routers and HTTP clients keep an idle connection (reqwest: 90 s): the side that may send next must not
-#: find it closed under its hands.
+#: Longer than clients keep idle connections (reqwest: 90 s), so that they never reuse one that we have just closed.
 KEEP_ALIVE_S = 120
-#: From the first byte of a request to the end of its headers. Who sends half of them must not hold a connection.
+#: The time allowed for a request's headers.
 HEADERS_S = 20
-#: Routes that need no token: probes, scrapes and facts, which can change nothing. slime reads the facts without one.
+#: Read-only routes that need no token. slime reads the server info without one.
 OPEN = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
-#: Tried in this order: what is called most comes first.
+#: Routes are matched in order, so the busiest come first.
 ROUTES: tuple[control.Endpoint, ...] = (
     ("POST PUT", "/generate", sglang.generate),
     ("POST", "/v1/completions", openai.completions),
@@ -50,14 +49,11 @@ ROUTES: tuple[control.Endpoint, ...] = (
 )
 
 
-# -- the app -------------------------------------------------------------------------------------------------------
-
-
 def build_app(client: LeaderClient, settings: FrontendSettings | None = None) -> Starlette:
-    """The ASGI app of one cell.
+    """Build the ASGI app of one cell.
 
-    Answers 400 with one line for whatever a client got wrong, 401 without the token, 413 for a body over the limit, 503
-    while the cell does not serve, is full, or its engine fails, 504 past a deadline, 500 for faults of ours.
+    Statuses: 400 for invalid requests, 401 without the token, 413 for oversized bodies, 503 while the cell is not
+    serving or is full, 504 after a timeout, and 500 for internal errors.
     """
     frontend = Frontend(client, settings or FrontendSettings())
     metrics = _Metrics(frontend)
@@ -74,7 +70,7 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
 def _endpoint(
     frontend: Frontend, metrics: _Metrics, path: str, handler: control.Handler
 ) -> Callable[[Request], Awaitable[Response]]:
-    """The handler behind the token check, with its errors turned into answers and its time taken."""
+    """Wrap a handler with the token check, error responses and metrics."""
     settings = frontend.settings
     token = (path in control.CHANGES and settings.admin_token) or settings.token
     expected = b"Bearer " + token.encode() if token and path not in OPEN else None
@@ -86,7 +82,7 @@ def _endpoint(
             if expected is not None and not hmac.compare_digest(given, expected):
                 raise RequestError(401, "a valid bearer token is required (Authorization: Bearer ...)")
             response = await handler(frontend, request)
-        except Exception as error:  # whatever it was: the client has to hear of it
+        except Exception as error:  # Every error becomes a response.
             response = _refusal(as_answer(error))
         metrics.requests.labels(path, response.status_code).inc()
         metrics.seconds.labels(path).observe(time.perf_counter() - started)
@@ -107,7 +103,7 @@ async def _no_such_route(request: Request, error: Exception) -> Response:
 
 
 class _Metrics(Collector):
-    """`/metrics` of one app, in a registry of its own: several apps may live in one process."""
+    """Serves `/metrics` from a separate registry, because several apps may run in one process."""
 
     def __init__(self, frontend: Frontend) -> None:
         self._frontend = frontend
@@ -153,18 +149,12 @@ class _Metrics(Collector):
         yield samples
 
 
-# -- the server ----------------------------------------------------------------------------------------------------
-
-
 def serve(app: Starlette, sock: socket.socket) -> ServerHandle:
-    """Serve `app` on a bound socket, which becomes the server's own and accepts connections from now on.
-
-    Raises OSError if the socket cannot listen.
-    """
+    """Serve `app` on a bound socket, which the server then owns. Raises OSError if the socket cannot listen."""
     # Connections inherit it, so that a restarted server gets the port back while they are in TIME_WAIT.
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     sock.listen(2048)
-    # Each connection takes a descriptor, a half-sent request too, and by default a process has but 1,024.
+    # Each connection needs a file descriptor, and the default limit is only 1,024.
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     handle = ServerHandle(app, sock)
@@ -190,9 +180,9 @@ class ServerHandle(threading.Thread):
         self._server.run(sockets=[self._sock])
 
     def stop(self, deadline_s: float = 10.0) -> None:
-        """Take no more connections, let calls in flight finish for most of the deadline, then cut them. Idempotent.
+        """Stop accepting connections, give running calls most of the deadline, and free the port. Idempotent.
 
-        The port is free afterwards. Raises TimeoutError if the server's thread is still alive at the deadline.
+        Raises TimeoutError if the server thread is still alive at the deadline.
         """
         self._server.config.timeout_graceful_shutdown = max(deadline_s * 0.8, 0.1)  # type: ignore[assignment]
         self._server.should_exit = True
@@ -200,11 +190,11 @@ class ServerHandle(threading.Thread):
         if self.is_alive():
             self._server.force_exit = True
             raise TimeoutError(f"the server on {self.url} did not stop within {deadline_s:g} s")
-        self._sock.close()  # if it was stopped before it had begun
+        self._sock.close()  # In case the server never started.
 
 
 class _Protocol(HttpToolsProtocol):
-    """uvicorn's, which waits without end for a connection's first request to begin, and for any to complete its headers."""
+    """Adds timeouts for a connection's first request and for request headers, which uvicorn lacks."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -236,10 +226,9 @@ def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:
 
 
 def check_sender(headers: Headers, *, loopback: bool) -> None:
-    """Refuse what a web page makes a browser send: from this machine, that reaches servers on loopback too.
+    """Reject requests that a web page could make a browser send. Raises RequestError 403 or 415.
 
-    loopback: the server listens there only. Then a host name other than localhost is one that a page's owner has
-    pointed here, so that the browser takes the server for a part of the page. Raises RequestError 403 or 415.
+    On a `loopback` server, a host name other than localhost indicates DNS rebinding.
     """
     host = headers.get("host", "localhost")
     if loopback and not _names_this_machine(host):
@@ -251,12 +240,12 @@ def check_sender(headers: Headers, *, loopback: bool) -> None:
         raise RequestError(403, "requests of web pages are refused; to look at this page, enter its address yourself")
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     kind = headers.get("content-type", "").partition(";")[0].strip().lower()
-    if has_body and kind != "application/json":  # the one kind that a browser sends to nobody without asking first
+    if has_body and kind != "application/json":  # Browsers send this type only after a CORS preflight.
         raise RequestError(415, f"the body must be sent as content-type application/json, got {kind or 'none'!r:.100}")
 
 
 def _names_this_machine(host: str) -> bool:
-    """Whether a Host header gives an IP address, which no name server can point elsewhere, or localhost."""
+    """Return whether a Host header is localhost or an IP address, neither of which DNS can redirect."""
     try:
         name = urlsplit(f"//{host}").hostname or ""
         return name == "localhost" or bool(ip_address(name))

@@ -1,7 +1,7 @@
-"""Between HTTP and the engine: the cell's leader as its server sees it, and the calls whose samples it generates.
+"""Generation calls in flight: their samples, limits, timeouts and streams.
 
-The engine runs in its own thread (the step loop), the server's event loop in another. A call that does not stream wakes
-the event loop once a sample, never per token.
+The step loop and the server's event loop are threads of one process. A call that does not stream wakes the event loop
+and decodes its text once per sample.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
@@ -40,22 +40,19 @@ from megatron_rollout.types import (
 
 logger = logging.getLogger(__name__)
 
-#: Streams are paced so that all of them together take a few percent of the GIL: each streamed sample adds this much to
+#: Streams are paced so that all of them together take a small share of the GIL: each streamed sample adds this much to
 #: the pause between two events, and more for each token that an event repeats.
-_PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 4e-3, 1e-5, 10.0
+_PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 8e-3, 2e-5, 10.0
 #: Request fields with these names are passed to the engine as they are.
 _SAMPLING = {field.name for field in fields(SamplingParams)}
 
 
-# -- samples -------------------------------------------------------------------------------------------------------
-
-
 @dataclass(eq=False)
 class Sample:
-    """Sample number `index` of a call: what the engine gets, how its text is to look, and what came of it so far.
+    """One sample of a call: its request, its text options (`shown`) and its progress.
 
-    tops: alternatives of each token, as (id, logprob). output: once it has finished. A streamed one has a `decoder`; begun,
-    sent_tokens and sent_characters say what its events have shown.
+    `tops` has each token's top logprobs, and `output` is set when it finishes. A streamed sample has a `decoder`;
+    `begun`, `sent_tokens` and `sent_characters` track what its events have carried.
     """
 
     index: int
@@ -73,49 +70,48 @@ class Sample:
     nuclei: list[bytes] = field(default_factory=list)
     nucleus_logprobs: list[float] = field(default_factory=list)
     decoded_tokens: int = 0
+    deltas: list[TokenDelta] = field(default_factory=list)
 
     def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
-        """Take in what the engine says. Raises what the sample failed with."""
+        """Add a delta or the final output. Raises the error of a failed sample."""
         if not isinstance(news, Future):
-            self._extend(news, 0)
+            self.deltas.append(news)
             return
         output = news.result()
         if output.finish_reason == "error":
             name = f"sample {self.index} ({self.request.request_id})"
             raise RequestError(500, f"{name}: {output.error or 'the engine gave no cause'}")
-        self._extend(output, len(self.ids))  # it has the tokens of all deltas, also of those not sent
+        self.deltas.clear()
+        self._extend([output], len(self.ids))  # The output repeats the tokens of all deltas.
         self.output = output
 
     def decode(self) -> None:
-        """Extend a streamed sample's text by the tokens that were added since the last call."""
+        """Bring a streamed sample's tokens and text up to date, with all pending deltas at once."""
         assert self.decoder is not None
+        self._extend(self.deltas, 0)
+        self.deltas.clear()
         self.text += self.decoder.push(self.ids[self.decoded_tokens :])
         self.decoded_tokens = len(self.ids)
         if self.output is not None:
             self.text += self.decoder.finish(self.output.matched_stop)
 
-    def _extend(self, news: TokenDelta | GenerationOutput, start: int) -> None:
-        self.ids.extend(news.output_ids[start:])
-        self.logprobs.extend(map(finite, news.logprobs[start:]))
-        for top in news.top_logprobs[start:]:
-            self.tops.append([(token, finite(logprob)) for token, logprob in top])
-        if news.nucleus:
-            self.nuclei.extend(news.nucleus[start:])
-            self.nucleus_logprobs.extend(news.nucleus_logprobs[start:])
+    def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], start: int) -> None:
+        self.ids += [token for part in parts for token in part.output_ids][start:]
+        self.logprobs += [finite(logprob) for part in parts for logprob in part.logprobs][start:]
+        if self.request.sampling.top_logprobs:
+            tops = [top for part in parts for top in part.top_logprobs][start:]
+            self.tops += [[(token, finite(logprob)) for token, logprob in top] for top in tops]
+        if self.request.sampling.return_nucleus:
+            self.nuclei += [nucleus for part in parts for nucleus in part.nucleus][start:]
+            self.nucleus_logprobs += [logprob for part in parts for logprob in part.nucleus_logprobs][start:]
 
 
 def choice_seed(seed: int | None, index: int) -> int | None:
-    """Seed of the index-th sample of a call with one seed: the first draws the seed's own noise, the others differ.
-
-    Depends on nothing but its arguments, so the same call draws the same samples on whatever cell it runs.
-    """
+    """Derive the seed of a call's `index`-th sample, the same on every cell. The first uses `seed` itself."""
     if seed is None or index == 0:
         return seed
     digest = hashlib.blake2b(f"{seed}/{index}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
-
-
-# -- calls ---------------------------------------------------------------------------------------------------------
 
 
 class Frontend:
@@ -136,7 +132,7 @@ class Frontend:
         self.images = ImageLoader(client.spec)
         self.model_name = os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
         self.started = int(time.time())
-        #: {id that the client gave (`rid`) or that was made here: {id of each of its samples: its output}}
+        #: {call id: {sample id: its future}}
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
         self.samples_in_flight = 0
         self._streamed_samples = 0
@@ -148,13 +144,13 @@ class Frontend:
         self.disconnects = 0
 
     def check_serving(self) -> None:
-        """RequestError 503, which a router retries on another cell, while the cell takes no request."""
+        """Raise RequestError 503, which routers retry elsewhere, if the cell is not accepting requests."""
         status = self.client.status()
         if status.reason:
             raise RequestError(503, f"{status.state}: {status.reason}")
 
     def check_adapter(self, wanted: Any) -> None:
-        """RequestError 400 unless an adapter that is in the weights is what a request names, for all or for each prompt."""
+        """Raise RequestError 400 unless `lora_path` names the loaded adapter for every prompt."""
         there = self.client.status().adapter
         if any((name or "") != there for name in (wanted if isinstance(wanted, list) else [wanted])):
             raise bad_field(
@@ -162,7 +158,7 @@ class Frontend:
             )
 
     def version_of(self, sample: Sample) -> int | None:
-        """Weight version of the last token; where there is none (a prompt was scored), the cell's own."""
+        """Return the weight version of the last token, or the cell's if nothing was generated."""
         spans = sample.output.weight_versions if sample.output is not None else ()
         return spans[-1][1] if spans else self.client.status().weight_version
 
@@ -174,8 +170,7 @@ class Frontend:
         return wire.parse(model, await self.json(request))
 
     async def control(self, name: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:
-        """Result of a command that the engine's loop executes. Raises what the command raised, and RequestError 504 past the
-        deadline: it may still be executed."""
+        """Run a command in the step loop. After the timeout it raises RequestError 504, but the command may still run."""
         limit = timeout_s or self.control_timeout_s
         result = asyncio.wrap_future(self.client.call(name, **arguments))
         done, _ = await asyncio.wait([result], timeout=limit)  # cancels nothing
@@ -184,7 +179,7 @@ class Frontend:
         return result.result()
 
     async def prompt_ids(self, prompt: tokenization.Prompt, where: str, add_special_tokens: bool = False) -> list[int]:
-        """Token ids of a text, or the ids given. RequestError 400 if the engine cannot take them; names both numbers."""
+        """Tokenize a prompt if necessary. Raises RequestError 400 if it does not fit the context or the vocabulary."""
         context, vocabulary = self.client.spec.engine.max_sequence_length, self.client.architecture.vocab_size
         ids = prompt
         if isinstance(ids, str):
@@ -213,12 +208,11 @@ class Frontend:
         return_nucleus: bool = False,
         images: tuple[PromptImage, ...] = (),
     ) -> None:
-        """Add the `shown.n` samples of one prompt, which is called `name`, to those of its call.
+        """Append the `shown.n` samples of one prompt to `samples`. Raises ValueError for invalid parameters.
 
-        limit: new tokens of each, at most what the context has room for (None: all of it); a prompt that fills the
-        context still gets the one token that its last position predicts. own_seed: the seed is this prompt's, not that of
-        the whole call, in which each sample has noise of its own: a batch of equal prompts is not one sample many times.
-        Raises ValueError with all that is wrong with the parameters.
+        `limit` is the token budget, capped by the context; None means as many as fit. A prompt that fills the context
+        still gets one token. With `own_seed`, seeds are derived per prompt; otherwise every sample of the call gets a
+        different one.
         """
         room = max(self.client.spec.engine.max_sequence_length - len(ids), 1)
         if limit is None:
@@ -242,7 +236,7 @@ class Frontend:
             samples.append(Sample(len(samples), request, shown))
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
-        """`reply` to the samples once all have finished. Raises as `_generate` does."""
+        """Generate all samples, then respond with `reply()`. Raises as `_generate` does."""
         tables = self._check_prompt_tables(samples)
         async for _ in self._generate(request, call_id, samples):
             pass
@@ -273,7 +267,10 @@ class Frontend:
         *,
         cumulative: bool = False,
     ) -> Response:
-        """An event for each sample that has grown (none where `event` gives None), and those of `end` after the last."""
+        """Stream `event(sample)` as samples grow, skipping None, and then the events of `end()`.
+
+        `cumulative` says that each event repeats the response so far, which makes events rarer.
+        """
         self._check_prompt_tables(samples)
         for sample in samples:
             sample.decoder = tokenization.TextStream(self.tokens, sample.shown, self.client.architecture.eos_token_ids)
@@ -297,16 +294,15 @@ class Frontend:
             yield end()
 
         events = make_events()
-        return wire.EventStream(await anext(events), events)  # a call that fails at once still gets its status
+        return wire.EventStream(await anext(events), events)  # An early failure still sets the status.
 
     async def _generate(
         self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None
     ) -> AsyncGenerator[list[Sample]]:
-        """Have the engine generate; yields the samples that have grown since the last look (those without a decoder: that
-        have finished), until all have finished.
+        """Submit the samples and yield those with news until all have finished. Any exit aborts the rest.
 
-        Whatever ends it, no sample of the call stays in the engine. Raises what a sample failed with, and RequestError: 400
-        if an id is in flight already, 503 while the engine serves none or holds too many, 504 past the deadline.
+        Raises a sample's error, or RequestError: 400 for an id in use, 503 if the cell is full or not serving, 504
+        after the timeout.
         """
         self.check_serving()
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
@@ -353,7 +349,7 @@ class Frontend:
             self.finished_tokens += len(future.result().output_ids)
 
     def abort(self, request_id: str) -> None:
-        """End what has not finished of a call by its id, or a sample by its own; the results say "abort"."""
+        """Abort a call's unfinished samples by the call's id, or one sample by its own."""
         for name in self._unfinished(request_id) if request_id in self.calls else [request_id]:
             self.client.abort(name)
 
@@ -361,7 +357,7 @@ class Frontend:
         return [name for name, future in self.calls[call_id].items() if not future.done()]
 
     async def _abort_on_disconnect(self, request: Request, call_id: str) -> None:
-        """Needs the whole body to have been read."""
+        """Abort the call when its client disconnects. The body must have been read."""
         while (await request.receive())["type"] != "http.disconnect":
             pass
         if unfinished := self._unfinished(call_id):

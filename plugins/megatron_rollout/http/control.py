@@ -1,4 +1,4 @@
-"""The rest of the SGLang wire: health, facts, pause, cache, memory, weights, profiler."""
+"""SGLang's control endpoints: health, server info, pausing, cache, memory, weight updates and profiling."""
 
 from __future__ import annotations
 
@@ -23,32 +23,28 @@ Handler = Callable[[Frontend, Request], Awaitable[Response]]
 #: (methods, paths, what answers them)
 Endpoint = tuple[str, str, Handler]
 
-#: How often a flush that was given time looks whether the requests that hold the cache are gone.
+#: The polling interval of a flush with a timeout.
 _FLUSH_RETRY_S = 0.05
-#: Name of a weight update's group that was given none.
+#: The default name of a weight update group.
 GROUP = "weight_update_group"
 
 
-# -- health and facts ----------------------------------------------------------------------------------------------
-
-
 async def health(frontend: Frontend, request: Request) -> Response:
-    """200 while the cell serves (a paused one does). From the status alone: costs the engine nothing."""
+    """Answer 200 while the cell accepts requests, even if paused, without involving the step loop."""
     frontend.check_serving()
     status = frontend.client.status()
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
 
 
 async def health_generate(frontend: Frontend, request: Request) -> Response:
-    """200 if the engine's loop answers now, also while it waits for weights: slime restarts what is not healthy here, which
-    would not help."""
+    """Answer 200 if the step loop responds, even without weights: slime restarts servers that fail this check."""
     await frontend.control("ping", timeout_s=frontend.ping_timeout_s)
     status = frontend.client.status()
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
 
 
 async def facts(frontend: Frontend, request: Request) -> Response:
-    """Of model and server, by SGLang's names (one cell has neither data nor expert parallelism inside)."""
+    """Describe the model and the server with SGLang's field names."""
     from megatron_rollout.device import nccl_version  # this module loads without torch
 
     status, spec = frontend.client.status(), frontend.client.spec
@@ -87,7 +83,7 @@ async def get_weight_version(frontend: Frontend, request: Request) -> Response:
 
 
 async def parallelism_config(frontend: Frontend, request: Request) -> Response:
-    """`?rank=`: the place of one of the cell's ranks, by the names of Miles."""
+    """Describe the position of `?rank=` in the cell, with Miles' field names."""
     spec, given = frontend.client.spec, request.query_params.get("rank", "0")
     world = spec.tp * spec.pp
     if not (given.isascii() and given.isdecimal() and int(given) < world):
@@ -100,12 +96,12 @@ async def parallelism_config(frontend: Frontend, request: Request) -> Response:
 
 
 async def loads(frontend: Frontend, request: Request) -> Response:
-    """`/v1/loads`: the sections other than core have nothing to add here."""
+    """Answer `/v1/loads` with its core section."""
     return JSONReply({"timestamp": datetime.now(UTC).isoformat(), "version": "megatron", "loads": [_load(frontend)]})
 
 
 async def get_load(frontend: Frontend, request: Request) -> Response:
-    """The older form, which sglang-router polls."""
+    """Answer the older load endpoint, which sglang-router polls."""
     return JSONReply([_load(frontend)])
 
 
@@ -126,11 +122,8 @@ def _load(frontend: Frontend) -> dict[str, Any]:
     }
 
 
-# -- bodies --------------------------------------------------------------------------------------------------------
-
-
 def _version(value: Any) -> int:
-    """Versions are integers here, digits on the wire. A larger one fits neither a tensor nor a reply."""
+    """Parse a weight version, which must fit in int64."""
     digits = str(value)
     if digits.isascii() and digits.isdecimal() and len(digits) < 20 and int(digits) < 2**63:
         return int(digits)
@@ -145,7 +138,7 @@ def _decoded(text: Any) -> bytes:
 
 
 def _below_working_directory(path: str) -> str:
-    """`path` in full. Whoever may call a server may not write wherever its user may."""
+    """Resolve `path`. Clients may write only below the server's working directory."""
     root = Path.cwd().resolve()
     found = (root / path).resolve()
     if not found.is_relative_to(root):
@@ -154,7 +147,7 @@ def _below_working_directory(path: str) -> str:
 
 
 Version = Annotated[int, BeforeValidator(_version)]
-#: What memory to give back or to bring back, None for all. What CUDA graphs take comes and goes with the other two.
+#: Which memory to release or resume; None means all. CUDA graphs follow the other two.
 Tags = list[Literal["weights", "kv_cache", "cuda_graph"]] | None
 
 
@@ -174,8 +167,7 @@ class InitGroup(WireModel):
 
 
 class Update(WireModel):
-    """weight_version: stamped once the weights are in. Whether the wire's flush_cache is set does not matter: cached
-    prefixes of older weights are dropped in any case."""
+    """The common fields of weight updates. `flush_cache` is ignored because the prefix cache is always dropped."""
 
     load_format: str | None = None
     abort_all_requests: bool = False
@@ -201,7 +193,7 @@ class Bucket(WireModel):
 
 
 class Payloads(WireModel):
-    """serialized_named_tensors: one base64 string a TP rank."""
+    """Pickled tensors, as one base64 string per TP rank."""
 
     serialized_named_tensors: list[Annotated[bytes, BeforeValidator(_decoded)]]
 
@@ -211,7 +203,7 @@ class AdapterName(WireModel):
 
 
 class NewAdapter(AdapterName):
-    """config_dict: as PEFT's adapter_config.json."""
+    """A LoRA adapter. `config_dict` is PEFT's adapter_config.json."""
 
     config_dict: dict[str, Any]
 
@@ -226,12 +218,11 @@ class Profile(WireModel):
     record_shapes: bool | None = None
 
 
-# -- changes -------------------------------------------------------------------------------------------------------
-
-
 def command(path: str, *parts: type[WireModel], name: str = "", **fields: Any) -> Endpoint:
-    """The endpoint that hands its body to the engine's command `name` (`RolloutRank.do_…`), by default the one that is
-    called as the path. The body has the fields of all `parts`, and `fields`, each (type, default)."""
+    """Create an endpoint that passes its body to `RolloutRank.do_<name>`; `name` defaults to the path.
+
+    The body has the fields of all `parts`, plus `fields` given as (type, default).
+    """
     name = name or path.removeprefix("/")
     model = create_model(name, __base__=parts or (WireModel,), **fields)
 
@@ -262,7 +253,7 @@ async def abort_request(frontend: Frontend, request: Request) -> Response:
 
 
 async def flush_cache(frontend: Frontend, request: Request) -> Response:
-    """400 while requests hold the cache (clients poll); `?timeout=` seconds are waited for them first."""
+    """Drop the prefix cache. Answers 400 if requests still hold KV blocks after `?timeout=` seconds."""
     try:
         wait = float(request.query_params.get("timeout", "0"))
     except ValueError:
@@ -284,7 +275,7 @@ class CheckWeights(WireModel):
 
 
 async def check_weights(frontend: Frontend, request: Request) -> Response:
-    """Checksums are of whole tensors, whatever the layout: `ranks` has one entry for all."""
+    """Run a weight check. Checksums cover whole tensors, so `ranks` has a single entry."""
     action = (await frontend.body(request, CheckWeights)).action
     found = await frontend.control("check_weights", action=action.removeprefix("raw_"))
     if "checksums" in found:
@@ -294,8 +285,8 @@ async def check_weights(frontend: Frontend, request: Request) -> Response:
 
 
 async def nothing_to_do(frontend: Frontend, request: Request) -> Response:
-    """A step for quantised weights; there are none here, so it is done."""
-    return JSONReply({"success": True, "message": "weights are not quantised: nothing to process"})
+    """Acknowledge SGLang's post-processing of quantized weights, which are already dequantized here."""
+    return JSONReply({"success": True, "message": "weights are not quantized: nothing to process"})
 
 
 async def refuse(frontend: Frontend, request: Request) -> Response:
@@ -311,7 +302,7 @@ ROUTES: tuple[Endpoint, ...] = (
     ("GET", "/get_load", get_load),
     ("GET", "/get_weight_version /weight_version", get_weight_version),
     ("POST", "/abort_request", abort_request),
-    ("GET POST", "/flush_cache", flush_cache),  # the one change that hosts make by GET
+    ("GET POST", "/flush_cache", flush_cache),  # The frameworks call this one by GET.
     command("/pause_generation", name="pause", mode=(Literal["abort", "retract", "in_place"], "abort")),
     command("/continue_generation", name="resume"),
     command("/release_memory_occupation", name="release_memory", tags=(Tags, None)),
@@ -340,5 +331,5 @@ ROUTES: tuple[Endpoint, ...] = (
     ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", refuse),
     ("GET", "/get_remote_instance_transfer_engine_info", refuse),
 )
-#: Paths of what changes the cell, and not only a call of one's own.
+#: The routes that change the cell, and so need the admin token.
 CHANGES = frozenset(path for methods, paths, _ in ROUTES if "POST" in methods for path in paths.split())

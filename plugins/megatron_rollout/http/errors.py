@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 
 class RequestError(HTTPException):
-    """A call that is answered with `status_code` and `detail`. param: the field that it is about."""
+    """An error response. `param` names the request field at fault."""
 
     def __init__(self, status_code: int, detail: str, param: str | None = None) -> None:
         super().__init__(status_code, detail)
@@ -26,14 +26,14 @@ def bad_field(name: str, problem: str) -> RequestError:
 
 
 def as_answer(error: Exception) -> HTTPException:
-    """What a client is told of `error`: that it was wrong, that it may try again, or that something here is broken."""
+    """Map an exception to an HTTP error: 400 for bad input, 503 or 504 if a retry may help, otherwise 500."""
     if isinstance(error, HTTPException):
         return error
     if isinstance(error, ClientDisconnect):
         return RequestError(400, "the client went away before its body was complete")
     for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
         if isinstance(error, kind):
-            logger.info("answered with %d", status, exc_info=error)  # it may be a fault of ours all the same
+            logger.info("answered with %d", status, exc_info=error)  # The traceback helps if the bug is ours.
             return RequestError(status, str(error))
     logger.error("a call failed", exc_info=error)
     return RequestError(500, f"{type(error).__name__}: {error}")
@@ -47,6 +47,6 @@ def error_body(error: HTTPException) -> dict[str, Any]:
 
 
 def short(value: Any) -> str:
-    """What a client sent, as a message may repeat it."""
+    """Abbreviate a client's value for an error message."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."

@@ -22,11 +22,14 @@ CAPTURED = 1 << 16
 
 @dataclass(frozen=True)
 class EngineStatus:
-    """One snapshot of a cell, cheap to take.
+    """A cheap snapshot of a cell.
 
-    reason: why a request that arrives now will not be answered, "" if it will (in a paused cell after the resume).
-    weight_version: None while the weights are of none. outstanding_tokens: what the requests in flight may still put through
-    the engine. generated_tokens, prompt_tokens: totals since the start. adapter: name of the one in the weights.
+    Attributes:
+        reason: Why the cell rejects requests, or "" if it accepts them. A paused cell accepts and queues them.
+        weight_version: None while the weights are missing or partly written.
+        outstanding_tokens: The total token budget of the requests in flight.
+        generated_tokens, prompt_tokens: Totals since the start.
+        adapter: The name of the loaded LoRA adapter.
     """
 
     state: str
@@ -48,17 +51,14 @@ class EngineStatus:
 
 
 class LeaderClient:
-    """The step loop and the rank of this process, behind calls that never block, for any thread.
-
-    cell: its index, for the facts.
-    """
+    """Thread-safe, non-blocking access to the step loop and the rank of this process."""
 
     def __init__(self, loop: StepLoop, *, cell: int | None = None) -> None:
         rollout = loop.rank
         self.spec, self.architecture = rollout.spec, rollout.architecture
         self.tokenizer = rollout.engine.tokenizer
         self.cell = cell
-        self.expected_version = 0  # of the run; a cell with older weights is stale
+        self.expected_version = 0  # A cell with older weights is stale.
         self._loop, self._rollout = loop, rollout
         self._lock = threading.Lock()
         self._outstanding_tokens = 0
@@ -74,16 +74,18 @@ class LeaderClient:
     def submit(
         self, request: GenerationRequest, on_delta: Callable[[TokenDelta], None] | None = None
     ) -> Future[GenerationOutput]:
-        """Queue one sample. on_delta is called in the engine's thread after each step in which the sample gained
-        tokens, always before the future resolves; it does not raise and does not block.
+        """Queue one sample. If the engine fails later, the future has an exception or the finish reason "error".
 
-        Raises ValueError for a request that this engine can never run (a duplicate request_id included), EngineFailed after
-        a failure. The future resolves with finish_reason "error", or an exception, if the engine fails.
+        `on_delta` is called in the step loop with each step's new tokens. It must neither block nor raise.
+
+        Raises:
+            ValueError: The engine can never run this request, or its id is in use.
+            EngineFailed: The engine has failed.
         """
         fault_point("generate")
         [future] = self._loop.submit([request], on_delta)
         if future.done():
-            future.result()  # it was refused
+            future.result()  # Raises the reason for the rejection.
         with self._lock:
             self._outstanding_tokens += request.cost
         future.add_done_callback(partial(self._finished, request))
@@ -97,15 +99,14 @@ class LeaderClient:
                 self._captured.append(replace(done.result(), images=request.images if self._captures_media else ()))
 
     def capture(self, media: bool = False) -> list[GenerationOutput]:
-        """Return what was served since the last call, and record from now on, with the images if `media` is set."""
+        """Return the outputs served since the last call, and record from now on, with images if `media` is set."""
         with self._lock:
             self._captures_media = media
             captured, self._captured = self._captured, collections.deque(maxlen=CAPTURED)
         return list(captured or ())
 
     def abort(self, request_id: str | None) -> None:
-        """End one sample, or all (None): its future resolves with "abort" and what was generated so far. An unknown id
-        is ignored (it has finished)."""
+        """Abort one sample, or all for None. Each resolves with its partial response. Unknown ids are ignored."""
         self._loop.abort(None if request_id is None else [request_id])
 
     def call(self, name: str, **arguments: Any) -> Future[Any]:
@@ -115,11 +116,11 @@ class LeaderClient:
         """
         answer = self._loop.call(name, **arguments)
         if name == "pause" and arguments.get("mode") == "abort":
-            self._loop.abort(None)  # commands keep their order: what slipped in before the pause ends, too
+            self._loop.abort(None)  # Commands are ordered, so this also aborts requests that raced with the pause.
         return answer
 
     def status(self) -> EngineStatus:
-        """A snapshot. Reads what other threads write, numbers only; the step loop is not asked."""
+        """Return a snapshot without waiting for the step loop."""
         engine, outstanding = self._rollout.engine, self._loop.outstanding()
         state, reason = self._state()
         running = capacity = used = 0
@@ -143,7 +144,7 @@ class LeaderClient:
         )
 
     def _state(self) -> tuple[str, str]:
-        """The cell's state, and why it takes no request ("" if it does: those that come while it is paused wait)."""
+        """Return the cell's state and `EngineStatus.reason`."""
         if (error := self._loop.error) is not None:
             return "failed", str(error)
         if not self._loop.is_alive():

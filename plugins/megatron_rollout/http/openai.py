@@ -1,7 +1,4 @@
-"""The OpenAI wire: `/v1/models`, `/v1/completions`, `/v1/chat/completions`, streaming and not.
-
-https://platform.openai.com/docs/api-reference, with the extras that RL needs.
-"""
+"""The OpenAI API: `/v1/models`, `/v1/completions` and `/v1/chat/completions`, with token ids and versions for RL."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.wire import JSONReply, Sampled, WireModel, finite, parse
 from megatron_rollout.types import PromptScoring
 
-#: Alternatives a token.
+#: OpenAI's limit per token.
 MAX_TOP_LOGPROBS = 20
 
 
@@ -39,8 +36,7 @@ class StreamOptions(WireModel):
 
 
 class _Body(Sampled):
-    """Fields of both endpoints. Extras over OpenAI's: top_k, stop_token_ids, ignore_eos, skip_special_tokens,
-    no_stop_trim, return_token_ids (false: leave the token ids and logprobs for RL out), lora_path."""
+    """The fields of both endpoints. `return_token_ids=false` omits the token ids and logprobs that we add for RL."""
 
     model: str | None = None
     stream: bool = False
@@ -52,8 +48,7 @@ class _Body(Sampled):
 
 
 class CompletionRequest(_Body):
-    """`/v1/completions`. prompt: text, token ids, or a list of texts and lists of ids. add_special_tokens: begin texts
-    with the tokenizer's BOS."""
+    """The body of `/v1/completions`. `prompt` is a text, token ids, or a list of those."""
 
     prompt: Any = None
     max_tokens: int = Field(16, ge=0)
@@ -79,9 +74,11 @@ class Tool(WireModel):
 
 
 class ChatRequest(_Body, Experts):
-    """`/v1/chat/completions`. Extras: input_ids (the prompt as it is, instead of rendering the messages),
-    return_meta_info (SGLang's `meta_info` with each choice), return_routed_experts (with `routed_experts` in it),
-    chat_template_kwargs, separate_reasoning (false: leave thoughts in the content also where the server separates them)."""
+    """The body of `/v1/chat/completions`, with SGLang's extensions.
+
+    `input_ids` replaces the rendered messages, `return_meta_info` adds SGLang's `meta_info` to each choice, and
+    `separate_reasoning=false` leaves reasoning in the content.
+    """
 
     messages: list[dict[str, Any]] = Field(default_factory=list)
     max_tokens: int | None = Field(None, ge=0)
@@ -100,9 +97,6 @@ class ChatRequest(_Body, Experts):
 
 
 Body = CompletionRequest | ChatRequest
-
-
-# -- endpoints -----------------------------------------------------------------------------------------------------
 
 
 async def models(frontend: Frontend, request: Request) -> Response:
@@ -152,10 +146,7 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
 async def _answer(
     frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
-    """prompts times n choices, choice j*n + i being sample i of prompt j, each of at most `limit` new tokens.
-
-    prompts: by the names that errors call them.
-    """
+    """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
     frontend.check_adapter(body.lora_path)
     if body.response_format is not None and body.response_format.get("type", "text") != "text":
         raise bad_field("response_format", "only text is supported")
@@ -170,12 +161,12 @@ async def _answer(
         if body.tools and body.tool_choice != "none":
             functions = [parse(Tool, tool, f"tools.{i}").function for i, tool in enumerate(body.tools)]
             tools = {function.name: parameter_types(dict(function.parameters)) for function in functions}
-            body.skip_special_tokens = False  # some models write calls with them
+            body.skip_special_tokens = False  # Some formats use special tokens.
     else:
         name, kind = "cmpl", "text_completion"
         scored, add_special_tokens = body.echo and body.logprobs is not None, body.add_special_tokens
     call_id = f"{name}-{uuid.uuid4().hex}"
-    # any model name is accepted: a cell serves one, and RL code sends names of its own
+    # Any model name is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
     samples: list[Sample] = []
     sources = chat_images(body.messages) if isinstance(body, ChatRequest) else []
@@ -216,11 +207,8 @@ async def _answer(
     return await frontend.answer(request, call_id, samples, whole)
 
 
-# -- answers -------------------------------------------------------------------------------------------------------
-
-
 def _reader(frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], sample: Sample) -> MessageReader | None:
-    """What splits a chat answer into its fields; None where all of it is content."""
+    """Return the parser for a chat response, or None if all of it is content."""
     if not isinstance(body, ChatRequest):
         return None
     thinking = None
@@ -235,7 +223,7 @@ def _reader(frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], sa
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:
-    """What is new of a sample. The text is cut at the stop; ids and logprobs cover all that was sampled."""
+    """Format the unsent part of a sample. The text is cut at the stop, but ids and logprobs cover every token."""
     choice: dict[str, Any] = {"index": sample.index, "finish_reason": None, "logprobs": None}
     if isinstance(body, ChatRequest):
         choice |= _message(frontend, body, sample, reader)
@@ -328,23 +316,20 @@ def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
 
 
 def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
-    """weight_version (of the last token) and weight_versions ([[start, version], ...])."""
+    """Return the weight version of the last token and the spans of all versions."""
     spans = () if sample.output is None else sample.output.weight_versions
     return {"weight_version": frontend.version_of(sample), "weight_versions": spans}
 
 
-# -- conversations -------------------------------------------------------------------------------------------------
-
-
 async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = None) -> str:
-    """A conversation as text by `template`, or by the tokenizer's. RequestError 400 with the template's complaint."""
+    """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails."""
     if not body.messages:
         raise bad_field("messages", "is required")
     if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
     if body.tools and "tools" not in str(template or tokenizer.chat_template):  # the prompt itself may describe them
         warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
-    # What the method takes itself is not the template's: padding alone could fill the memory.
+    # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
     if reserved := sorted(own & body.chat_template_kwargs.keys()):
         raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
@@ -360,7 +345,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
     def render() -> str:
         try:
             return apply(plain)
-        except TypeError:  # DeepSeek's templates want the arguments of calls as the text that they came as
+        except TypeError:  # DeepSeek's templates need the arguments as JSON text.
             return apply([sent | {"content": made["content"]} for sent, made in zip(body.messages, plain, strict=True)])
 
     def apply(messages: list[dict[str, Any]]) -> str:
@@ -393,7 +378,7 @@ def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
 
 
 def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
-    """A message as templates read it: its content a string, the arguments of tool calls objects. Raises ValueError."""
+    """Normalize a message for chat templates: string content and decoded call arguments. Raises ValueError."""
     if not isinstance(message.get("role"), str):
         raise ValueError(f"{where}.role: is required")
     content = message.get("content")
@@ -419,7 +404,7 @@ def _part_text(part: Any, where: str) -> str:
 
 
 def _parsed_call(call: Any, where: str) -> dict[str, Any]:
-    """A tool call whose arguments are an object: clients send them back as the JSON text that they got."""
+    """Decode the arguments of a tool call, which clients send back as JSON text."""
     function = call.get("function") if isinstance(call, dict) else None
     if not isinstance(function, dict):
         raise ValueError(f"{where}.function: must be an object, got {short(function)}")

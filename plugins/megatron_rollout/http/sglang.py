@@ -1,5 +1,4 @@
-"""`/generate` of the SGLang wire, by the names that its clients (slime, Miles, sglang-router) send: single and batch,
-text or ids, streaming and not."""
+"""SGLang's `/generate` endpoint: single or batched, text or token ids, streamed or not."""
 
 from __future__ import annotations
 
@@ -42,9 +41,9 @@ class CustomParams(WireModel):
 
 
 class SGLangSampling(Sampled):
-    """`sampling_params`. Unknown names are refused: a misspelt one would silently sample something else.
+    """`sampling_params`. Unknown names are rejected, because a typo would silently change the sampling.
 
-    spaces_between_special_tokens is accepted and changes nothing (fast tokenizers put none).
+    `spaces_between_special_tokens` has no effect with fast tokenizers.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -57,18 +56,14 @@ class SGLangSampling(Sampled):
 
 
 class Experts(WireModel):
-    """return_routed_experts: by default a cell says them if it notes them, for sglang-router 0.3.2 drops this field.
-    routed_experts_start_len: first position to report."""
+    """The fields of routing replay. Recorded experts are returned by default, as sglang-router 0.3.2 drops the field."""
 
     return_routed_experts: bool | None = None
     routed_experts_start_len: int = 0
 
 
 class Asked(Experts, LogprobFields):
-    """What `/generate` is asked for one prompt; in a batch each field has one value for all prompts or a list of them.
-
-    logprob_start_len: first prompt position to report in input_token_logprobs, -1 for none of the prompt.
-    """
+    """The fields that apply to one prompt. In a batch, each has one value for all prompts or a list of values."""
 
     asks_for_output = True
 
@@ -77,8 +72,7 @@ class Asked(Experts, LogprobFields):
 
 
 class GenerateRequest(WireModel):
-    """The rest of the body. One of text and input_ids, each single or a batch. lora_path: name of the adapter in the
-    weights."""
+    """The fields that apply to the whole call. Exactly one of `text` and `input_ids` is required."""
 
     rid: str | list[str] | None = None
     text: Any = None
@@ -128,7 +122,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         return replies if batch else replies[0]
 
     def event(sample: Sample) -> dict[str, Any] | None:
-        """On this wire each event repeats all that came before it, so `stream_interval` tokens make one."""
+        """Return the response so far, at most once per `stream_interval` tokens."""
         one = asked[sample.index]
         if sample.output is None and len(sample.ids) - sample.sent_tokens < one.sampling_params.stream_interval:
             return None
@@ -163,7 +157,7 @@ def _needs_nucleus(frontend: Frontend, asked: Asked) -> bool:
 
 
 def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
-    """(name of the field, its prompts, whether it was a list of prompts)."""
+    """Return the name of the prompt field, its prompts, and whether it was a batch."""
     if (body.text is None) == (body.input_ids is None):
         raise RequestError(400, "exactly one of text and input_ids is required")
     name, kind, known_as = ("text", str, "strings") if body.input_ids is None else ("input_ids", list, "token ids")
@@ -175,7 +169,7 @@ def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
 
 
 def _request_ids(rid: str | list[str] | None, count: int) -> tuple[str, list[str]]:
-    """(id of the call, ids of its prompts). One rid for a batch is the prefix of its samples' ids."""
+    """Return the ids of the call and of its prompts. A single `rid` for a batch becomes their prefix."""
     if isinstance(rid, list):
         if len(rid) != count or len(set(rid)) != count or not all(rid):
             raise bad_field("rid", f"needs {count} different non-empty ids, got {len(set(rid))}")
@@ -190,7 +184,7 @@ def _is_batched(value: Any, depth: int) -> bool:
 
 
 def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
-    """The body as each prompt would have it alone."""
+    """Split a batched body into one body per prompt."""
     lists = {name: body[name] for name in Asked.model_fields if _is_batched(body.get(name), _LIST_DEPTH.get(name, 0))}
     for name, values in lists.items():
         if len(values) != count:
@@ -199,21 +193,16 @@ def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
         yield body | {name: values[i] for name, values in lists.items()}
 
 
-# -- answers -------------------------------------------------------------------------------------------------------
-
-
 def _reply(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
     reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": meta_info(frontend, sample, asked)}
     return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
 def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
-    """`meta_info` of a sample that grows or has finished.
+    """Build the `meta_info` of a running or finished sample.
 
-    weight_version is that of the last token; weight_versions has the spans that Miles reads.
-    input_token_logprobs reports the prompt from `logprob_start_len` on, the first entry without a value (as SGLang does);
-    the alternatives of prompt tokens are not known, so input_top_logprobs has null for each.
-    routed_experts: int32 [prompt + output - 1 - routed_experts_start_len, layers, k] in base64, zeros for dense layers.
+    `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
+    routed_experts_start_len, layers, top_k], with zeros for dense layers.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
     meta: dict[str, Any] = {
@@ -260,16 +249,16 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: Asked) -> dict[st
 
 
 def check_experts(frontend: Frontend, asked: Experts, prompt_length: int) -> None:
-    """RequestError 400 unless the experts that a request wants to see are there."""
+    """Raise RequestError 400 if a request asks for routed experts that are not recorded."""
     start, noted = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
     if asked.return_routed_experts and not noted:
-        raise bad_field("return_routed_experts", "this cell does not note them: --use-rollout-routing-replay makes it")
+        raise bad_field("return_routed_experts", "this cell does not record them; use --use-rollout-routing-replay")
     if noted and not 0 <= start <= prompt_length:
         raise bad_field("routed_experts_start_len", f"{start} is outside the prompt of {prompt_length} tokens")
 
 
 def version_name(version: int | None) -> str:
-    """Weight versions are strings on this wire."""
+    """Format a weight version as SGLang's string."""
     return "default" if version is None else str(version)
 
 

@@ -12,9 +12,9 @@ from megatron_rollout.http.errors import RequestError, bad_field, short
 from megatron_rollout.http.tools import held_back
 from megatron_rollout.http.wire import Sampled
 
-#: Longer texts (characters) are tokenised beside the event loop: about a millisecond of work.
+#: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
-#: Characters a token in the first part of a long text that is tokenised alone, to see whether more is worth it.
+#: An upper estimate, used to size the prefix by which an overlong text is detected.
 _CHARACTERS_A_TOKEN = 8
 _REPLACEMENT = "\ufffd"
 
@@ -22,10 +22,7 @@ Prompt = str | list[int]
 
 
 class TokenText:
-    """A tokenizer's texts, and those of its single tokens, each looked up once.
-
-    tokenizer: a `transformers` one; None for a checkpoint without one, then every text is empty.
-    """
+    """Decodes tokens and caches the bytes of each one. Without a tokenizer, all text is empty."""
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
@@ -37,20 +34,18 @@ class TokenText:
         self.utf8 = functools.cache(self._utf8)
 
     def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
-        """The text of `ids`, without the tokenizer's own clean-up of spaces (it would make text depend on what
-        follows)."""
+        """Decode `ids` without the clean-up of spaces, which would make text depend on later tokens."""
         if self.tokenizer is None or not ids:
             return ""
         backend = getattr(self.tokenizer, "backend_tokenizer", None)
-        if backend is not None:  # without the checks around it, which take longer than the decoding
+        if backend is not None:  # Skips transformers' wrapper, which is slower than the decoding.
             return backend.decode(list(ids), skip_special_tokens=skip_special_tokens)
         return self.tokenizer.decode(
             list(ids), skip_special_tokens=skip_special_tokens, clean_up_tokenization_spaces=False
         )
 
     def _utf8(self, token_id: int, first: bool = False) -> bytes:
-        """UTF-8 of a token inside a text, special tokens shown; first: at the beginning of one, where SentencePiece
-        drops a space. May be a part of a character."""
+        """Return a token's bytes, possibly part of a character. SentencePiece drops a space from the `first` token."""
         alone = self.decode((token_id,), skip_special_tokens=False)
         if _REPLACEMENT in alone:
             return _raw_bytes(self.tokenizer.convert_ids_to_tokens(token_id)) or alone.encode()
@@ -60,7 +55,7 @@ class TokenText:
         return twice[len(alone) :].encode()
 
     def text(self, token_id: int) -> str:
-        """The token alone; bytes that are no character become the replacement character."""
+        """Return one token's text, with replacement characters for invalid bytes."""
         return self.utf8(token_id).decode(errors="replace")
 
 
@@ -80,15 +75,14 @@ def _byte_of_character() -> dict[str, int]:
 
 
 def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: Sampled) -> str:
-    """Text of a response. What ended it is left out (or, with no_stop_trim, is the last thing kept): a stop string is cut
-    where it first appears, in the middle of a token if need be; a stop token is the last id."""
+    """Decode a response, without the stop token or stop string that ended it unless `no_stop_trim` is set."""
     if isinstance(matched_stop, int) and not shown.no_stop_trim and ids and ids[-1] == matched_stop:
         ids = ids[:-1]
     return cut_at_stop(tokens.decode(ids, shown.skip_special_tokens), shown.stop, shown.no_stop_trim)[0]
 
 
 def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool) -> tuple[str, bool]:
-    """`text` up to the stop string that appears first (the longer of two at one place), and whether one appeared."""
+    """Cut `text` at the earliest stop string (the longest in a tie), and report whether there was one."""
     found = [(text.find(s), -len(s)) for s in stop if s in text]
     if not found:
         return text, False
@@ -97,14 +91,11 @@ def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool) -> tuple[str, b
 
 
 class TextStream:
-    """Text of a response while it grows, in pieces that never hold half a character and add up to `response_text`.
+    """Detokenizes incrementally, in pieces that hold whole characters and add up to `response_text`.
 
-    It goes by the tokens' bytes: tokenizers' own `DecodeStream` shows nothing from the first byte on that is no text, and
-    a model with random weights emits such. They become replacement characters; their number differs from that of the
-    whole where the tokenizer decides a run of bytes as one (SentencePiece).
-
-    Text that may begin a stop string is kept back until the next token decides, and so is a token that may end the response
-    (one of eos_token_ids, say): only `finish` tells whether it did.
+    It works on bytes because tokenizers' `DecodeStream` stalls at invalid UTF-8, which untrained models emit. With
+    SentencePiece, the number of replacement characters can differ from that in the whole text. Possible stop tokens
+    and prefixes of stop strings are held back.
     """
 
     def __init__(self, tokens: TokenText, shown: Sampled, eos_token_ids: Collection[int] = ()) -> None:
@@ -118,7 +109,7 @@ class TextStream:
         self._begun = self._ended = False
 
     def push(self, ids: Sequence[int]) -> str:
-        """The text that may be shown after `ids` were sampled."""
+        """Add sampled tokens and return the text that can be sent now."""
         ids = [*self._pending, *ids]
         self._pending = [ids.pop()] if ids and ids[-1] in self._stop_token_ids else []
         text = self._cut(self._decode(ids))
@@ -127,7 +118,7 @@ class TextStream:
         return text[:shown]
 
     def finish(self, matched_stop: str | int | None) -> str:
-        """The rest of the text, now that it is known what ended the response."""
+        """Return the remaining text, given what ended the response."""
         rest = [token_id for token_id in self._pending if token_id != matched_stop]
         return self._cut(self._decode(rest) + self._characters.decode(b"", final=True))
 
@@ -152,7 +143,7 @@ def is_token_ids(value: Any) -> bool:
 
 
 def split_prompts(value: Any, param: str) -> list[Prompt]:
-    """The prompts of one call: a text, a list of ids, or a list of texts and lists of ids. RequestError 400 else."""
+    """Normalize a text, a list of ids or a list of those to a list of prompts. Raises RequestError 400."""
     if isinstance(value, str) or is_token_ids(value):
         return [value]
     if not isinstance(value, list):
@@ -168,10 +159,9 @@ def split_prompts(value: Any, param: str) -> list[Prompt]:
 
 
 async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_tokens: bool = False) -> list[int]:
-    """Token ids of `text`, which says all that the model is to see: no BOS is added unless asked for, as in training.
+    """Tokenize a prompt. As in training, no BOS is added by default.
 
-    Raises RequestError 400 if there is no tokenizer, and for a long text as soon as it is known to have more than
-    `limit` tokens.
+    Raises RequestError 400 without a tokenizer, and as soon as a prefix of a long text exceeds `limit` tokens.
     """
     if tokenizer is None:
         raise RequestError(400, "this model has no tokenizer: prompts must be token ids", where)

@@ -1,4 +1,4 @@
-"""What clients send and read: JSON checked field by field, prompts as tokens, tokens as text."""
+"""What both HTTP APIs share: JSON bodies, their validation, the sampling fields and server-sent events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from megatron_rollout.http.errors import RequestError, as_answer, error_body, sh
 
 logger = logging.getLogger(__name__)
 
-#: Seconds that a client may leave what was streamed to it unread.
+#: How long a client may leave a stream unread.
 SEND_TIMEOUT_S = 120.0
 #: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
 _NOT_SUPPORTED = {
@@ -33,7 +33,7 @@ _NOT_SUPPORTED = {
 
 
 def finite(logprob: float | None) -> float | None:
-    """-infinity as OpenAI writes it, for JSON has none; NaN and +infinity become null by themselves."""
+    """Write -inf as -9999, as OpenAI does. NaN and +inf are serialized as null."""
     return -9999.0 if logprob == -math.inf else logprob
 
 
@@ -45,9 +45,9 @@ class JSONReply(Response):
 
 
 async def read_json_object(request: Request, limit: int, timeout_s: float) -> dict[str, Any]:
-    """The body as a JSON object; an empty body is an empty object.
+    """Read the body as a JSON object; an empty body counts as {}.
 
-    Raises RequestError: 413 as soon as it is known to exceed `limit` bytes, 408 if it is too slow, 400 if it is none.
+    Raises RequestError 413 beyond `limit` bytes, 408 after `timeout_s`, and 400 for anything but an object.
     """
     declared = request.headers.get("content-length", "")
     if declared.isdecimal() and int(declared) > limit:
@@ -71,8 +71,10 @@ async def read_json_object(request: Request, limit: int, timeout_s: float) -> di
 
 
 class WireModel(BaseModel):
-    """A JSON object of a wire. A field that is null has its default; unknown fields are ignored unless a subclass says
-    otherwise (routers and clients add their own), but for those that ask for what the engine does not do."""
+    """A JSON object in a request. Null means the default.
+
+    Unknown fields are ignored, because routers and clients add their own, unless they ask for something unsupported.
+    """
 
     model_config = ConfigDict(strict=True, extra="ignore", protected_namespaces=())
     #: Whether this model has all the fields by which its JSON object can ask for output.
@@ -91,7 +93,7 @@ class WireModel(BaseModel):
 
 
 def parse[M: WireModel](model: type[M], data: Any, where: str = "") -> M:
-    """`data` as `model`; RequestError 400 with all findings in one line, each naming its field and the value given."""
+    """Validate `data` as `model`. Raises RequestError 400 with every invalid field and its value, in one line."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
@@ -111,16 +113,13 @@ def _one_or_many(value: Any) -> Any:
     return [value] if isinstance(value, str | int) else value
 
 
-#: A string or a list of strings, each short enough to be looked for again at every token; ids likewise.
+#: One value or a list. Stop strings are limited in length because they are searched after every token.
 Strings = Annotated[list[Annotated[str, Field(max_length=1024)]], BeforeValidator(_one_or_many)]
 Integers = Annotated[list[int], BeforeValidator(_one_or_many)]
 
 
 class Sampled(WireModel):
-    """How to sample and how to show the text: the fields that both wires have.
-
-    skip_special_tokens, no_stop_trim (keep what ended the response): of the text only.
-    """
+    """The sampling fields of both APIs. `skip_special_tokens` and `no_stop_trim` affect only the text."""
 
     asks_for_output = True
 
@@ -141,11 +140,10 @@ class Sampled(WireModel):
 
 
 class EventStream(StreamingResponse):
-    """`text/event-stream` of `first` and `events`: each item of a group one `data:` event, closed by `[DONE]`.
+    """Sends the items of `first` and of each group in `events` as server-sent events, followed by `[DONE]`.
 
-    A failure after the first event can no longer change the status: it is sent as an event with an `error`. The
-    generator is closed whatever ends the response, a client that stops reading included; noticing that the client went
-    away is the generator's matter.
+    A failure after the first event is sent as an `error` event. The generator is always closed, but it must detect a
+    disconnect itself.
     """
 
     media_type = "text/event-stream"
@@ -162,7 +160,7 @@ class EventStream(StreamingResponse):
         try:
             async for group in self._events:
                 yield encode_group(group)
-        except Exception as error:  # whatever it was: the client has to hear of it
+        except Exception as error:  # Every error must reach the client.
             yield encode_group([error_body(as_answer(error))])
         yield b"data: [DONE]\n\n"
 
@@ -173,7 +171,7 @@ class EventStream(StreamingResponse):
 
         try:
             await self.stream_response(send_in_time)
-        except TimeoutError:  # the server closes the connection of a response that is not complete
+        except TimeoutError:  # uvicorn closes the connection of an incomplete response.
             logger.warning("a stream was given up: its client had not read for %g s", SEND_TIMEOUT_S)
         finally:
             await self._events.aclose()

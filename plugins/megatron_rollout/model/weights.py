@@ -1,7 +1,6 @@
-"""Weights: Hugging Face names and files on one side, a megatron-core shard on the other.
+"""Maps Hugging Face tensors to megatron-core shards, and loads and saves checkpoints with that mapping.
 
-One table of names and shapes serves loading, saving and every refit that speaks Hugging Face names. Reading, every rank
-opens the files and reads its own slices only; writing goes layer by layer, one file a layer: no rank ever holds all of it.
+Each rank reads only its own slices, and saving goes layer by layer, so no rank ever holds the whole model.
 """
 
 from __future__ import annotations
@@ -32,12 +31,15 @@ ReadSlice = Callable[[str, int, int, int], torch.Tensor]
 
 @dataclass(frozen=True)
 class Mapping:
-    """The Hugging Face tensors {name: shape} that one megatron-core parameter is made of, in order.
+    """The Hugging Face tensors that make up one megatron-core parameter.
 
-    dim: the dimension of each that tensor parallelism shards, None for a replicated parameter. whole: it deals the tensors
-    out instead, and each is whole on one rank. parts: sizes in `dim` of what a tensor consists of, end to end, if that is
-    sharded each for itself. groups: the parameter keeps together what belongs to a group of heads; rows of a group in each
-    tensor or part. copies: how many ranks, one after the other, have the same part of a tensor.
+    Attributes:
+        tensors: {name: shape}, in the parameter's order.
+        dim: The dimension that TP shards, or None for a replicated parameter.
+        whole: Whether TP distributes whole tensors instead, as for MoE experts.
+        parts: For a fused tensor, the sizes along `dim` of the parts that are sharded separately.
+        groups: For a parameter interleaved by head group, the rows per group of each tensor or part.
+        copies: For replicated KV heads, how many consecutive ranks hold the same shard.
     """
 
     tensors: dict[str, Shape]
@@ -50,7 +52,7 @@ class Mapping:
 
 @functools.cache
 def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
-    """{parameter: its mapping}, of what is not in a layer."""
+    """Return the mappings of the embedding, the final norm and the output layer."""
     rows = (a.vocab_size, a.hidden_size)
     embeddings = f"{a.family.prefix}embed_tokens.weight"
     output = Mapping({embeddings if a.tied_embeddings else a.family.head: rows}, 0)
@@ -63,7 +65,7 @@ def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
 
 @functools.cache
 def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
-    """{parameter: its mapping}, below the layer."""
+    """Return the mappings of one layer, by parameter name within it."""
     hidden = a.hidden_size
     at = f"{a.family.prefix}layers.{number}."
     table = {
@@ -113,7 +115,7 @@ def _attention(a: Architecture, at: str) -> dict[str, Mapping]:
 
 
 def _latent_attention(a: Architecture, latent: Latent, at: str) -> dict[str, Mapping]:
-    """Under megatron-core's names for the parts."""
+    """Return the mappings of an MLA layer."""
     hidden, heads = a.hidden_size, a.num_heads
     parts: dict[str, tuple[str, Shape, int | None]] = {
         "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_rank + latent.rotated, hidden), None),
@@ -136,7 +138,7 @@ def _latent_attention(a: Architecture, latent: Latent, at: str) -> dict[str, Map
 
 
 def _gated_delta(delta: Delta, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
-    """names: of the input's projections, each of some of `delta.rows` for all heads, in order."""
+    """Return the mappings of a Gated DeltaNet layer whose input projections are called `names`."""
     sizes = [rows * delta.key_heads for rows in delta.rows]
     convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
     if len(names) == 2:  # head by head
@@ -192,17 +194,17 @@ def _sparse(experts: Experts, hidden: int, at: str) -> dict[str, Mapping]:
 
 
 def hf_shapes(a: Architecture) -> dict[str, Shape]:
-    """{name: shape} of every tensor of a whole policy's checkpoint."""
+    """Return the shape of every tensor in a policy's checkpoint."""
     tables = [_outside(a, False), *(_layer(a, number) for number in range(a.num_layers))]
     return {name: shape for table in tables for mapping in table.values() for name, shape in mapping.tensors.items()}
 
 
 @dataclass(frozen=True)
 class Slice:
-    """What a rank has of one Hugging Face tensor: [start, stop) of dimension `dim`.
+    """A rank's part of one Hugging Face tensor of `shape`: [start, stop) along `dim`.
 
-    shape: of the whole tensor. view: of the rank's parameter, with the slice's elements in its order, but of a joint QKV
-    parameter with one dimension more, [query groups, rows, ...].
+    `view` is where it lies in the rank's parameter. For fused QKV it has an extra dimension: [query groups, rows,
+    ...].
     """
 
     name: str
@@ -217,7 +219,7 @@ class Slice:
         return (*self.shape[: self.dim], self.stop - self.start, *self.shape[self.dim + 1 :])
 
     def read(self, read: ReadSlice) -> None:
-        """Overwrite it, converted to the model's dtype. Raises ValueError for another shape, and what `read` raises."""
+        """Overwrite the slice from `read`, in the model's dtype. Raises ValueError for a wrong shape."""
         piece = read(self.name, self.dim, self.start, self.stop)
         if tuple(piece.shape) != self.own_shape:
             raise ValueError(f"{self.name}: the slice has shape {tuple(piece.shape)}, the model needs {self.own_shape}")
@@ -226,9 +228,9 @@ class Slice:
 
 @dataclass(frozen=True)
 class WeightMap:
-    """Weights of one rank's shard: tensor-parallel rank `tp_rank` of `tp`, layers from `layer_offset` on.
+    """Locates the shard of TP rank `tp_rank` with the layers from `layer_offset` on.
 
-    value_head: the output layer is one row, a value. transformers calls such a tensor score.weight.
+    With `value_head`, the output layer is a critic's single row, which transformers calls score.weight.
     """
 
     architecture: Architecture
@@ -239,7 +241,7 @@ class WeightMap:
 
     @classmethod
     def of(cls, architecture: Architecture, config: Any, groups: Any, *, value_head: bool = False) -> WeightMap:
-        """Of this rank, in a model of the `TransformerConfig` `config` over the process groups `groups`."""
+        """Create this rank's map from a `TransformerConfig` and the process groups."""
         from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
 
         offset = get_transformer_layer_offset(config, pp_rank=groups.pp.rank())
@@ -286,17 +288,13 @@ class WeightMap:
         return found
 
     def slices_of_all(self, name: str, local: torch.Tensor) -> list[tuple[Slice, ...]]:
-        """As `slices`, each with those that the other tensor-parallel ranks have at its place; only shapes and names of
-        theirs count."""
+        """Return each slice together with its counterparts on all TP ranks. Only this rank's views are valid."""
         ranks = [replace(self, tp_rank=rank).slices(name, local) for rank in range(self.tp)]
         return list(zip(*ranks, strict=True))
 
 
 class ModelPart(Protocol):
-    """One rank's part of a model, on either side: a `TrainerRank` and a `RolloutRank` are ones.
-
-    groups: process groups of the cell (`tp`, `pp`, and of a trainer cell `dp_cp`).
-    """
+    """One rank's part of a model with its cell's process groups, such as a `TrainerRank` or a `RolloutRank`."""
 
     @property
     def model(self) -> torch.nn.Module: ...
@@ -309,13 +307,13 @@ class ModelPart(Protocol):
 
 
 def own_parameters(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
-    """Without the tied output layer, which is the embedding once more."""
+    """Iterate over this rank's parameters, except a tied output layer."""
     tied = part.weight_map.architecture.tied_embeddings
     return ((n, p.detach()) for n, p in part.model.named_parameters() if not (tied and n == "output_layer.weight"))
 
 
 def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
-    """(name, tensor), contiguous, of this pipeline stage. Collective over its tensor-parallel ranks; each gets them."""
+    """Gather this pipeline stage's Hugging Face tensors, one by one. Collective over its TP ranks."""
     for name, parameter in own_parameters(part):
         yield from gathered(part, name, parameter)
 
@@ -325,7 +323,7 @@ def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[
     rank, group = part.weight_map.tp_rank, part.groups.tp
     places = part.weight_map.slices_of_all(name, local)
     for names, of_tensor in itertools.groupby(places, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
-        pieces: list[torch.Tensor] = []  # of a tensor in parts those of all ranks for each part
+        pieces: list[torch.Tensor] = []  # For a fused tensor: all ranks' slices of each part in turn.
         for ranks in of_tensor:
             mine = ranks[rank]
             pieces.append(mine.view.reshape(mine.own_shape).contiguous())
@@ -343,8 +341,6 @@ def _from_all(piece: torch.Tensor, group: dist.ProcessGroup) -> list[torch.Tenso
     dist.all_gather(pieces, piece, group=group)
     return pieces
 
-
-# -- files ---------------------------------------------------------------------------------------------------------------
 
 _DESCRIBING = (".json", ".jinja", ".model", ".tiktoken", ".bpe", ".txt", ".md", ".py", "")
 
@@ -374,8 +370,10 @@ def _check_shapes(a: Architecture, read: HFReader) -> None:
 
 
 def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -> None:
-    """Load this rank's shard of `model` (the bare megatron-core model) from a Hugging Face checkpoint. A value head is in no
-    policy's, and keeps what it was initialised with."""
+    """Load this rank's shard from a checkpoint. A value head that is not stored keeps its initialization.
+
+    Raises ValueError if the tensors contradict the config, and the errors of `HFReader`.
+    """
     read = HFReader(directory)
     _check_shapes(weights.architecture, read)
     check_tied_head(weights.architecture, read)
@@ -387,7 +385,7 @@ def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -
 
 
 def _layer_key(hf_name: str) -> str:
-    """File of a tensor: one a layer, one each for what is outside the layers."""
+    """Return the stem of a tensor's file: one per layer, and one per tensor outside the layers."""
     before, _, layer = hf_name.partition(".layers.")
     return f"layer-{int(layer.split('.')[0]):05d}" if layer else before.split(".")[-2]
 
@@ -401,17 +399,19 @@ def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict
 
 
 def _describes(name: str) -> bool:
-    """Whether a file of a checkpoint is config, tokenizer, code or text. Weights, in whatever format, are the old ones."""
+    """Return whether a checkpoint file is config, tokenizer, code or text rather than weights."""
     return Path(name).suffix in _DESCRIBING and not name.startswith(".") and not name.endswith(".index.json")
 
 
 def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, writes: bool = True) -> None:
-    """Write the model as a Hugging Face checkpoint: collective over the cell's TP and PP ranks.
+    """Save the model as a Hugging Face checkpoint, switching the index last. Collective over TP and PP.
 
-    The index is switched when every file is there, so that a reader never sees half a model. A rank that cannot write
-    raises its error, the others OtherRankFailed. directory: empty, or written by this function, whose earlier files are
-    replaced; ValueError otherwise. source: the checkpoint it began as, whose config and tokenizer files are copied.
-    writes: False on data-parallel replicas, which only take part in the collectives.
+    A rank that cannot write raises its error, and the others raise OtherRankFailed.
+
+    Args:
+        directory: Must be empty or written by this function; ValueError otherwise.
+        source: The original checkpoint, whose config and tokenizer files are copied.
+        writes: False on data-parallel replicas, which only join the collectives.
     """
     directory = Path(directory)
     staged = directory / STAGING
@@ -431,7 +431,7 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
                     target = staged / f"{layer}-{save}.safetensors"
                     save_file(whole, target, metadata={"format": "pt"})
                     files |= dict.fromkeys(whole, target.name)
-        finally:  # whatever became of it: the other ranks of the stage wait for this one's slices
+        finally:  # Even after an error, the other TP ranks wait for this rank's slices.
             for _ in tensors:
                 pass
     everyone: list[dict[str, str]] = [{} for _ in range(pp.size())]
@@ -448,6 +448,6 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
                     shutil.copyfile(file, staged / file.name)  # writable, which the source may not be
             config = json.loads((staged / "config.json").read_text())
             for level in (config, config.get("text_config", {})):
-                level.pop("quantization_config", None)  # these weights are numbers
+                level.pop("quantization_config", None)  # The saved weights are dequantized.
             (staged / "config.json").write_text(json.dumps(config, indent=2))
             publish(directory, last=INDEX)

@@ -12,7 +12,7 @@ BUCKET_BYTES = 64 << 20
 
 
 def cut(items: Sequence[Entry], bucket_bytes: int = BUCKET_BYTES) -> list[list[Entry]]:
-    """Buckets of at most `bucket_bytes`, in order; a larger tensor has one of its own. No bucket is empty."""
+    """Group entries, in order, into buckets of at most `bucket_bytes`. A larger tensor gets its own bucket."""
     buckets: list[list[Entry]] = []
     size = 0
     for item in items:
@@ -25,13 +25,13 @@ def cut(items: Sequence[Entry], bucket_bytes: int = BUCKET_BYTES) -> list[list[E
 
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The bytes of all tensors end to end; of a single contiguous one they are its own memory."""
+    """Concatenate the tensors' bytes. A single contiguous tensor is not copied."""
     parts = [tensor.reshape(-1).view(torch.uint8) for tensor in tensors]
     return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def unflatten(flat: torch.Tensor, bucket: Iterable[Entry]) -> list[Named]:
-    """What `flatten` made of tensors like these, as views of `flat` where alignment allows it."""
+    """Invert `flatten`, returning views of `flat` where alignment allows."""
     found, at = [], 0
     for entry in bucket:
         found.append((entry.name, take(flat, entry, at)))
@@ -40,7 +40,7 @@ def unflatten(flat: torch.Tensor, bucket: Iterable[Entry]) -> list[Named]:
 
 
 def take(flat: torch.Tensor, entry: Entry, start: int) -> torch.Tensor:
-    """The tensor that begins at byte `start` of `flat`. Raises BadWeights if it is not there whole."""
+    """Return the tensor at byte `start` of `flat`. Raises BadWeights if it extends past the end."""
     if not 0 <= start <= start + entry.nbytes <= flat.numel():
         raise BadWeights(f"{entry.name}: {entry.nbytes} bytes from byte {start} on of a bucket of {flat.numel()}")
     piece = flat[start : start + entry.nbytes]

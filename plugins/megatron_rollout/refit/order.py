@@ -1,16 +1,10 @@
-"""The order of every change of weights on a rank of a rollout cell, and what a failure leaves behind.
+"""The sequence of every weight update on a rollout rank, and the state that a failure leaves.
 
-    suspend → prepare → (all ranks of the cell agree) → move → (they agree again) → drop what old weights left
-            → stamp the version → resume
+    suspend → prepare → ranks agree → write → ranks agree → drop caches → set the version → resume
 
-- Nothing is written before every rank of the cell is prepared. A refit that fails until then never started: the cell
-  resumes with the weights and the version that it has.
-- From the first write on the weights are of no version. If any rank of the cell fails then, the cell stays suspended
-  and serves nothing: it is stale until a later refit has gone through. Requests in flight wait in it (whoever owns the
-  cell hands them to another one).
-- The version is stamped while the engine is suspended, so no request is ever scheduled between new weights and their
-  number. A rank never goes back to an older version.
-- A cell that was suspended by somebody else (asleep, to leave its memory to training) is left so.
+Nothing is written until all ranks have prepared, so an earlier failure leaves the old weights serving. After the first
+write, a failure leaves the cell suspended and stale until a later refit succeeds. The version changes only while the
+engine is suspended, and never decreases. A cell that was already asleep stays asleep.
 """
 
 from __future__ import annotations
@@ -41,17 +35,18 @@ def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
 
 
 class WeightUpdates:
-    """Guards the weights of `model`, which `engine` runs.
+    """Keeps the engine from running on partly written weights.
 
-    expected: names of all its Hugging Face tensors. lacking: why they are of no version, "" while they are of one. group:
-    the cell's ranks. memory: of the weights, where it can be given back. adapter: what may be merged into them.
+    An update may span several calls. Miles delimits it with `start` and `end`. slime sends a version with each call:
+    the update is complete when every tensor has arrived with it, and another version abandons it. A call with neither
+    is a complete update of just its tensors.
 
-    An update may come in several calls. There are two ways to say where it begins and ends:
-    - `start` and `end` around it (Miles). What is missing at the end is an error.
-    - nothing but the version in every call (slime). The update is over when every tensor has come with that version; a
-      call with another version begins another update, and the unfinished one is given up. `start_over` begins it anew
-      with the same version.
-    A call without either is an update of its own, of just what it brings: whoever sends parts answers for the whole.
+    Args:
+        expected: The names of all Hugging Face tensors of the model.
+        lacking: Why the initial weights cannot be served, or "".
+        group: The ranks of the cell.
+        memory: The weights' memory, if it can be released.
+        adapter: The LoRA adapter, which any write unloads.
     """
 
     def __init__(
@@ -71,19 +66,19 @@ class WeightUpdates:
         self._suspended_here = False
         self._memory = memory
         self._adapter = adapter
-        #: parts of the memory that were given back; the engine waits for them
+        #: The released parts of the memory. The engine resumes only when there are none.
         self.released: set[str] = set()
         self._lacking = lacking
         self._expected = frozenset(expected)
-        #: what the update that is open has not brought yet; None: none is
+        #: The tensors that the open update still lacks, or None if none is open.
         self.missing: set[str] | None = None
-        #: whether it is one between `start` and `end`
+        #: Whether the open update will be closed by `end`.
         self.has_end = False
         self._version: int | None = None
 
     @property
     def lacking(self) -> str:
-        """Why the weights are of no version, "" while they are of one."""
+        """Why the weights cannot be served, or "" if they can."""
         return self._lacking and f"{self._lacking}{self._without()}"
 
     def _without(self) -> str:
@@ -92,10 +87,9 @@ class WeightUpdates:
         return f", without {len(self.missing)} of {len(self._expected)} tensors: {listed(sorted(self.missing))}"
 
     def refit(self, version: int, prepare: Callable[[], None], move: Callable[[], None]) -> None:
-        """A whole refit. Collective over the cell.
+        """Run a whole refit: `prepare` validates without writing, and `move` writes. Collective over the cell.
 
-        prepare: everything up to the first write, may raise without harm. move: overwrites the weights.
-        Raises ValueError for a version below the present one, what `prepare` or `move` raised, or OtherRankFailed.
+        Raises ValueError for an older version, the error of either callback, or OtherRankFailed.
         """
         self.begin(version)
         try:
@@ -109,13 +103,8 @@ class WeightUpdates:
             fault_point("refit_moved")
         self.complete(version)
 
-    # -- its parts ----------------------------------------------------------------------------------------------
-
     def begin(self, version: int | None = None) -> None:
-        """Stop the engine between two steps; requests in flight wait.
-
-        Raises ValueError for an older version, and while the weights' memory is given back.
-        """
+        """Suspend the engine. Raises ValueError for an older version or while the weights' memory is released."""
         if version is not None:
             check_version(version, self._engine.version)
         self.check_memory()
@@ -124,13 +113,13 @@ class WeightUpdates:
             self._suspended_here = True
 
     def check_memory(self) -> None:
-        """Raises ValueError while the weights' memory is given back: neither reading nor writing them is possible."""
+        """Raise ValueError while the weights' memory is released."""
         if self._memory is not None and not self._memory.resident:
             raise ValueError("the memory of the weights is released: take it back first (resume_memory_occupation)")
 
     @contextlib.contextmanager
     def writing(self, lacking: str) -> Iterator[None]:
-        """Weights are written inside, over those without an adapter: they are of no version until `complete`."""
+        """Enclose a write. It unloads the adapter and marks the weights as `lacking` until `complete`. Collective."""
         self._lacking = lacking
         with together(self._group), torch.no_grad():
             self._adapter.take_out()
@@ -140,13 +129,13 @@ class WeightUpdates:
             self._adapter.reallocated = False
 
     def cancel(self) -> None:
-        """Nothing was written. With weights of a version the cell serves again; others stay out of service."""
+        """Resume after a call that wrote nothing, if the weights can be served."""
         if not self.lacking:
             self._resume()
 
     def complete(self, version: int | None = None) -> None:
-        """All weights are of `version`, by default the present one."""
-        # tensors were filled from outside of autograd, which does not move their version counters
+        """Serve the written weights as `version`, by default the current one."""
+        # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
         refresh_module_caches(self._model)
         self._engine.drop_prefix_cache()
@@ -157,7 +146,7 @@ class WeightUpdates:
         self._resume()
 
     def resume_when_complete(self) -> None:
-        """The engine is to run: now, or as soon as its weights are of a version."""
+        """Resume the engine now, or as soon as its weights are complete."""
         self._suspended_here = True
         self.cancel()
 
@@ -166,15 +155,12 @@ class WeightUpdates:
             self._engine.resume()
             self._suspended_here = False
 
-    # -- an update in several calls -----------------------------------------------------------------------------
-
     def start(self, version: int | None = None, *, has_end: bool = True) -> None:
-        """An update begins; one that was open (its trainer may be dead) is given up."""
+        """Open an update, abandoning any open one, whose trainer may have died."""
         self.missing, self.has_end, self._version = set(self._expected), has_end, version
 
     def start_over(self) -> None:
-        """Whoever sends next sends every tensor, unless `start` has said what belongs together: a pusher may have died in
-        the middle, and another one repeats its version."""
+        """Expect all tensors of a versioned update again: a new sender may repeat the version of one that died."""
         if self.missing is not None and not self.has_end:
             self.missing = set(self._expected)
 
@@ -183,7 +169,7 @@ class WeightUpdates:
         return self.missing is None and not self._lacking and version == self._engine.version
 
     def arrived(self, names: Iterable[str], version: int | None) -> None:
-        """These tensors have been written. Complete the update if it lacks nothing any more."""
+        """Record written tensors, and complete the update if they were its last."""
         if self.missing is None and version is None:
             self.complete()
             return
@@ -206,8 +192,7 @@ class WeightUpdates:
         self.complete(self._version)
 
     def set_version(self, version: int) -> None:
-        """Within an update: of what it brings; otherwise of the weights that are there. Raises ValueError for an older
-        one."""
+        """Set the version of the open update, or else of the current weights. Raises ValueError for an older one."""
         check_version(version, self._engine.version)
         if self.missing is None:
             self._engine.set_version(version)
@@ -215,8 +200,7 @@ class WeightUpdates:
             self._version = version
 
     def end_of_pause(self) -> None:
-        """Generation is to go on. An update that has written nothing is over; one that is not complete cannot be: raises
-        ValueError with the names that are missing."""
+        """Abandon an open update that wrote nothing. Raises ValueError with the missing names if it did write."""
         if self.missing is not None:
             if self.lacking:
                 raise ValueError(self.lacking)

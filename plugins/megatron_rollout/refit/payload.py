@@ -1,8 +1,8 @@
-"""What trainers send with `update_weights_from_tensor`: one pickle a rank, made by torch's multiprocessing pickler.
+"""Safely unpickles the payloads of `update_weights_from_tensor`, one per rank.
 
-It is [(name, tensor)], where a tensor may be wrapped once more for each rank, or {"flattened_tensor": bytes of all
-tensors end to end, "metadata": [objects with name, shape, dtype, start_idx, end_idx]}. Tensors in it are handles (CUDA
-IPC, shared memory) or values. A pickle can call anything, so only the functions that rebuild tensors are ever looked up.
+A payload is a list of (name, tensor), or a mapping with a "flattened_tensor" and its "metadata". Tensors are values or
+handles (CUDA IPC, shared memory). Only functions that rebuild tensors can be looked up, because a pickle could call
+anything.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _CUDA_DEVICE, _CUDA_HANDLE = 6, 7
 
 
 class _PerRank(SimpleNamespace):
-    """A tensor wrapped once for each rank of the engine: `values`, one pickle a rank."""
+    """SGLang's wrapper whose `values` hold one pickled tensor per rank."""
 
 
 def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
@@ -66,11 +66,11 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
 
 
 def _load_storage(data: bytes) -> Any:
-    """torch's own `_load_from_bytes` would unpickle `data` without any limit."""
+    """Replace torch's `_load_from_bytes`, which unpickles without restrictions."""
     return torch.load(io.BytesIO(data), weights_only=True)
 
 
-#: By name alone, from whatever module: the sender's own classes and patched functions.
+#: Replacements for the senders' own classes and patched functions, matched by name in any module.
 _OURS = {
     "FlattenedTensorMetadata": SimpleNamespace,
     "LocalSerializedTensor": _PerRank,
@@ -97,17 +97,16 @@ def _unpickle(data: bytes) -> Any:
 
 
 def is_flattened(load_format: str | None) -> bool:
-    """Whether the tensors come as one, end to end. Raises BadWeights for an unknown format."""
+    """Return whether the tensors arrive as one flat buffer. Raises BadWeights for an unknown format."""
     if load_format not in (None, "flattened_bucket"):
         raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
     return load_format is not None
 
 
 def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int, world: int, tp: int) -> list[Named]:
-    """The tensors for rank `rank` of a cell of `world` ranks, of which `tp` make up one pipeline stage.
+    """Return the tensors for one rank of a cell. Raises BadWeights for an invalid payload.
 
-    payloads: one for the whole cell, one a rank, or one a tensor-parallel rank. An empty bucket gives no tensors.
-    Raises BadWeights for anything that is not a payload of tensors.
+    `payloads` has one entry for the whole cell, one per rank, or one per TP rank.
     """
     flattened = is_flattened(load_format)
     if len(payloads) not in (1, tp, world):

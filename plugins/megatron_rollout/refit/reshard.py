@@ -1,11 +1,8 @@
-"""Native refit: trainer cell → its rollout cells, slice by slice, as megatron-core's resharding plans it.
+"""The reshard transport: each rank sends exactly the slices that the other layout needs.
 
-One extra process group spans the two worlds (the trainer cell's ranks first, then the rollout cells' in order). Each rank
-sends or receives exactly the slices that the other side's layout needs; nobody holds a gathered tensor.
-
-The plan is megatron-core's. Its `swap_model_weights`, which would also move everything, is not used: it keeps plans by the
-sizes of the process groups, so a cell that comes back after a failure would plan, a collective, while its peers take theirs
-from the cache; and it knows neither a deadline nor weights of another dtype, and waits for every batch before the next one.
+One process group spans both sides, with the trainer's ranks first. The plan is megatron-core's, but
+`swap_model_weights` is not used: it caches plans by group size, so a restarted cell would enter the planning
+collective alone. It also lacks deadlines, dtype conversion and overlap.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.refit.buckets import flatten, unflatten
 from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
 
-#: What a rank sends and receives in one window, of which two are under way: bounds what is staged.
+#: The size of a window. Two are in flight, which bounds the staging memory.
 WINDOW_BYTES = 64 << 20
 #: Slices below this share one message with the others between the same two ranks.
 PACK_BELOW = 256 << 10
@@ -43,9 +40,13 @@ Destinations = Mapping[int, Mapping[str, ParameterMetadata]]
 
 
 class ReshardTransfer:
-    """source, destination: the model parts of this rank. Of equal replicas in a trainer cell only the first one sends.
-    window_bytes: that a rank sends and receives in one go, at least one parameter. backend: "gloo" moves the weights of GPUs
-    through the host's memory. group: more of `CrossWorldGroup`'s arguments.
+    """One rank's side of a resharding refit.
+
+    Args:
+        source, destination: This rank's model parts. Only the first data-parallel replica sends.
+        window_bytes: How much a rank transfers at once, but at least one parameter.
+        backend: "gloo" moves GPU weights through host memory.
+        group: Further arguments of `CrossWorldGroup`.
     """
 
     def __init__(
@@ -58,7 +59,7 @@ class ReshardTransfer:
         backend: str | None = None,
         **group: Any,
     ) -> None:
-        # beside NCCL, gloo carries what the ranks tell each other
+        # With NCCL, metadata still travels over gloo.
         self.link = CrossWorldGroup(backend="gloo" if backend == "gloo" else None, **group)
         #: {(sender, receiver): bytes} of the last transfer, as far as this rank took part
         self.moved: Counter[tuple[int, int]] = Counter()
@@ -71,8 +72,7 @@ class ReshardTransfer:
         self._dtypes: dict[str, torch.dtype] = {}  # {tensor of the source on this rank: what it is sent as}
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
-        """Plan, once, and make sure that every peer is there and means the same version. Raises BadWeights for models that
-        differ."""
+        """Plan on first use, and agree on the version with all peers. Raises BadWeights if the models differ."""
         self.link.within(within_s)
         if self._plan is None:
             self._plan = self._planned()
@@ -80,7 +80,7 @@ class ReshardTransfer:
         self.link.agree(version)
 
     def _planned(self) -> ReshardPlan:
-        """This rank's part. Every rank hears of all tensors, so all come to the same plan, or to the same error."""
+        """Compute this rank's plan. All ranks see the same metadata, so they fail or succeed together."""
         rank = self.link.rank
         ours, theirs = (_described(model, rank) for model in (self._source, self._destination))
         models = [model for model in (self._source, self._destination) if model is not None]
@@ -117,7 +117,7 @@ class ReshardTransfer:
         self.link.settle()
 
     def _post(self, sends: Ops, ours: Slices, receives: Ops, theirs: Slices) -> Callable[[], None]:
-        """Post the slices of one window; what is returned waits for them and writes what did not arrive in place."""
+        """Start one window's transfers. The returned function waits for them and copies staged slices into place."""
         me = self.link.rank
         for op in receives:
             self.moved[op.peer_rank, me] += theirs[op.task_id].nbytes
@@ -139,7 +139,7 @@ class ReshardTransfer:
 
         def finish() -> None:
             self.link.wait(posted)
-            parcels.clear()  # they had to be there until now
+            parcels.clear()  # The send buffers had to stay alive until now.
             for buffer, slices in staged:
                 arrived = unflatten(buffer, [Entry("", s.dtype, tuple(s.shape)) for s in slices])
                 for place, (_, new) in zip(slices, arrived, strict=True):
@@ -149,7 +149,7 @@ class ReshardTransfer:
 
 
 def _messages(ops: Ops, slices: Slices, me: int) -> Iterator[tuple[int, list[torch.Tensor]]]:
-    """(peer, what travels together), the same at both ends: all small slices in one message, every large one alone."""
+    """Yield (peer, slices) per message, alike on both sides. Small slices share a message."""
     small: dict[int, list[torch.Tensor]] = {}
     large = []
     for op in ops:
@@ -165,7 +165,7 @@ def _messages(ops: Ops, slices: Slices, me: int) -> Iterator[tuple[int, list[tor
 
 
 def _described(model: torch.nn.Module | None, rank: int) -> list[ParameterMetadata]:
-    """Of all parameters and persistent buffers. rank: in the group, whose ranks of one world follow each other."""
+    """Return the metadata of all parameters and persistent buffers. `rank` is the rank in the refit group."""
     experts = getattr(getattr(model, "config", None), "num_moe_experts", None)
     return _extract_module_metadata(model, rank, experts, rank - dist.get_rank(), {})
 
@@ -181,7 +181,7 @@ def _check_match(sources: Sources, destinations: Destinations) -> None:
     """Raises BadWeights with every tensor that one side lacks or has in another shape."""
     problems = []
     wanted = {name: m for tensors in destinations.values() for name, m in tensors.items()}
-    # a tied output layer is the embedding once more, which only a last pipeline stage has: either side may lack it
+    # A tied output layer duplicates the embedding on the last pipeline stage, so either side may lack it.
     tied = {_OUTPUT: sources[_EMBEDDING]} if _EMBEDDING in sources else {}
     offered = {**tied, **sources}
     if missing := sorted(wanted.keys() - offered.keys()):

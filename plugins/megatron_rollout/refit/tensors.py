@@ -1,8 +1,4 @@
-"""One rank's part of a model as whole Hugging Face tensors: out of it, into it, LoRA adapters, and checksums.
-
-Out of it, whole tensors exist one bucket at a time. Into it, only the slices that this rank holds are kept; what does not
-fit is an error that lists every name, and nothing is written then.
-"""
+"""Validates Hugging Face tensors from a weight update and writes this rank's slices of them into the model."""
 
 from __future__ import annotations
 
@@ -24,16 +20,13 @@ _PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES))})$")
 
 
 class BadWeights(ValueError):
-    """Names, shapes or dtypes that the model does not have; the message lists them."""
+    """Tensors whose names, shapes or formats do not fit the model."""
 
 
 def listed(names: Sequence[str]) -> str:
-    """All names, or the first and how many more."""
+    """Join names for an error message, abbreviating a long list."""
     more = f" and {len(names) - _LISTED} more" if len(names) > _LISTED else ""
     return ", ".join(names[:_LISTED]) + more
-
-
-# -- out of a part ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -60,8 +53,7 @@ def entries(part: ModelPart) -> list[Entry]:
 
 
 def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]]:
-    """(what can be read, quantised weights without their scales and scales without their weights). What only says the
-    shape of a weight is left out."""
+    """Separate readable tensors from quantized weights and scales whose counterpart is still missing."""
     parts: dict[str, list[Named]] = {}
     for name, tensor in tensors:
         if not name.endswith(".weight_shape"):
@@ -93,7 +85,7 @@ def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
 
 
 def unfused(tensors: Iterable[Named], hidden_size: int = 0) -> Iterator[Named]:
-    """Tensors of all experts of a layer as views, those of each expert."""
+    """Split fused MoE tensors into one view per expert."""
     for name, tensor in tensors:
         if is_transposed(name, tensor.shape, hidden_size):
             tensor = tensor.mT
@@ -101,9 +93,6 @@ def unfused(tensors: Iterable[Named], hidden_size: int = 0) -> Iterator[Named]:
             yield from ((weight, tensor[index]) for weight, index in experts.items())
         else:
             yield name, tensor
-
-
-# -- into a part --------------------------------------------------------------------------------------------------------
 
 
 class HFLoader:
@@ -120,10 +109,10 @@ class HFLoader:
                 self._slices.setdefault(piece.name, []).append(piece)
 
     def check(self, tensors: Sequence[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
-        """tensors: (name, shape). whole: they have to be all of the model.
+        """Validate (name, shape) pairs; with `whole`, they must cover the model.
 
-        Raises BadWeights, listing every name that the model does not have, or has in another shape, or twice, or that is
-        missing; also if the model has persistent buffers: no Hugging Face tensor carries them, they would be stale.
+        Raises BadWeights with every unknown, repeated, missing or misshapen tensor. A model with persistent buffers is
+        rejected too, because no Hugging Face tensor would update them.
         """
         from megatron.core.resharding.utils import named_persistent_buffers  # not in the hosts' megatron-core
 
@@ -153,19 +142,18 @@ class HFLoader:
         check_tied_head(self.weight_map.architecture, read)
 
     def own_name(self, name: str) -> str:
-        """Trainers name the text part of a model alike whether its checkpoint has a part that sees or not."""
+        """Translate a trainer's tensor name, which may lack or have a VLM's prefix, to this checkpoint's."""
         if name == "lm_head.weight":
             return self._family.head
         return re.sub(r"^model\.(language_model\.)?(?=layers\.|embed_tokens\.|norm\.)", self._family.prefix, name)
 
     def _ignored(self, name: str) -> bool:
-        """What may be sent as well and does no harm: a tied output layer, which is the embedding, the layer that only
-        drafts, which stands behind the last one or has a name of its own, and what sees."""
+        """Return whether this loader skips a tensor: a tied output layer, an MTP layer or a vision encoder."""
         tied = name == "lm_head.weight" and "lm_head.weight" not in self.expected
         return tied or "mtp" in name or name.startswith(self._others)
 
     def own(self, names: Iterable[str]) -> Iterator[Slice]:
-        """This rank's slices of these tensors: of one that joins several projections, one for each."""
+        """Return this rank's slices of these tensors. A fused tensor has one per projection."""
         return (piece for name in names for piece in self._slices.get(name, ()))
 
     def load(self, names: Iterable[str], read: ReadSlice) -> None:
@@ -174,6 +162,6 @@ class HFLoader:
             piece.read(read)
 
     def load_tensors(self, tensors: Iterable[Named]) -> None:
-        """The same from whole tensors."""
+        """Overwrite this rank's slices from whole tensors."""
         whole = dict(tensors)
         self.load(whole, lambda name, dim, start, stop: whole[name].narrow(dim, start, stop - start))

@@ -1,8 +1,7 @@
-"""The weight commands of the SGLang wire on one rank of a rollout cell, so that trainers which know only that wire can
-refit it: groups, buckets from a group, from a payload or from a directory, updates in several calls, checks.
+"""SGLang's weight update commands on one rollout rank: by broadcast, by pickled payload or from disk, and LoRA.
 
-Who may generate when is the host's affair (it pauses first); here, too, nothing is scheduled while weights are written,
-and an update that did not become complete leaves the cell out of service (see `WeightUpdates` for what complete means).
+The framework pauses generation itself. `WeightUpdates` additionally keeps a cell with incomplete weights out of
+service.
 """
 
 from __future__ import annotations
@@ -39,16 +38,16 @@ from megatron_rollout.refit.tensors import (
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
 
-#: Seconds that forming a group, or one bucket, may take; the wire has no word for it.
+#: The timeout of a rendezvous and of one bucket. The API has no field for it.
 WIRE_TIMEOUT_S = 120.0
-#: Seconds that reading a payload may take: its sender holds the memory that it names.
+#: The timeout for reading a payload, which refers to its sender's memory.
 PAYLOAD_TIMEOUT_S = 30.0
 
 Receive = Callable[[], list[Named]]
 
 
 class WireUpdates:
-    """Mixin of `RolloutRank`. load_format of an update: None or "flattened_bucket"."""
+    """A mixin of `RolloutRank`. An update's `load_format` is None or "flattened_bucket"."""
 
     model: torch.nn.Module
     weight_map: Any
@@ -65,15 +64,13 @@ class WireUpdates:
     def _start_wire(self) -> None:
         #: {name: (a group in which a trainer broadcasts, its forming)}
         self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
-        self._broken: set[str] = set()  # left after a failure, of which their trainer may not know
+        self._broken: set[str] = set()  # Groups left after a failure that their trainer may not know about.
         self._incomplete: list[Named] = []
         self._bad_format = ""  # Why the open update's quantization was rejected.
         self._snapshot: dict[str, str] | None = None
-        #: name and config of the adapter that updates may bring, and what the open one has brought of it
+        #: The registered adapter's name and config, and its matrices in the open update.
         self._registered: tuple[str, Mapping[str, Any]] = "", {}
         self._matrices: list[Named] = []
-
-    # -- groups -------------------------------------------------------------------------------------------------
 
     def do_init_weights_update_group(
         self,
@@ -85,13 +82,13 @@ class WireUpdates:
         backend: str,
         timeout_s: float = WIRE_TIMEOUT_S,
     ) -> Future[None]:
-        """Join the group whose rank 0, a trainer, serves the store at that address; generation goes on meanwhile.
+        """Join a trainer's process group in the background, while generation continues.
 
-        Raises ValueError; the future has a TransferFailed if the others do not come in time.
+        Raises ValueError for invalid arguments. The future fails with TransferFailed if the rendezvous times out.
         """
         if group_name in self._joined:  # its trainer may have died
             self.do_destroy_weights_update_group(group_name)
-        if backend == "nccl" and not on_gpu():  # trainers name it wherever they run
+        if backend == "nccl" and not on_gpu():  # Trainers ask for NCCL even without GPUs.
             backend = "gloo"
         place: dict[str, Any] = dict(rank=rank_offset + self.cell_rank, world_size=world_size)
         link = CrossWorldGroup(
@@ -110,17 +107,15 @@ class WireUpdates:
         return formed
 
     def do_destroy_weights_update_group(self, group_name: str) -> None:
-        """Raises ValueError for a group that was not joined."""
+        """Leave a group. Raises ValueError if it was never joined."""
         if group_name in self._joined:
             link, _ = self._joined.pop(group_name)
             link.close()
         elif group_name not in self._broken:
             raise ValueError(f"group {group_name!r} was not joined; joined are {sorted(self._joined)}")
 
-    # -- updates in several calls -------------------------------------------------------------------------------
-
     def do_begin_weight_update(self, selector: str = "all") -> None:
-        """An update begins that `end_weight_update` ends. One that was open (its trainer may be dead) is given up."""
+        """Open an update, abandoning any open one, whose trainer may have died."""
         if selector not in ("all", "target"):
             raise ValueError(f"selector must be 'all' or 'target' (there is no draft model here), got {selector!r}")
         self.updates.begin()
@@ -140,11 +135,8 @@ class WireUpdates:
         self.updates.end()
 
     def do_set_weight_version(self, version: int) -> None:
-        """Within an update: of what it brings; otherwise of the weights that are there. Raises ValueError for an older
-        one."""
+        """Set the version of the open update, or else of the current weights."""
         self.updates.set_version(version)
-
-    # -- buckets ------------------------------------------------------------------------------------------------
 
     def do_update_weights_from_distributed(
         self,
@@ -155,10 +147,9 @@ class WireUpdates:
         load_format: str | None = None,
         weight_version: int | None = None,
     ) -> None:
-        """Take part in the broadcast of these tensors and keep this rank's slices of them.
+        """Receive broadcast tensors and keep this rank's slices. Raises ValueError if the group is not formed.
 
-        They are received even if a name or shape is wrong, so that the trainer gets the error and does not wait. Raises
-        ValueError for a group that is not formed (yet).
+        Tensors are validated after the broadcast, so that the trainer gets the error instead of hanging.
         """
         self._update(self._broadcast(group_name, names, dtypes, shapes, load_format), weight_version)
 
@@ -212,9 +203,8 @@ class WireUpdates:
         shapes: Sequence[Sequence[int]],
         load_format: str | None = None,
     ) -> Receive:
-        """Takes part in the broadcasts of these tensors, and leaves the group if that fails. Raises ValueError if it is not
-        formed."""
-        # what is formed on the leader is formed on the others within moments
+        """Return a function that receives these tensors and leaves the group on failure."""
+        # The other ranks finish the rendezvous right after the leader.
         ready = group_name in self._joined and (self.cell_rank > 0 or self._joined[group_name][1].done())
         if any_rank(self.cell_group, not ready):
             raise ValueError(f"group {group_name!r} was not joined, or is not formed yet")
@@ -233,7 +223,7 @@ class WireUpdates:
                     found = [(e.name, torch.empty(e.shape, dtype=e.dtype, device=device())) for e in bucket]
                     link.wait([link.post_broadcast(tensor) for _, tensor in found])
                 link.settle()
-            except Exception as error:  # whatever it is, a lack of memory too: the trainer waits in its broadcast
+            except Exception as error:  # On any error, including OOM, release the trainer from its broadcast.
                 link.abort(f"receiving weights failed: {error}")
                 self.do_destroy_weights_update_group(group_name)
                 self._broken.add(group_name)
@@ -243,7 +233,7 @@ class WireUpdates:
         return receive
 
     def _payload(self, payloads: Sequence[bytes], load_format: str | None = None) -> Receive:
-        """Reads what a payload has for this rank."""
+        """Return a function that reads this rank's tensors from the payloads."""
         place = self.cell_rank, self.cell_group.size(), self.groups.tp.size()
         return lambda: within(
             PAYLOAD_TIMEOUT_S, "reading the payload", lambda: named_tensors(payloads, load_format, *place)
@@ -251,11 +241,11 @@ class WireUpdates:
 
     @contextlib.contextmanager
     def _received(self, receive: Receive, version: int | None = None) -> Iterator[list[Named]]:
-        """One call's tensors, to be checked inside. What is raised there on any rank leaves the weights as they are."""
+        """Yield a call's tensors for validation. An error on any rank leaves the weights unchanged."""
         try:
             with together(self.cell_group):
                 fault_point("refit")
-                tensors = receive()  # first: a trainer waits in its broadcast until all have taken part
+                tensors = receive()  # Receive first, because the trainer blocks until every rank has.
                 self.updates.begin(version)
                 yield tensors
         except Exception:
@@ -264,7 +254,7 @@ class WireUpdates:
             raise
 
     def _update(self, receive: Receive, version: int | None) -> None:
-        """One call's tensors: receive, check, write, and complete the update if it is complete with them."""
+        """Receive, validate and write one bucket, and complete the update if it was the last."""
         with self._received(receive, version) as tensors:
             tensors = self._dequantize(self._without_matrices(tensors))
             hidden_size = self.weight_map.architecture.hidden_size
@@ -278,7 +268,7 @@ class WireUpdates:
             with self.updates.writing("a weight update is not complete"):
                 self.loader.load_tensors(tensors)
                 self.vision.load_tensors(tensors)
-        synchronize()  # the sender uses its memory again when it has the answer
+        synchronize()  # The sender reuses its memory once it has the response.
         self.updates.arrived([name for name, _ in tensors], version)
 
     def _dequantize(self, tensors: list[Named]) -> list[Named]:
@@ -295,27 +285,25 @@ class WireUpdates:
             self._bad_format = f"this weight update was rejected; begin a new one: {error}"
             raise
 
-    # -- an adapter ---------------------------------------------------------------------------------------------
-
     def do_load_lora_adapter_from_distributed(
         self, lora_name: str, config_dict: Mapping[str, Any], **bucket: Any
     ) -> None:
-        """Merge an adapter that is broadcast into the weights, in the place of the one that is there."""
+        """Replace the LoRA adapter by one that is broadcast."""
         self._load_adapter(lora_name, config_dict, self._broadcast(**bucket))
 
     def do_load_lora_adapter_from_tensors(
         self, lora_name: str, config_dict: Mapping[str, Any], serialized_named_tensors: Sequence[bytes]
     ) -> None:
-        """The same from a payload for each rank."""
+        """Replace the LoRA adapter by one from pickled payloads."""
         self._load_adapter(lora_name, config_dict, self._payload(serialized_named_tensors))
 
     def do_register_lora_adapter(self, lora_name: str, config_dict: Mapping[str, Any]) -> None:
-        """Updates may bring this adapter's matrices among their tensors, as `lora_name:NAME`; it is merged at their end."""
+        """Let updates carry this adapter's matrices as `lora_name:NAME`. It is loaded when they end."""
         adapter_scale(config_dict)
         self._registered = lora_name, config_dict
 
     def _without_matrices(self, tensors: list[Named]) -> list[Named]:
-        """Those of the registered adapter are copied: their memory is the sender's."""
+        """Set aside copies of the registered adapter's matrices and return the other tensors."""
         if self.updates.missing is None:  # no end will come
             return tensors
         mark = f"{self._registered[0]}:"
@@ -323,7 +311,7 @@ class WireUpdates:
         return [(name, tensor) for name, tensor in tensors if not name.startswith(mark)]
 
     def do_unload_lora_adapter(self, lora_name: str) -> None:
-        """Generate without an adapter again. One that is not there (this cell may be a replacement) is no error."""
+        """Unload the adapter. An unknown name is ignored, because this cell may be a replacement."""
         if self.adapter.name == lora_name:
             self.updates.begin()
             with self.updates.writing(f"adapter {lora_name} is not completely unloaded"):
@@ -343,13 +331,11 @@ class WireUpdates:
         self._adapter_changed()
 
     def _adapter_changed(self) -> None:
-        """An update that brings nothing but an adapter lacks no weights."""
+        """Mark the weights as complete, since an adapter update need not carry base weights."""
         if self.updates.missing is None:
             self.updates.complete()
         else:
             self.updates.missing.clear()
-
-    # -- checks -------------------------------------------------------------------------------------------------
 
     def do_checksum(self) -> dict[str, str]:
         """Checksum of every Hugging Face tensor, from all ranks of the cell."""
@@ -357,10 +343,10 @@ class WireUpdates:
         return hf_checksums(self)
 
     def do_check_weights(self, action: str = "checksum") -> dict[str, Any]:
-        """checksum: of every tensor. snapshot, reset_tensors, compare: prove that an update writes everything: keep
-        checksums, destroy the weights, and (after the update) name what is not as it was.
+        """Return checksums, or take one step of snapshot, reset_tensors, (update), compare.
 
-        Raises ValueError for an unknown action, for `compare` without a snapshot, and with the names that differ.
+        That sequence proves that an update writes every tensor. Raises ValueError for an unknown action, a missing
+        snapshot or differing tensors.
         """
         if action not in ("checksum", "snapshot", "reset_tensors", "compare"):
             raise ValueError(f"action must be checksum, snapshot, reset_tensors or compare, got {action!r}")
@@ -383,10 +369,7 @@ class WireUpdates:
 
 
 def within[T](seconds: float, what: str, work: Callable[[], T]) -> T:
-    """What `work` returns, for what a sender can make wait without end: its thread is left to itself then.
-
-    Raises TransferTimeout, which names `what`, after `seconds`.
-    """
+    """Run `work` in a thread. After `seconds`, abandon the thread and raise TransferTimeout naming `what`."""
     outcome = in_thread(work)
     if wait([outcome], seconds).not_done:
         raise TransferTimeout(f"{what}: not done within {seconds:g} s")

@@ -76,7 +76,7 @@ def test_prompts_of_all_forms(cell):
         assert [choice.index for choice in out.choices] == list(range(len(prompts)))
 
 
-def test_g05_n_samples_differ_and_a_seed_repeats(cell):
+def test_n_samples_differ_and_a_seed_repeats(cell):
     engine, client = cell
     runs = [client.completions.create(model="m", prompt="the cat", n=4, seed=7, max_tokens=12) for _ in range(2)]
     texts = [[choice.text for choice in run.choices] for run in runs]
@@ -89,7 +89,7 @@ def test_g05_n_samples_differ_and_a_seed_repeats(cell):
     assert alone.choices[0].text == texts[0][0]  # sample 0 draws the seed's own noise
 
 
-def test_g04_max_tokens_zero_with_echo_scores_the_prompt(cell):
+def test_max_tokens_zero_with_echo_scores_the_prompt(cell):
     _, client = cell
     ids = TOKENIZER.encode("the cat")
     out = client.completions.create(model="m", prompt="the cat", max_tokens=0, echo=True, logprobs=1)
@@ -161,7 +161,7 @@ def test_completion_stream_of_several_choices(cell):
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_g13_stop_string_cuts_the_text_but_not_the_tokens(stream):
+def test_stop_string_cuts_the_text_but_not_the_tokens(stream):
     with served(scripted("the cat sat on the mat")) as handle, client_of(handle) as client:
         out = client.completions.create(model="m", prompt="x", max_tokens=50, stop="cat s", stream=stream)
         choices = [chunk.choices[0] for chunk in out] if stream else [out.choices[0]]
@@ -252,7 +252,7 @@ def test_arguments_of_tool_calls_reach_the_template_as_objects():
             rendered("{a")
 
 
-def test_g07_logprobs_absent_null_and_top_logprobs_null(cell):
+def test_logprobs_absent_null_and_top_logprobs_null(cell):
     _, client = cell
     messages = [{"role": "user", "content": "hi"}]
     absent = client.chat.completions.create(model="m", messages=messages, max_tokens=2)
@@ -272,7 +272,7 @@ NULLABLE = (
 )  # fmt: skip
 
 
-def test_g11_null_fields_have_their_defaults(cell):
+def test_null_fields_have_their_defaults(cell):
     engine, client = cell
     nulls = dict.fromkeys(NULLABLE)
     messages = [{"role": "user", "content": "hi"}]
@@ -315,7 +315,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("body", "message"), BAD, ids=[str(sorted(b)) + str(i) for i, (b, _) in enumerate(BAD)])
-def test_bad_completions_are_refused_in_one_line(cell, body, message):
+def test_bad_completions_are_rejected_in_one_line(cell, body, message):
     _, client = cell
     with pytest.raises(openai.BadRequestError, match=message) as error:
         client.completions.create(model="m", prompt="x", extra_body=body)
@@ -340,24 +340,24 @@ CHAT_BAD = [
     ),
     ({"functions": [{"name": "f"}]}, "functions is not supported"),
     ({"input_ids": "x"}, "input_ids: must be a non-empty list of token ids"),
-    ({"return_routed_experts": True}, "return_routed_experts: this cell does not note them"),
+    ({"return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
 ]
 
 
 @pytest.mark.parametrize(("body", "message"), CHAT_BAD)
-def test_bad_chats_are_refused_in_one_line(cell, body, message):
+def test_bad_chats_are_rejected_in_one_line(cell, body, message):
     _, client = cell
     with pytest.raises(openai.BadRequestError, match=message):
         client.chat.completions.create(model="m", messages=[{"role": "user", "content": "hi"}], extra_body=body)
 
 
-def test_g14_prompt_as_long_as_the_context_gets_one_token(cell):
+def test_prompt_as_long_as_the_context_gets_one_token(cell):
     _, client = cell
     out = client.completions.create(model="m", prompt=[5] * 256, max_tokens=10)
     assert out.usage.completion_tokens == 1 and out.choices[0].finish_reason == "length"
 
 
-def test_g02_top_p_zero_reaches_the_engine_as_it_is(cell):
+def test_top_p_zero_reaches_the_engine_as_it_is(cell):
     """0.0 is defined (the most likely token only) and is not turned into greedy with its other logprobs."""
     engine, client = cell
     client.completions.create(model="m", prompt="x", top_p=0.0, max_tokens=1)
@@ -365,7 +365,7 @@ def test_g02_top_p_zero_reaches_the_engine_as_it_is(cell):
 
 
 @pytest.mark.parametrize("logprob", [-math.inf, math.nan, math.inf])
-def test_g03_no_nan_or_infinity_in_json(logprob):
+def test_no_nan_or_infinity_in_json(logprob):
     engine = FakeEngine(TOKENIZER, logprob=logprob, tops=((5, 0.0), (6, logprob)))
     expected = -9999.0 if logprob == -math.inf else None
     with served(engine) as handle, client_of(handle) as client:
@@ -379,7 +379,7 @@ def test_g03_no_nan_or_infinity_in_json(logprob):
         assert [top.logprob for top in chat.choices[0].logprobs.content[0].top_logprobs] == [0.0, expected]
 
 
-def test_g06_the_engines_failure_is_a_500_with_its_cause():
+def test_the_engines_failure_is_a_500_with_its_cause():
     engine = FakeEngine(TOKENIZER)
     engine.fail_with = RuntimeError("kernel exploded")
     with served(engine) as handle, client_of(handle) as client:

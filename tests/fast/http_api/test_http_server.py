@@ -103,7 +103,7 @@ PAGE = {"origin": "http://page.example"}
         ({"content-type": "application/json; charset=utf-8"}, 200),
     ],
 )
-def test_no_web_page_steers_a_server_without_a_token(headers, status):
+def test_no_web_page_controls_a_server_without_a_token(headers, status):
     engine = FakeEngine(TOKENIZER)
     with served(engine) as handle, httpx.Client(base_url=handle.url) as client:
         sent = {"content-type": "application/json", **headers}
@@ -153,7 +153,7 @@ def test_bodies_over_the_limit_get_413_however_they_come():
 
 
 @pytest.mark.parametrize("path", ["/generate", "/v1/completions", "/v1/chat/completions"])
-def test_a_prompt_far_over_the_context_is_refused_without_reading_it_all(path, monkeypatch):
+def test_a_prompt_far_over_the_context_is_rejected_without_reading_it_all(path, monkeypatch):
     tokenizer = byte_level_tokenizer()
     read = []
     original = tokenizer.encode
@@ -168,7 +168,7 @@ def test_a_prompt_far_over_the_context_is_refused_without_reading_it_all(path, m
     assert sum(read) < len(text) / 20
 
 
-def test_a_full_server_says_when_to_come_back():
+def test_a_full_server_sends_retry_after():
     engine = FakeEngine(TOKENIZER)
     engine.paused = True
     with served(engine, max_samples_in_flight=2) as handle, httpx.Client(base_url=handle.url) as client:
@@ -233,7 +233,7 @@ def test_a_call_past_its_deadline_is_aborted_and_says_so(stream):
 
 
 @pytest.mark.parametrize(("failure", "status"), [(ValueError, 400), (EngineFailed, 503), (RuntimeError, 500)])
-def test_one_refused_sample_ends_its_call_and_frees_the_others(failure, status):
+def test_one_rejected_sample_ends_its_call_and_frees_the_others(failure, status):
     engine = FakeEngine(TOKENIZER, step_s=0.01)
 
     def submit(request, on_delta=None, original=engine.submit):
@@ -276,7 +276,7 @@ def test_metrics_count_calls_samples_and_show_the_engine():
         assert value(text, "megatron_rollout_serving") == 0 and value(text, "megatron_rollout_weight_version") == -1
 
 
-def test_two_apps_in_one_process_keep_their_own_books():
+def test_two_apps_in_one_process_have_separate_metrics():
     with served(FakeEngine(TOKENIZER)) as a, served(FakeEngine(TOKENIZER)) as b:
         httpx.post(a.url + "/generate", json={"text": "x"})
         assert value(httpx.get(a.url + "/metrics").text, "megatron_rollout_samples_total", finish_reason="length") == 1
@@ -412,7 +412,7 @@ def test_many_half_sent_requests_lock_nobody_out():
         assert httpx.get(url.join("/health"), timeout=10).status_code == 200
 
 
-def test_long_prompts_are_tokenised_beside_the_loop():
+def test_long_prompts_are_tokenized_in_a_thread():
     engine = FakeEngine(TOKENIZER, max_context_length=100_000)
     long = "the cat sat " * 3000
     with served(engine) as handle, httpx.Client(base_url=handle.url, timeout=30) as client:

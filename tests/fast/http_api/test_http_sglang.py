@@ -92,7 +92,7 @@ def test_prompt_scoring_as_miles_does_it(cell):
     assert (meta["weight_version"], meta["weight_versions"]) == ("3", []), "without a token it is the cell's"
 
 
-def test_alternatives_and_texts_of_tokens(cell):
+def test_top_logprobs_and_texts_of_tokens(cell):
     _, client = cell
     out = generate(
         client, text="x", return_logprob=True, top_logprobs_num=2, return_text_in_logprobs=True,
@@ -167,7 +167,7 @@ def test_streams_repeat_what_came_before(own_cell):
 
 
 @pytest.mark.parametrize("keep", [False, True])
-def test_g13_stop_string(keep):
+def test_stop_string(keep):
     engine = FakeEngine(TOKENIZER, script=TOKENIZER.encode("the cat sat on the mat"))
     with served(engine) as handle, httpx.Client(base_url=handle.url, timeout=60) as client:
         body = {"text": "x", "return_logprob": True}
@@ -179,7 +179,7 @@ def test_g13_stop_string(keep):
             assert len(out["output_ids"]) == len(out["meta_info"]["output_token_logprobs"])
 
 
-def test_g11_null_and_absent_fields_have_their_defaults(cell):
+def test_null_and_absent_fields_have_their_defaults(cell):
     engine, client = cell
     names = (
         "rid", "input_ids", "sampling_params", "return_logprob", "logprob_start_len", "top_logprobs_num",
@@ -212,7 +212,7 @@ def test_penalties_reach_the_engine(cell):
         assert {name: getattr(sampling, name) for name in strengths} == strengths and sampling.min_new_tokens == 3
 
 
-def test_the_experts_of_each_token_on_both_wires():
+def test_the_experts_of_each_token_on_both_apis():
     """As slime and Miles read them: int32 [prompt + output - 1 - start, layers, k] in base64."""
     engine = FakeEngine(TOKENIZER, return_routed_experts=True)
     with served(engine) as handle, httpx.Client(base_url=handle.url, timeout=60) as client:
@@ -261,13 +261,13 @@ BAD = [
     ({"text": "x", "return_logprob": True, "top_logprobs_num": 999}, "top_logprobs_num: 999 is more than"),
     ({"text": "x", "image_data": ["u"]}, "image_data: images are not supported"),
     ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
-    ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not note them"),
+    ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
     ({"input_ids": [5] * 257}, "input_ids: the prompt has 257 tokens, the model's context 256"),
 ]
 
 
 @pytest.mark.parametrize(("body", "message"), BAD, ids=range(len(BAD)))
-def test_bad_requests_are_refused_in_one_line(cell, body, message):
+def test_bad_requests_are_rejected_in_one_line(cell, body, message):
     _, client = cell
     for stream in (False, True):
         response = client.post("/generate", json={**body, "stream": stream})
@@ -359,7 +359,7 @@ def test_pause_without_a_mode_aborts_as_sglang_does(own_cell):
     assert engine.commands[-1] == ("pause", {"mode": "abort"})
 
 
-def test_facts(cell):
+def test_server_info(cell):
     _, client = cell
     for path in ("/server_info", "/get_server_info"):
         info = client.get(path).json()
@@ -426,7 +426,7 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(own_cell):
     assert client.post("/post_process_weights", json={}).json()["success"]
 
 
-def test_requests_name_the_adapter_that_is_in_the_weights(own_cell):
+def test_requests_name_the_loaded_adapter(own_cell):
     engine, client = own_cell
     engine.adapter = "a"
     generate(client, text="x", lora_path="a")
@@ -441,7 +441,7 @@ def test_requests_name_the_adapter_that_is_in_the_weights(own_cell):
             assert response.status_code == 400 and said in response.text
 
 
-def test_weight_endpoints_refuse_what_is_wrong(own_cell):
+def test_weight_endpoints_reject_what_is_wrong(own_cell):
     engine, client = own_cell
     group = {"master_address": "h", "master_port": 1, "rank_offset": 2, "world_size": 2}
     lengths = {"names": ["a"], "dtypes": [], "shapes": []}

@@ -64,7 +64,7 @@ def test_a_hidden_special_token_does_not_cost_the_space_after_it():
     assert "".join(decoder.push([i]) for i in ids) + decoder.finish(None) == "the cat the"
 
 
-def test_g13_stop_string_in_the_middle_of_a_token():
+def test_stop_string_in_the_middle_of_a_token():
     ids = BYTE_LEVEL.encode("the cat sat on")
     text = response_text(TOKENS["byte-level"], ids, "cat s", Sampled(stop=["cat s"]))
     assert text == "the "

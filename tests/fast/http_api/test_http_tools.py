@@ -111,7 +111,7 @@ def test_what_is_no_call_stays_text(text, size):
 @pytest.mark.parametrize(
     "piece", ["<arg_key>", "<arg_key>a</arg_key><arg_value>", "<parameter=", "</tool_call><tool_call>", " "]
 )
-def test_a_model_that_repeats_itself_holds_nobody_up(piece):
+def test_repetitive_output_is_parsed_quickly(piece):
     text = "<tool_call>weather" + piece * (100_000 // len(piece)) + "</tool_call>"
     for size in (0, 16):
         assert len(read(text, size)[2]) <= 1
@@ -135,7 +135,7 @@ def test_arguments_without_quotes_have_the_types_of_their_schemas():
 
 
 @pytest.mark.parametrize("size", [0, 1, 5])
-def test_thoughts_are_told_from_the_answer(size):
+def test_reasoning_is_separated_from_content(size):
     def split(text, thinking, tools=TOOLS):
         return read(text, size, tools=tools, thinking=thinking)
 
@@ -221,7 +221,7 @@ def test_an_agent_calls_a_tool_and_answers_with_its_result(stream):
         assert WRITTEN in prompt and "It pours." in prompt and "I need the weather." not in prompt
 
 
-def test_a_server_takes_the_hosts_names_of_parsers():
+def test_a_server_takes_the_frameworks_parser_names():
     """Those that the examples of slime and Miles name."""
     words = ["--hf-checkpoint", "m", "--admin-api-key", "admin"]
     for tool_parser, reasoning_parser in (("qwen25", "qwen3"), ("qwen3_coder", "qwen3"), ("glm47", "glm45")):

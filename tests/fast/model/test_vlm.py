@@ -71,7 +71,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
 
 
 @pytest.mark.parametrize("family", ["qwen3_5_text", "qwen3_5_moe_text", "deepseek_v3"])
-def test_the_text_part_answers_and_the_rest_is_kept(
+def test_a_vlm_generates_text_and_keeps_its_vision_weights(
     one_rank: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str
 ) -> None:
     (result,) = one_rank.run(_case, str(checkpoints[family]), str(tmp_path))

@@ -102,7 +102,7 @@ def _assert_one_version(run: Any, cells: list[int]) -> None:
 
 
 @pytest.mark.parametrize("phase", PHASES, ids=lambda phase: "-".join(phase))
-def test_F08_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[str, str, str]) -> None:
+def test_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[str, str, str]) -> None:
     """Also what was in flight is finished, by whichever cell."""
     from megatron_rollout.ray_utils import get
     from megatron_rollout.types import GenerationRequest, SamplingParams

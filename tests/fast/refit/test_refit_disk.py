@@ -41,7 +41,7 @@ def _values(read: HFReader) -> set[float]:
     return {float(v) for name in read.files for v in read(name, 0, 0, ROWS).unique()}
 
 
-def test_W08_a_slow_reader_finishes_with_its_version(tmp_path: Path) -> None:
+def test_a_slow_reader_finishes_with_its_version(tmp_path: Path) -> None:
     for version in (1, 2):
         _write(directory_of(tmp_path, version), version)
     slow = open_version(directory_of(tmp_path, 1))
@@ -56,7 +56,7 @@ def test_W08_a_slow_reader_finishes_with_its_version(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["a directory a version", "one directory, replaced"])
-def test_W08_never_a_mix(tmp_path: Path, in_place: bool) -> None:
+def test_versions_are_never_mixed(tmp_path: Path, in_place: bool) -> None:
     """Readers open whatever is there while versions come and go, until they have had a few of them."""
     done = threading.Event()
     read, late, wrong = [0], [0], []

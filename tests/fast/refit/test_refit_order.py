@@ -71,7 +71,7 @@ def _generate_meanwhile(rank: int, world: int, job: Job, checkpoint: str, direct
     return {k: (o.output_ids, o.logprobs, o.weight_versions) for k, o in finished.items()}
 
 
-def test_W02_W04_every_token_is_of_the_version_that_it_is_labelled_with(
+def test_every_token_is_of_the_version_that_it_is_labelled_with(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
     """Three syncs right after three optimizer steps, with requests in flight: the logprob of every token is the one that
@@ -160,7 +160,7 @@ def _receive_extras(rank: int, world: int, job: Job, checkpoint: str) -> list[An
     return [float(norm.detach().sum()), float(decoder.load_balance[0]), *derived]
 
 
-def test_W01_buffers_and_what_is_computed_from_weights(
+def test_buffers_and_what_is_computed_from_weights(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any
 ) -> None:
     job = Job(store.port, "extras", 1, 2)
@@ -206,7 +206,7 @@ def _ask_twice(rank: int, world: int, job: Job, checkpoint: str, directory: str)
     return answers
 
 
-def test_W05_the_prefix_cache_forgets_old_weights(
+def test_the_prefix_cache_forgets_old_weights(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
     from tiny_models import greedy
@@ -289,7 +289,7 @@ def _expected(rank: int, world: int, checkpoint: str, factor: float) -> dict[str
     return checksums(shard_of(checkpoint, Layout(), factor=factor))
 
 
-def test_W06_W07_a_failed_refit_leaves_one_state_and_the_next_one_works(
+def test_a_failed_refit_leaves_one_state_and_the_next_one_works(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any
 ) -> None:
     checkpoint = str(checkpoints["qwen2"])

@@ -247,9 +247,7 @@ class _Evil:
         return os.system, ("touch /tmp/never",)
 
 
-def test_W03_payloads_are_taken_whole_or_refused_with_the_names(
-    two_ranks: RankPool, checkpoints: dict[str, Path]
-) -> None:
+def test_payloads_are_taken_whole_or_rejected_with_the_names(two_ranks: RankPool, checkpoints: dict[str, Path]) -> None:
     serving = lambda version: (True, version, False)  # noqa: E731
     for rank, found in enumerate(two_ranks.run(_payloads, str(checkpoints["qwen3"]))):
         assert found["views"] == (True, serving(1))
@@ -397,7 +395,7 @@ def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
-def test_who_does_not_answer_stops_no_generation(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_an_unresponsive_sender_does_not_block_generation(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     [found] = one_rank.run(_silent_peers, str(checkpoints["qwen3"]))
     assert found["tokens"] == 4 and found["waits"]
     assert found["group"].startswith("group short at 127.0.0.1:") and "not done within 0.5 s" in found["group"]

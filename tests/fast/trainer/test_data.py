@@ -202,7 +202,7 @@ def test_content_in_parts_is_what_the_server_takes(write: Any) -> None:
         (["x"], "list of messages with a 'role'"),
     ],
 )
-def test_conversations_that_the_template_refuses(write: Any, value: Any, expected: str) -> None:
+def test_conversations_that_the_template_rejects(write: Any, value: Any, expected: str) -> None:
     with pytest.raises(ValueError, match=f"^--prompt-data .*, line 1: .*{expected}"):
         PromptData(write({"input": value}), input_key="input", tokenizer=Templated())
 
@@ -282,7 +282,7 @@ def test_shuffled_epochs_differ_and_repeat(write: Any) -> None:
     group=st.integers(1, 3),
     shuffle=st.booleans(),
 )
-def test_a_restored_position_goes_on_as_if_nothing_had_happened(
+def test_a_restored_position_continues_exactly(
     tmp_path_factory: pytest.TempPathFactory,
     prompts: int,
     before: list[int],
@@ -312,7 +312,7 @@ def test_a_restored_position_goes_on_as_if_nothing_had_happened(
     assert max(counts.values(), default=0) - min((counts[i] for i in range(prompts)), default=0) <= group
 
 
-def test_a_position_of_other_data_is_refused(write: Any) -> None:
+def test_a_position_of_other_data_is_rejected(write: Any) -> None:
     read = dict(input_key="input", label_key="label")
     state = PromptData(write(*numbered(3)), seed=1, **read).state_dict()  # type: ignore[arg-type]
     PromptData(write(*numbered(3)), seed=2, **read).load_state_dict(state)  # type: ignore[arg-type]
