@@ -69,13 +69,15 @@ def problems(args: Any) -> list[str]:
     if token_of(args) and not args.rollout_external and keeps_engines():
         found.append("--rollout-http-token: slime 0.4.0 would abort requests without it; leave it out")
     if args.update_weight_mode != "full":
-        found.append(f"--update-weight-mode {args.update_weight_mode}: cells take whole weights, use full")
+        found.append(
+            f"--update-weight-mode {args.update_weight_mode}: Megatron servers do not accept weight deltas; use full"
+        )
     if getattr(args, "update_weight_local_checkpoint_dir", None):
         found.append(
             "--update-weight-local-checkpoint-dir: cells read from --update-weight-disk-dir itself; leave it out"
         )
     if getattr(args, "use_score_centering", False):
-        found.append("--use-score-centering: cells do not send the likeliest tokens in slime's format; leave it out")
+        found.append("--use-score-centering: servers do not return top logprobs in slime's format; leave it out")
     if getattr(args, "update_weight_transport", None) == "p2p":
         found.append("--update-weight-transport p2p: it writes into SGLang's memory; use nccl")
     if getattr(args, "sglang_config", None):

@@ -1,7 +1,4 @@
-"""Where the processes of cells run: Ray, started patiently, and placement groups that keep a cell on one node.
-
-Ray is imported only inside functions.
-"""
+"""Start Ray and reserve placement groups that keep each cell on one node. Ray is imported lazily."""
 
 from __future__ import annotations
 
@@ -26,10 +23,10 @@ _ATTEMPTS = 4
 
 
 def start_ray(**options: Any) -> None:
-    """`ray.init(**options)`, tried again where the node only was too slow. Raises the last failure.
+    """Call `ray.init(**options)`, and retry if the node times out during startup.
 
-    A node of its own listens on loopback only, and so do the stores of its cells, which take the node's address. It gets
-    the GPUs that this process sees: Ray's look for them finds none on some virtual machines.
+    Without `address`, the new node listens only on the loopback interface. It gets the GPU count from torch, because
+    Ray's own detection fails on some virtual machines.
     """
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # else every worker runs uv again
     os.environ.setdefault("RAY_worker_niceness", "0")  # 15 by default: whatever else runs would starve the cells
@@ -58,8 +55,7 @@ def start_ray(**options: Any) -> None:
 
 @contextlib.contextmanager
 def _alone() -> Iterator[None]:
-    """Let a node that starts take the loopback address, as Ray does where it supports no clusters. On Linux it would
-    listen on every interface, and run what anybody sends it."""
+    """Bind a starting node to the loopback address. By default, Ray accepts work on every interface."""
     from ray._private import ray_constants
 
     with patched(ray_constants, "ENABLE_RAY_CLUSTER", False, reason="Make a local Ray node listen on loopback only."):
@@ -67,7 +63,7 @@ def _alone() -> Iterator[None]:
 
 
 def _kill_ray_children() -> None:
-    """End the processes of a node that did not come up: Ray forgets those."""
+    """Kill the processes that Ray leaves behind after a failed start."""
     for children in Path("/proc/self/task").glob("*/children"):
         for pid in children.read_text().split():
             with contextlib.suppress(OSError):  # it has ended by itself
@@ -75,20 +71,16 @@ def _kill_ray_children() -> None:
                     os.kill(int(pid), signal.SIGKILL)
 
 
-# -- cells on nodes ---------------------------------------------------------------------------------------------------
-
-
 @dataclass(frozen=True)
 class Cells:
-    """`count` cells of `ranks` ranks each. span: consecutive ranks that talk inside every layer (TP·CP)."""
+    """`count` cells of `ranks` ranks each. `span` (TP x CP) consecutive ranks should share a node."""
 
     count: int
     ranks: int
     span: int = 1
 
     def pieces(self, node_ranks: int) -> list[int]:
-        """How many ranks of a cell go to one node together, where a node has room for `node_ranks`: all if they fit, else
-        as many whole TP·CP groups as do."""
+        """Return the cell's ranks per node, keeping TP x CP groups together, if a node fits `node_ranks` ranks."""
         if self.ranks <= node_ranks:
             return [self.ranks]
         size = node_ranks // self.span * self.span or node_ranks
@@ -96,11 +88,12 @@ class Cells:
 
 
 def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 120.0) -> dict[str, list[list[Any]]]:
-    """Room for all cells of a run: Ray's `scheduling_strategy` of each rank of each cell, by role.
+    """Reserve one CPU and `gpus` GPUs per rank. Return Ray's scheduling strategies by role, cell and rank.
 
-    A cell is on one node; only one that is larger than any node is spread. If the node is lost, Ray finds the cell room on
-    another. gpus: of one rank, which also has a CPU. Raises TimeoutError if something has no room after `timeout_s` seconds,
-    with what is free on which node. Nothing stays reserved then.
+    A cell spans nodes only if it is larger than every node.
+
+    Raises:
+        TimeoutError: Some cell has no room after `timeout_s` seconds. Nothing stays reserved.
     """
     import ray
     from ray.util import placement_group
@@ -170,8 +163,7 @@ def give_back(groups: Iterable[Any], timeout_s: float = 30.0) -> None:
 
 
 class Cluster:
-    """What a trainer leaves to rollout cells: as many ranks as the nodes of `bundles_per_node` have together. A rank has a
-    CPU, and a GPU with `use_gpus`."""
+    """The resources that a trainer gives to rollout cells. A bundle is one CPU and, with `use_gpus`, one GPU."""
 
     def __init__(self, bundles_per_node: Sequence[int], *, use_gpus: bool) -> None:
         self.world_size = sum(bundles_per_node)
@@ -179,7 +171,7 @@ class Cluster:
         self._places: list[list[Any]] = []
 
     def place(self, cells: Cells, timeout_s: float = 120.0) -> list[list[Any]]:
-        """As `place_cells`, once. Raises ValueError unless the cells need just these bundles."""
+        """Reserve the cells on the first call. Raises ValueError unless they need exactly this cluster's bundles."""
         if (needed := cells.count * cells.ranks) != self.world_size:
             raise ValueError(
                 f"{cells.count} rollout cells of {cells.ranks} ranks need {needed} bundles, the cluster has "

@@ -1,14 +1,16 @@
-"""Cells that may die at any moment: a trainer cell is an independent data-parallel replica.
+"""Fault-tolerant cells. A trainer cell is an independent data-parallel replica that may die at any time.
 
-Read in this order:
-    fleet            what a cell of either side is in: started, watched, ended, replaced
-    health           every deadline, and how a dead cell is found
-    train_group      all trainer cells of one role, as the driver drives them: an attempt at a step, and heals
-    quorum           votes, and whether a step counts
-    rank             one rank of a trainer cell: it sums, votes, gives its state to others
-    group, state     collectives that can be aborted; a rank's state, on its way through one and in a file
-    sync             rollout cells, and their refits
+Driver side, in reading order:
+    fleet                 starts, monitors, kills and replaces cells
+    health, hardware      timeouts and heartbeats; lost nodes, excluded GPUs and spares
+    train_group, quorum   optimizer steps and heals; votes and commits
+    stragglers, integrity slow cells; diverged weights and non-finite gradients
+    rollout_fleet, sync   rollout cells and their refits
 
-A cell that is declared dead is killed and reaped before the quorum changes, and the others' collectives are aborted.
-Any thread may find a death; everything else that touches the run's state is the driver loop's alone.
+Rank side:
+    rank, group           one rank of a trainer cell; its abortable cross-cell all-reduce
+    state*, snapshot      a rank's state, its transfer in a heal and its checkpoint file
+
+A dead cell is killed, and the other cells' collectives are aborted, before the quorum changes. Any thread may detect a
+death, but only the driver loop changes the training state.
 """

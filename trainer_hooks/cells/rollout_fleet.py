@@ -1,4 +1,4 @@
-"""The fleet of rollout cells, which replaces cells that fail."""
+"""The life cycle of rollout cells. A replacement, or a cell that missed a refit, serves only after its next refit."""
 
 from __future__ import annotations
 
@@ -17,10 +17,13 @@ _REFITS = 3
 
 
 class RolloutFleet(Fleet):
-    """The cells of `generation`, which are up and ready.
+    """Monitors and replaces the running cells of `generation`.
 
-    make_actors(cell): new actors of a rollout cell. trainers: the train group whose cells generate, too (colocated). A
-    pair is one failure unit then, which that group replaces within its own budget. fleet: more of `Fleet`'s.
+    Args:
+        make_actors: Creates the actors of a rollout cell.
+        trainers: In a colocated run, the train group whose processes also generate. It then replaces both sides
+            together.
+        **fleet: See `Fleet`.
     """
 
     def __init__(
@@ -49,22 +52,19 @@ class RolloutFleet(Fleet):
         start = RolloutCell(cell.index, cell.actors).start
         start(self.generation.spec, timeout_s=self.timeouts.start_s, seed=self.generation.seed)
 
-    # -- deaths --------------------------------------------------------------------------------------------------
-
     def may_recover(self) -> bool:
-        """Whether a cell that serves nothing now may serve again. Takes no lock: the dispatcher asks with its own
-        held."""
+        """Return whether any cell can serve again. It takes no lock, because the dispatcher calls it under its own."""
         return self.replaces and not all(cell.out for cell in tuple(self.cells.values()))
 
     def died(self, index: int, cause: str) -> None:
-        """The dispatcher has found a cell dead, or the train group its pair. From any thread."""
+        """Handle a death that the dispatcher or the colocated train group detected. Thread-safe."""
         if not self._closed.is_set():
             self.mark_dead(self.cells[index], DeathCause(DeathKind.EXIT, cause))
             if self._trainers is not None:
                 self._trainers.mark_dead(self._trainers.cells[index], DeathCause(DeathKind.EXIT, cause))
 
     def leaving(self, cell: Cell, why: str) -> None:
-        """Its requests are handed out again (nothing happens if the dispatcher has found it dead)."""
+        """Reassign the cell's requests, unless the dispatcher has already done so."""
         there = self.generation.cells.get(cell.index)
         if there is not None:
             self.generation.dispatcher.cell_died(there, why)
@@ -75,39 +75,35 @@ class RolloutFleet(Fleet):
             super()._decide(cell)
 
     def gone(self, index: int) -> None:
-        """What waits for the cell goes elsewhere, or fails where nobody is left."""
+        """Reassign the requests that wait for this cell, or fail them if no cell is left."""
         if self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD):
             self.generation.dispatcher.give_up(index)
         else:
             self.generation.dispatcher.fail_all(f"no rollout cell is left and none comes back; the last: cell {index}")
 
     def write_off(self, index: int) -> None:
-        """Colocated: the cell will not come back by itself."""
+        """Give up a colocated cell together with its trainer cell."""
         self._set(self.cells[index], State.GIVEN_UP)
         self.gone(index)
 
     def needed_for(self, index: int) -> str:
-        """Of those that generate, now or soon."""
+        """Protect the last cell that generates or will generate."""
         coming = self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD)
         return "one that generates" if [cell.index for cell in coming] == [index] else ""
-
-    # -- replacements --------------------------------------------------------------------------------------------
 
     def up(self, cell: Cell) -> None:
         self.generation.replace(cell.index, cell.actors, pids=cell.pids)
 
     def replaced(self, trainer: Cell) -> None:
-        """Colocated: the pair's replacement holds the trainer's state; it generates after its refit."""
+        """Register a healed colocated trainer cell, which generates after its next refit."""
         index = trainer.index
         with self.changed:
             self.cells[index] = cell = Cell(index, self.cells[index].incarnation + 1)
             self._set(cell, State.EMPTY)
         self.generation.replace(index, trainer.actors, pids=trainer.pids)
 
-    # -- refit ---------------------------------------------------------------------------------------------------
-
     def refitted(self) -> None:
-        """After a refit: who holds the newest version is ready, the others are empty."""
+        """Mark the cells with the latest weight version as ready, and the others as empty."""
         with self.changed:
             for cell in self.those(State.EMPTY, State.READY):
                 there = self.generation.cells.get(cell.index)
@@ -118,15 +114,15 @@ class RolloutFleet(Fleet):
                     self._set(cell, State.EMPTY)
 
     def behind(self) -> list[int]:
-        """Cells that are up and serve nothing until their refit, and are due for another try."""
+        """Return the live cells that lack the latest weights and are due for another refit."""
         waiting = [cell for cell in self.those(State.EMPTY) if cell.index in self.generation.cells]
         return [cell.index for cell in waiting if self._clock() >= cell.retry_at]
 
     def tried(self, cells: Sequence[int]) -> None:
-        """`cells` were refitted, or missed it: those come again later, and are replaced if it goes on."""
+        """Record a refit attempt. Cells that missed it back off, and are replaced after repeated misses."""
         for cell in (self.cells[index] for index in cells):
             with self.changed:
-                if not cell.alive:  # when it is replaced has been decided
+                if not cell.alive:  # Its replacement is already scheduled.
                     continue
                 cell.misses = cell.misses + 1 if cell.state is State.EMPTY else 0
                 cell.retry_at = self._clock() + 2.0**cell.misses

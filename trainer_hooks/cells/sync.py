@@ -1,5 +1,4 @@
-"""Rollout cells that may die, and their refits. A replacement, or a cell that missed a refit, serves nothing until a
-later refit succeeds."""
+"""Refits: sending the trainer cells' weights to the rollout cells, either of which may die meanwhile."""
 
 from __future__ import annotations
 
@@ -21,7 +20,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 
 #: How long ranks may take to come back after their transfer's deadline, or after it was aborted.
 GRACE_S = 3.0
-#: Of a refit's group: the trainer cell, or one of its rollout cells.
+#: A member of a refit's process group.
 Member = Cell | RolloutCell
 #: Remote calls by member and rank; a rollout cell's leader answers for all of its ranks.
 Calls = dict[tuple[Member, int], Any]
@@ -29,8 +28,7 @@ Calls = dict[tuple[Member, int], Any]
 
 @dataclass(frozen=True)
 class PairResult:
-    """What became of one rollout cell in a refit. cause: "" if it serves the version now. seconds: of the whole
-    pair."""
+    """The outcome of a refit for one rollout cell. `cause` is empty on success, and `seconds` covers the whole pair."""
 
     rollout_cell: int
     trainer_cell: int
@@ -43,8 +41,11 @@ class PairResult:
 
 
 def pairing(rollout_cells: Iterable[int], live: Sequence[int], trainer_cells: int) -> dict[int, list[int]]:
-    """{live trainer cell: rollout cells that it refits}. Rollout cell j belongs to trainer cell j mod N; where that one
-    is dead, to the next live index (cyclic). live: at least one, ascending."""
+    """Return {live trainer cell: the rollout cells that it refits}.
+
+    Rollout cell j belongs to trainer cell j mod N or, if that one is dead, to the next live one. `live` must be
+    sorted and not empty.
+    """
     pairs: dict[int, list[int]] = {}
     for cell in sorted(rollout_cells):
         owner = live[bisect_left(live, cell % trainer_cells) % len(live)]
@@ -54,30 +55,30 @@ def pairing(rollout_cells: Iterable[int], live: Sequence[int], trainer_cells: in
 
 @dataclass
 class WeightSync:
-    """Refits the rollout cells from the trainer cells, every pair in parallel, within `timeouts.refit_s` of `group` from a
-    sync's begin until every transfer is complete or has been aborted.
+    """Refits all pairs in parallel, within the train group's `timeouts.refit_s`.
 
-    A failed transfer makes nobody dead. At the first failure in a pair its transfer is aborted on every rank of the
-    pair, so that nobody waits for a peer that is gone; the next sync forms its group anew, under another name.
+    A failed transfer kills no cell. It is aborted on every rank of the pair, and the next refit forms a new process
+    group.
 
-    transport: between separate processes, see `refit.transports`. options: more arguments of its class; in a
-        `directory`, each trainer cell has one of its own.
+    Attributes:
+        transport: See `refit.transports`. Colocated cells do not use it.
+        options: Arguments of the transport. Each trainer cell gets its own subdirectory of `directory`.
     """
 
     group: TrainGroup
     generation: Generation
     transport: str = "reshard"
     options: Mapping[str, Any] = field(default_factory=dict)
-    _colocated_groups: int = 0  # a failed refit costs its group
-    #: {trainer cell: the group that it can use again, by name, and its members}
+    _colocated_groups: int = 0  # A failed refit needs a new process group.
+    #: The name and members of each trainer cell's reusable process group.
     _groups: dict[int, tuple[str, list[Member]]] = field(default_factory=dict)
-    #: a group's name is used once, whatever became of it
+    #: Group names are never reused.
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def sync(self, version: int, only: Sequence[int] | None = None) -> list[PairResult]:
-        """Bring `version` into every rollout cell that is there (or those of `only`); one result a cell.
+        """Send `version` to all running rollout cells, or to those in `only`, and return one result per cell.
 
-        Raises ValueError for a version below the newest, NoLiveCells: no trainer cell holds the weights.
+        Raises ValueError if the version is older than the latest, and NoLiveCells if no trainer cell is alive.
         """
         self.generation.next_version(version)
         cells = {i: cell for i, cell in sorted(self.generation.cells.items()) if only is None or i in only}
@@ -97,11 +98,8 @@ class WeightSync:
         with Threads(len(pairs)) as pool:
             return [result for results in pool.map(refit, pairs) for result in results]
 
-    # -- one pair -----------------------------------------------------------------------------------------------
-
     def _pair(self, trainer: Cell, targets: Sequence[RolloutCell], version: int, deadline: float) -> list[PairResult]:
-        """One trainer cell and its rollout cells. They keep their group while they are the same processes and nothing
-        fails."""
+        """Refit the rollout cells of one trainer cell, reusing their process group if it is intact."""
         began = time.monotonic()
         members: list[Member] = [trainer, *targets]
         name, joined = self._groups.pop(trainer.index, ("", []))
@@ -124,7 +122,7 @@ class WeightSync:
         if joined != members:
             name = f"refit-{next(self._numbers)}-trainer-{trainer.index}"
             errors = errors_of(self._joins(name, trainer, targets, deadline))
-            if errors:  # no group, no weights for anybody
+            if errors:  # Without the group, every target fails.
                 errors = dict.fromkeys(targets, next(iter(errors.values())))
         if not errors:
             errors = errors_of(self._transfers(trainer, targets, version, deadline))
@@ -134,8 +132,7 @@ class WeightSync:
         return [self._end(target, trainer.index, seconds, errors.get(target), version) for target in targets]
 
     def _report_death(self, cell: Member, error: Exception) -> None:
-        """A process that turned out to be gone is said so here and now: the next try takes another one. One that did
-        not answer is left to whoever watches it."""
+        """Report an exited process at once, so that the retry avoids it. Timeouts are left to the heartbeats."""
         cause = death_of(error)
         if cause is None or cause.kind is DeathKind.HANG:
             return
@@ -147,7 +144,7 @@ class WeightSync:
     def _end(
         self, cell: RolloutCell, trainer: int, seconds: float, error: Exception | None, version: int
     ) -> PairResult:
-        """Only a completed refit lets a cell take requests (again)."""
+        """Record the result. A cell takes requests only after a complete refit."""
         cause = "" if error is None else first_line(error)
         if error is None:
             self.generation.refitted(cell, version)
@@ -156,7 +153,7 @@ class WeightSync:
         return PairResult(cell.index, trainer, seconds, cause)
 
     def _joins(self, name: str, trainer: Cell, targets: Sequence[RolloutCell], deadline: float) -> Calls:
-        """The group's ranks are the trainer's, then those of the rollout cells in their order."""
+        """Start forming the process group, with the trainer's ranks before those of the rollout cells."""
         left = deadline - time.monotonic()
         host, port = self.group.store.rsplit(":", 1)
         group: dict[str, Any] = dict(
@@ -186,7 +183,7 @@ class WeightSync:
         return calls
 
     def _transfers(self, trainer: Cell, targets: Sequence[RolloutCell], version: int, deadline: float) -> Calls:
-        """Destinations first: they suspend and wait for their sources, which may still be at something else."""
+        """Start the transfer, receivers first, so that they pause while the senders finish earlier work."""
         left = deadline - time.monotonic()
         calls: Calls = {}
         for target in targets:
@@ -195,11 +192,8 @@ class WeightSync:
             calls[trainer, rank] = actor.send_weights.remote(version=version, within_s=left)
         return calls
 
-    # -- colocated ----------------------------------------------------------------------------------------------
-
     def _colocated(self, version: int, cells: Mapping[int, RolloutCell]) -> list[PairResult]:
-        """Trainer cell i is rollout cell i. Where it generates with a second model, the trainer's weights leave the device
-        until the next training."""
+        """Refit each cell in place. With a dedicated rollout model, offload the trainer's weights afterward."""
         began, second_model = time.monotonic(), self.generation.config.dedicated_model
         errors = self._on_trainers("onload_weights", cells) if second_model else {}
         left = began + self.group.timeouts.refit_s - time.monotonic()
@@ -222,7 +216,7 @@ class WeightSync:
         return [end.result() for end in ends.values()]
 
     def _on_trainers(self, method: str, cells: Collection[int]) -> dict[int, Exception]:
-        """Call `method` on all ranks of these trainer cells: {cell: error} of those that failed."""
+        """Call `method` on all ranks of these trainer cells, and return the errors by cell."""
         chosen = [cell for cell in self.group.live if cell.index in cells]
         limit = self.group.timeouts.refit_s
         return self.group.by_cell(chosen, lambda _, actor: getattr(actor, method).remote(), limit)[1]

@@ -14,8 +14,7 @@ from trainer_hooks.log import read_events
 
 #: The scenarios of `testbed/scenarios.py` that share a run, and the rollouts by which each advances it.
 _RUNS = (
-    {"straggler": 3, "pause": 1, "server-killed": 1},
-    {"node-lost": 2, "node-joins": 2},
+    {"straggler": 3, "pause": 1, "server-killed": 1, "node-lost": 2, "node-joins": 1},
     {"all-cells-lost": 2, "manager-killed": 2, "driver-killed": 2},
 )
 _ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
@@ -55,8 +54,9 @@ class ClusterChaos(SlimeChaos):
         names = [trial.scenario for trial in trials if isinstance(trial, ClusterTrial)]
         if not names:
             return super().session(setup, trials)
+        needed = {*names, "node-lost"} if "node-joins" in names else set(names)
         try:
-            self._run_scenarios(setup, ["node-lost", *names] if names[0] == "node-joins" else names)
+            self._run_scenarios(setup, [name for name in _ROLLOUTS if name in needed])
         except (SessionFailed, ValueError) as error:
             progress = self._output / "scenarios.json"
             passed = json.loads(progress.read_text()) if progress.exists() else {}

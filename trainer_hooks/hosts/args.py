@@ -103,17 +103,23 @@ def trainer_cell_problems(args: Any) -> list[str]:
         )
     for name, refused, hint in (
         ("release_train", True, "trainer cells keep their processes; leave it out"),
-        ("update_weight_mode", "delta", "any cell may have to push; use full"),
+        ("update_weight_mode", "delta", "any cell must be able to send the complete weights; use full"),
         ("rollout_data_transport", "nixl", "the driver splits batches; use object-store"),
         ("rollout_data_transport", "straw", "the driver splits batches; use object-store"),
         ("update_weight_transport", "p2p", "any cell may have to push to any engine; use nccl"),
-        ("overlap_param_gather", True, "a step that is redone cannot wait for weights on their way; leave it out"),
+        (
+            "overlap_param_gather",
+            True,
+            "a step cannot be retried while a parameter all-gather is pending; leave it out",
+        ),
     ):
         if getattr(args, name, None) == refused:
             value = "" if refused is True else f" {refused}"
             problems.append(f"{_flag(name)}{value}: {hint}")
     if getattr(args, "keep_old_actor", False) and getattr(args, "update_weight_transport", None) == "disk":
-        problems.append("--keep-old-actor: with --update-weight-transport disk only one cell would move its copies on")
+        problems.append(
+            "--keep-old-actor: with --update-weight-transport disk only one cell would update its old actor"
+        )
     if getattr(args, "use_opd", False) and getattr(args, "opd_type", None) == "megatron":
         problems.append("--opd-type megatron: a teacher in the trainer's processes is not supported in trainer cells")
     if getattr(args, "check_weights", False) and not wants_megatron(args):
@@ -150,7 +156,7 @@ def common_problems(args: Any) -> list[str]:
         ("prefill_num_servers", "cells prefill and decode in one engine"),
         ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
         ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
-        ("multimodal_keys", "cells see no images, only text"),
+        ("multimodal_keys", "Megatron rollouts support only text input"),
     ):
         if given(name):
             problems.append(f"{_flag(name)}: {hint}")

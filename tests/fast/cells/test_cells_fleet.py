@@ -83,7 +83,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
             one.fleet.close()
 
 
-def test_a_life(make: Make, tmp_path: Path) -> None:
+def test_a_dead_cell_is_replaced_by_an_empty_incarnation(make: Make, tmp_path: Path) -> None:
     bench = make()
     fleet = bench.fleet
     assert bench.states() == [State.READY] * 2 and sorted(bench.started) == [0, 1]
@@ -126,7 +126,7 @@ def test_useful_work_ends_the_backoff_and_old_restarts_leave_the_window() -> Non
     assert [policy.delay_s(n) for n in (0, 1, 2, 99)] == [0.0, 2.0, 3.0, 3.0]
 
 
-def test_what_does_not_start_costs_budget_until_it_is_given_up(make: Make) -> None:
+def test_failed_starts_use_up_the_restart_budget(make: Make) -> None:
     bench = make(RestartPolicy(max_restarts=2, backoff_s=0.0))
     bench.fail = True
     bench.fleet.mark_dead(bench.fleet.cells[0], KILLED)
@@ -145,7 +145,7 @@ def test_without_replacements_a_dead_cell_is_given_up(make: Make) -> None:
     assert len(bench.started) == 2
 
 
-def test_suspended_is_out_without_a_mark_and_back_when_resumed(make: Make) -> None:
+def test_suspend_and_resume_cost_no_restart(make: Make) -> None:
     bench = make()
     fleet = bench.fleet
     with pytest.raises(ValueError, match="cell 1 is ready: there is nothing to resume"):
@@ -163,7 +163,7 @@ def test_suspended_is_out_without_a_mark_and_back_when_resumed(make: Make) -> No
 
 
 class Refits(RuleBasedStateMachine):
-    """Whatever happens: a rollout cell is ready only after a refit of which this very incarnation was a member (F02)."""
+    """Whatever happens: a rollout cell is ready only after a refit of which this very incarnation was a member."""
 
     @initialize()
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Liveness and progress (F09)."""
+"""Liveness and progress."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_misses_that_are_not_in_a_row_do_not_add_up() -> None:
         assert deaths(pulse, 2) == []
 
 
-def test_F09_a_beating_cell_that_stands_still_hangs() -> None:
+def test_a_beating_cell_that_stands_still_hangs() -> None:
     stuck, waits = Pulse(TIMES), Pulse(TIMES)
     turn, cause = deaths(stuck, 15, (7, "working", "backward"))[0]
     assert (turn, cause.kind) == (11, DeathKind.HANG)

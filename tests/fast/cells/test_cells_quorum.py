@@ -91,7 +91,7 @@ def court(tmp_path: Path) -> Iterator[Court]:
     court.log.close()
 
 
-def test_F07_a_step_counts_if_nobody_objects(court: Court) -> None:
+def test_a_step_is_committed_without_objections(court: Court) -> None:
     first = court.arbiter.begin(STEP, *QUORUM)
     cause = court.arbiter.decide(first, {1: "gradient of layer 3 is NaN", 2: "aborted", 0: ""})
     assert cause == "cell 1: gradient of layer 3 is NaN"

@@ -145,7 +145,7 @@ def test_without_replacements_others_take_a_dead_cells_fixed_share(make: Make) -
         generation.outputs(1)
 
 
-def test_who_misses_its_refit_is_tried_again_later_and_replaced_in_the_end(make: Make) -> None:
+def test_missed_refits_are_retried_until_the_cell_is_replaced(make: Make) -> None:
     now = [0.0]
     generation = make(2, clock=lambda: now[0])
     fleet = generation.fleet
@@ -232,7 +232,7 @@ class Trainer:
         return name == self.fails
 
 
-def test_colocated_cells_fail_one_by_one_and_the_others_put_their_trainers_away() -> None:
+def test_a_failed_colocated_refit_does_not_stop_other_cells_from_offloading() -> None:
     trainers = [Trainer(), Trainer("onload_weights"), Trainer(), Trainer("offload_weights")]
     live = [SimpleNamespace(index=index, actors=[trainer]) for index, trainer in enumerate(trainers)]
     refitted: list[int] = []

@@ -27,7 +27,7 @@ HOWS = ("SIGKILL", "SIGSTOP", "exception")
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_a_run_in_which_anything_breaks(seed: int, tmp_path: Path) -> None:
+def test_random_faults_leave_weights_and_audit_correct(seed: int, tmp_path: Path) -> None:
     """In each piece of work up to all cells but one break, each at a moment of its own, sometimes the heal as well."""
     rng = random.Random(seed)
     cells, rollouts, steps, samples = rng.choice([2, 3, 4]), 6, rng.choice([1, 3]), rng.choice([1, 5, 16])
@@ -78,7 +78,7 @@ def test_the_only_other_cell_breaks_at_every_moment(moment: str, how: str, tmp_p
 @pytest.mark.parametrize(
     ("moment", "how", "step"), list(itertools.product(MOMENTS, ["SIGKILL", "exception"], range(3)))
 )
-def test_steps_that_count_are_not_taken_again(moment: str, how: str, step: int, tmp_path: Path) -> None:
+def test_committed_steps_are_not_repeated(moment: str, how: str, step: int, tmp_path: Path) -> None:
     """Three steps in one piece of work; one of three cells breaks in one of them."""
     with group_of(3, tmp_path / "log", timeouts=PATIENT) as (group, log):
         data = batches(3, 7)
@@ -135,7 +135,7 @@ def test_a_source_that_dies_while_it_heals_another_is_replaced_by_another(tmp_pa
     assert healed[first] == survivor and healed[second] in (survivor, first)
 
 
-def test_nobody_is_left(tmp_path: Path) -> None:
+def test_losing_all_cells_after_a_commit_raises(tmp_path: Path) -> None:
     """All voted to commit, and none lives to take the step."""
     with group_of(2, tmp_path / "log") as (group, log):
         data = batches(1, 5)
@@ -177,7 +177,7 @@ def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Pa
     assert audit(read_events(tmp_path / "log")).problems == []
 
 
-def test_who_waits_for_all_waits_for_one_that_comes_up_right_after_the_heals(tmp_path: Path) -> None:
+def test_gather_waits_for_a_cell_that_starts_right_after_the_heals(tmp_path: Path) -> None:
     with group_of(2, tmp_path / "log", timeouts=PATIENT) as (group, _):
         may_start, heal = threading.Event(), group.heal_replacements
 
@@ -239,7 +239,7 @@ def test_no_replacement_before_the_kernel_has_ended_the_dead(tmp_path: Path, mon
         assert downs == [1] and len(weights(group)) == 2
 
 
-def test_what_fails_whenever_it_is_tried_is_not_tried_for_ever(tmp_path: Path) -> None:
+def test_a_deterministic_failure_is_not_retried_forever(tmp_path: Path) -> None:
     with group_of(2, tmp_path / "log") as (group, log):
 
         def broken(step: Step, samples: Any) -> None:

@@ -43,7 +43,7 @@ def run(directory: Path, setup: Setup, breaks: list[tuple[Fault, ...]]) -> list[
     return read_events(newest / "events.jsonl")
 
 
-def test_F06_a_cell_dies_before_the_first_step_and_the_weights_are_those_without_failure(tmp_path: Path) -> None:
+def test_a_cell_dies_before_the_first_step_and_the_weights_are_those_without_failure(tmp_path: Path) -> None:
     """Then the only rollout cell dies while it generates."""
     first, second = Fault("before_vote", "SIGKILL", "trainer", 0), Fault("generate", "SIGKILL", "rollout", 0)
     events = run(tmp_path, Setup(2), [(first,), (second,)])
@@ -54,7 +54,7 @@ def test_F06_a_cell_dies_before_the_first_step_and_the_weights_are_those_without
 
 
 @pytest.mark.slow
-def test_F03_a_pair_dies_while_it_generates_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_a_pair_dies_while_it_generates_and_the_run_goes_on(tmp_path: Path) -> None:
     events = run(tmp_path, Setup(2, "continue", "pairs"), [(Fault("generate", "SIGKILL", "rollout", 0),)])
     died = [(e["side"], e["cell"]) for e in events if e.kind == "cell_dead"]
     assert sorted(died) == [("rollout", 0), ("trainer", 0)], "a pair is one failure unit"
@@ -144,7 +144,7 @@ def _parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
 
 
-def test_F04_what_a_dead_actor_started_is_gone_when_it_is_fenced() -> None:
+def test_what_a_dead_actor_started_is_gone_when_it_is_fenced() -> None:
     """The bare mechanism: a worker that leads a group, killed; its child, left behind, is found and killed."""
     child = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)'])"
     code = f"import os, time; os.setpgid(0, 0); {child}; print('up', flush=True); time.sleep(600)"
@@ -178,7 +178,7 @@ def test_a_process_is_gone_when_its_last_thread_is() -> None:
         ending.wait(30)
 
 
-def test_a_process_number_that_was_given_to_somebody_else_is_left_alone() -> None:
+def test_a_reused_pid_is_not_killed() -> None:
     stranger = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], process_group=0)
     try:
         kill_actors([], [stranger.pid], 5.0)

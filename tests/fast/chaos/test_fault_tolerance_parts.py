@@ -56,7 +56,7 @@ class Cell:
         ]
 
 
-def test_F02_a_replacement_gets_nothing_before_its_refit_and_a_dead_cell_is_not_brought_up() -> None:
+def test_a_replacement_gets_nothing_before_its_refit_and_a_dead_cell_is_not_brought_up() -> None:
     cell, downs = Cell(0), []
     dispatcher = Dispatcher([cell], Router([0]), on_cell_down=lambda i, c: downs.append(i), may_recover=lambda: True)
     try:

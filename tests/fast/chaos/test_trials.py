@@ -55,7 +55,7 @@ class Actor:
         ("idle:exception:trainer:0@1", "at idle"),
     ],
 )
-def test_a_fault_that_cannot_be_is_refused(text: str, message: str) -> None:
+def test_invalid_faults_are_rejected(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_fault(text)
     args = parse_args(["--inject-fault", text])
@@ -103,7 +103,7 @@ def test_a_cell_that_is_down_cannot_be_broken(tmp_path: Path) -> None:
     assert read_events(tmp_path / "log.jsonl") == []
 
 
-def test_who_heals_a_cell_breaks_whoever_it_is_and_whenever_it_comes_to_it(tmp_path: Path) -> None:
+def test_a_heal_source_fault_hits_the_actual_source(tmp_path: Path) -> None:
     actors = {cell: Actor() for cell in range(3)}
     listed = ["heal_source:SIGKILL:trainer:0@1", "heal_destination:exception:trainer:0@1"]
     with EventLog(tmp_path / "log.jsonl") as log:
@@ -154,7 +154,7 @@ def test_the_covering_subset_is_small_repeatable_and_holds_every_pair_of_conditi
     assert len(quick_trials()) == 8 and len(sessions(quick_trials())) == 1
 
 
-def test_a_hosts_trials_are_those_that_can_be_there() -> None:
+def test_slime_runs_only_the_trials_that_apply() -> None:
     trials = host_trials(all_trials())
     moments = {b.moment for trial in all_trials() if trial.setup.kind == "plain" for b in trial.breaks}
     assert {b.moment for trial in trials for b in trial.breaks} == moments
@@ -167,7 +167,7 @@ def test_a_hosts_trials_are_those_that_can_be_there() -> None:
     assert len(quick) == 8 and len(sessions(quick)) == 1
 
 
-def test_what_a_host_lacks_is_said_at_once(tmp_path: Path) -> None:
+def test_a_missing_slime_checkout_and_interpreter_are_reported_together(tmp_path: Path) -> None:
     with pytest.raises(SystemExit) as refused:
         Slime.find(str(tmp_path), str(tmp_path / "python"))
     assert "--host-root or $SLIME_ROOT" in str(refused.value) and "--host-python or $SLIME_PYTHON" in str(refused.value)

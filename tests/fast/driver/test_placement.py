@@ -81,7 +81,7 @@ def test_every_cell_of_a_run_is_on_one_node(nodes: Any) -> None:
         give_back(cell[0].placement_group for cell in cells)
 
 
-def test_what_has_no_room_is_named_with_what_every_node_has_and_reserves_nothing(
+def test_a_placement_timeout_lists_free_resources_and_reserves_nothing(
     nodes: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import ray

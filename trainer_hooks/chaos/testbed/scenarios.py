@@ -101,7 +101,7 @@ class Scenarios:
         # A colocated cell finishes starting during the next training phase.
         state = "starting" if "--colocate" in self._command else "empty"
         self._until(lambda: any(cell["state"] == state for cell in self._cells()))
-        self._advance(2)
+        self._advance()
         expect("cells and engines", self._in_service(), (2, 2))
 
     def all_cells_lost(self) -> None:
