@@ -68,12 +68,16 @@ def _processes(node: Any) -> list[psutil.Process]:
 @contextlib.contextmanager
 def local_nodes(gpus: int) -> Iterator[Nodes]:
     """Yield a cluster with only a head node, and shut it down afterward."""
-    os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", RAY_enable_worker_prestart="0")
+    before = dict(os.environ)
     # The path must be short, because Ray creates Unix sockets in it.
     with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        nodes = Nodes(gpus, directory)
+        os.environ["RAY_TMPDIR"] = directory  # Otherwise, `ray.init()` in other programs would find this cluster.
+        os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", RAY_enable_worker_prestart="0")
+        nodes = Nodes(gpus, f"{directory}/ray")
         try:
             nodes.add()
             yield nodes
         finally:
             nodes.cluster.shutdown()
+            os.environ.clear()
+            os.environ.update(before)
