@@ -62,7 +62,7 @@ STEPS = (
         420,
         f"{_GENERATION} tiny-cpu:8:16:16 tiny-cpu:4:16:4-16:8 --repeats 1",
     ),
-    Step("engine", _tests("kernels engine"), 420),
+    Step("engine", _tests("kernels engine engine_scenarios"), 420),
     Step(
         "job",
         "benchmarks/bench_job.py --output {out} -- --profile",

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import argparse
 import logging
-import math
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -23,11 +23,10 @@ from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.ignored_flags import HARMLESS
+from megatron_rollout.serve.memory import describe, room_for_cache
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
-#: Bytes per bfloat16 parameter.
-_BYTES = 2
 
 
 class _Parser(argparse.ArgumentParser):
@@ -252,9 +251,15 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
             engine, max_requests=default_max_requests(architecture, engine, tp=args.tp_size, pp=args.pp_size)
         )
     engine = engine.with_chunk_size(args.chunked_prefill_size)
+    engine = replace(engine, max_requests=_max_requests(engine, architecture, args.tp_size, args.pp_size))
+    if device.on_gpu():
+        total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
+        source = f"a GPU of {total / 1e9:.0f} GB"
+        room_for_cache(architecture, args.tp_size, args.pp_size, budget=total, source=source, needed=cache)
+        print(describe(architecture, engine, args.tp_size, args.pp_size), file=sys.stderr)
     return RolloutSpec(
         hf_checkpoint=args.model_path,
-        engine=replace(engine, max_requests=_max_requests(engine, architecture, args.tp_size, args.pp_size)),
+        engine=engine,
         tp=args.tp_size,
         pp=args.pp_size,
         load_weights=args.load_format != "dummy",
@@ -278,15 +283,10 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
 
 def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: int) -> float:
     """Return the GiB that --mem-fraction-static leaves for one rank's KV cache on a GPU with `total` bytes."""
-    from megatron_rollout.model.weights import hf_shapes
-
-    share = max(map(len, architecture.stages(args.pp_size))) / architecture.num_layers / args.tp_size
-    weights = _BYTES * sum(map(math.prod, hf_shapes(architecture).values())) * share
-    left = (args.mem_fraction_static * total - weights) / 2**30
-    if left <= 0:
-        given = f"--mem-fraction-static {args.mem_fraction_static:g} of {total / 1e9:.0f} GB"
-        raise ConfigError([f"{given} leaves none for a KV cache beside {weights / 1e9:.0f} GB of weights"])
-    return left
+    source = f"--mem-fraction-static {args.mem_fraction_static:g} of {total / 1e9:.0f} GB"
+    return room_for_cache(
+        architecture, args.tp_size, args.pp_size, budget=args.mem_fraction_static * total, source=source
+    )
 
 
 def make_settings(args: argparse.Namespace) -> FrontendSettings:

@@ -1,0 +1,58 @@
+"""Estimates a server's GPU memory from its options, before any weight is loaded. Activations are not included."""
+
+from __future__ import annotations
+
+import math
+
+from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
+from megatron_rollout.model.architecture import Architecture
+
+_BFLOAT16_BYTES = 2
+#: (TP, PP) by number of GPUs. TP stays within a node of eight.
+_LAYOUTS = sorted(((tp, pp) for tp in (8, 4, 2, 1) for pp in (1, 2, 4, 8, 16)), key=math.prod)
+
+
+def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
+    """Return about how many bytes the weights take on a rank of the fullest pipeline stage."""
+    from megatron_rollout.model.weights import hf_shapes  # Imported late, because it loads torch.
+
+    share = max(map(len, architecture.stages(pp))) / architecture.num_layers / tp
+    return _BFLOAT16_BYTES * sum(map(math.prod, hf_shapes(architecture).values())) * share
+
+
+def room_for_cache(
+    architecture: Architecture, tp: int, pp: int, *, budget: float, source: str, needed: float = 0
+) -> float:
+    """Return the GiB that the weights leave of `budget` bytes per GPU. `source` says where the budget comes from.
+
+    Raises:
+        ConfigError: No more than `needed` bytes are left. The message names a layout that fits, if there is one.
+    """
+    weights = weight_bytes(architecture, tp, pp)
+    if budget - weights > needed:
+        return (budget - weights) / 2**30
+    lack = (
+        f"less than the KV cache of {needed / 2**30:g} GB (--rollout-kv-cache-gb)" if needed else "none for a KV cache"
+    )
+    remedy = "allow more memory or use a smaller cache"
+    for ranks, stages in _LAYOUTS:
+        try:
+            architecture.over(ranks).check_parallel(tp=ranks, pp=stages)
+        except ValueError:
+            continue
+        cache = needed or architecture.max_positions * kv_bytes_per_token(architecture, tp=ranks, pp=stages)
+        if weight_bytes(architecture, ranks, stages) + cache < budget:
+            remedy = f"--tp-size {ranks} --pp-size {stages} would fit"
+            break
+    raise ConfigError([f"{source} leaves {lack} beside {weights / 1e9:.0f} GB of weights; {remedy}"])
+
+
+def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int) -> str:
+    """Return a line for the log that says what each GPU holds and how many samples fit."""
+    tokens = cache_size(architecture, engine, tp=tp, pp=pp).blocks * engine.block_size_tokens
+    return (
+        f"Each GPU has {weight_bytes(architecture, tp, pp) / 2**30:.1f} GiB of weights and {engine.buffer_size_gb:.1f} GiB "
+        f"of cache. That is {tokens:,} tokens, or {tokens // engine.max_sequence_length} samples of the full context of "
+        f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
+    )
