@@ -12,6 +12,7 @@ import sys
 from typing import Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
 from trainer_hooks.hosts.auth import NO_TOKEN, token_problems
@@ -156,10 +157,12 @@ def common_problems(args: Any) -> list[str]:
         ("prefill_num_servers", "cells prefill and decode in one engine"),
         ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
         ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
-        ("multimodal_keys", "Megatron rollouts support only text input"),
+        ("multimodal_token_space_processing", "it depends on SGLang's processor; leave it out"),
     ):
         if given(name):
             problems.append(f"{_flag(name)}: {hint}")
+    if given("multimodal_keys", {}):
+        problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
     names = [option.removeprefix("--sglang-") for option in getattr(args, "given_sglang_options", ())]
     settings = {name: getattr(args, f"sglang_{name.replace('-', '_')}", None) for name in names}
     theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_HOSTS)}
@@ -171,6 +174,15 @@ def common_problems(args: Any) -> list[str]:
     return problems + model_problems(
         args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
     )
+
+
+def _image_problems(args: Any) -> list[str]:
+    problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
+    try:
+        read_vision_config(args.hf_checkpoint)
+    except ValueError as error:
+        problems.append(str(error))
+    return problems
 
 
 def group_problems(args: Any, group: Any) -> list[str]:

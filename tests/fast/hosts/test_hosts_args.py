@@ -369,3 +369,13 @@ def test_every_request_that_a_host_can_make_has_an_endpoint():
     assert {f"/{OTHER_NAMES.get(name, name)}" for name in names} <= {
         path for _, paths, _ in ROUTES for path in paths.split()
     }
+
+
+@pytest.mark.parametrize("framework", [slime, miles])
+def test_multimodal_keys_are_accepted_for_images_only(tmp_path, framework):
+    from transformers import AutoConfig
+
+    AutoConfig.for_model("qwen3_vl").save_pretrained(tmp_path)
+    assert framework.problems(host_args(tmp_path, multimodal_keys={"image": "images"})) == []
+    found = framework.problems(host_args(tmp_path, multimodal_keys={"video": "clips"}))
+    assert found == ["--multimodal-keys: video is not supported, only image"]
