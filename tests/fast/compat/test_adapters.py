@@ -3,6 +3,8 @@
 import argparse
 import pickle
 import queue
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from generation_support import WAIT_S, config, local_ray, model_with_tokenizer
 
 from megatron_rollout import ConfigError, EngineConfig, GenerationOutput, LayoutConfig, RolloutConfig, sharding
 from megatron_rollout.placement import Cluster, start_ray
+from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.trainer import tiny_checkpoint
 
 ARGS = argparse.Namespace(balance_data=True)
@@ -144,3 +147,41 @@ def test_the_example_in_the_manual_runs_unchanged(release, tmp_path, monkeypatch
         names["generation"].shutdown()
     finally:
         ray.shutdown()
+
+
+def send_weights(rank, world, checkpoint, group, transport):
+    """Run the trainer's side of a refit, and return the checksums of the weights that it sent."""
+    from training_support import _trainer
+
+    from megatron_rollout.weight_sync.member import RefitMember, as_source
+
+    trainer, member = _trainer(checkpoint), RefitMember()
+    for parameter in trainer.model.parameters():
+        parameter.data += 0.5
+    member.join([{**group, "rank": 0, **as_source(trainer, transport)}], transport=transport)
+    member.prepare(trainer, None, version=1)
+    member.move()
+    member.leave()
+    return trainer.checksums()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("transport", ["reshard", "broadcast", "disk"])
+def test_a_refit_with_the_old_calls_on_both_sides(transport, one_rank, tmp_path):
+    from megatron_rollout.generation import MegatronGeneration
+    from megatron_rollout.refit_calls import refit_group
+
+    model, weights = str(model_with_tokenizer(tmp_path / "model")), str(tmp_path / "weights")
+    options = dict(directory=weights, checkpoint=model) if transport == "disk" else {}
+    rollout = config(refit_transport=transport, update_weight_disk_dir=options.get("directory"))
+    with local_ray(1), closing(StoreServer()) as store, ThreadPoolExecutor(1) as thread:
+        generation = MegatronGeneration(rollout, cluster=Cluster([1], use_gpus=False), hf_checkpoint=model)
+        ip, port = store.address.rsplit(":", 1)
+        place = dict(ip=ip, port=int(port), world_size=2, train_world_size=1)
+        sent = thread.submit(one_rank.run, send_weights, model, refit_group(**place, **options), transport)
+        ray.get(generation.init_collective(**place), timeout=WAIT_S)
+        generation.suspend_for_refit()
+        ray.get(generation.update_weights_from_collective(), timeout=WAIT_S)
+        generation.resume_after_refit()
+        assert [generation.call_all("checksum")[0]] == sent.result(WAIT_S)
+        generation.shutdown()
