@@ -67,6 +67,7 @@ _Current: Any = nemo_rl.MegatronGeneration  # The overrides below deliberately d
 class MegatronGeneration(_Current):
     """Deprecated. Use `megatron_rollout.MegatronGeneration`."""
 
+    config: Any
     validate_settings = staticmethod(validate_settings)
     init_cluster_placement_groups = staticmethod(init_cluster_placement_groups)
     reserve_http_server_addresses = staticmethod(reserve_http_server_addresses)
@@ -83,11 +84,25 @@ class MegatronGeneration(_Current):
     ) -> None:
         self._port_holders = list(port_holders)  # The ports stay reserved while these handles exist.
         super().__init__(*args, **kwargs)
-        self.max_failed_fraction = self.config.max_failed_fraction
-        self.command_timeout_s = self.config.timeouts.lifecycle_s
         self.dispatcher.answer_timeout_s, self.dispatcher.may_recover = answer_timeout_s, may_recover
         if on_cell_down is not None:
             self.dispatcher.on_cell_down = on_cell_down
+
+    @property
+    def max_failed_fraction(self) -> float:
+        return self.config.max_failed_fraction
+
+    @max_failed_fraction.setter
+    def max_failed_fraction(self, value: float) -> None:
+        self.config = replace(self.config, max_failed_fraction=value)
+
+    @property
+    def command_timeout_s(self) -> float:
+        return self.config.timeouts.lifecycle_s
+
+    @command_timeout_s.setter
+    def command_timeout_s(self, value: float) -> None:
+        self.config = replace(self.config, timeouts=replace(self.config.timeouts, lifecycle_s=value))
 
     def run(
         self,

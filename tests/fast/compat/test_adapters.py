@@ -112,6 +112,8 @@ def test_generation_with_the_old_cluster_and_callbacks(tmp_path):
         generation.verify_served_addresses(served=generation.dp_openai_server_base_urls, reserved=urls)
         (output,) = generation.run([request], timeout_s=WAIT_S, on_output=seen.put)
         assert seen.get_nowait() == output
+        generation.max_failed_fraction = 0.5
+        generation.check_failures([output, replace(output, finish_reason="error")])
         generation.refit_failed(index=0, cause="test", version=0)
         assert isinstance(generation.states[0], Stale)
         generation.refitted(index=0, version=0)
