@@ -176,6 +176,7 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
 @pytest.mark.parametrize(
     ("more", "size"),
     [
+        (REFERENCE, 1),
         ((*REFERENCE, "--reset-optimizer-states"), 1),
         (("--keep-old-actor",), 1),
         (("--overlap-grad-reduce",), 2),
@@ -184,7 +185,8 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
 def test_options_of_the_host(dense: Path, reference: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
     """A step of the second rollout counts, then a cell dies."""
     if "--use-kl-loss" in more:
-        more = (*more, "--ref-load", str(reference))
+        # Resetting Adam amplifies rounding. With the distinct reference, even plain slime with DP 2 is 1.2e-5 off.
+        more = (*more, "--ref-load", str(dense / "hf" if "--reset-optimizer-states" in more else reference))
     run = train_in_cells(dense, tmp_path, *more, size=size, faults=["after_step:SIGKILL:trainer:1@1"])
     check(run, 2, dead=1)
     assert off(run, dense, tuple(word for word in more if word != "--overlap-grad-reduce")) < 1e-5
