@@ -148,13 +148,15 @@ class EngineConfig:
         return not self.deterministic if self.enable_prefix_caching is None else self.enable_prefix_caching
 
     def with_chunk_size(self, tokens: int | None) -> EngineConfig:
-        """Apply SGLang's `--chunked-prefill-size`: None changes nothing, and a value below 1 lets any prompt fit a step.
+        """Apply SGLang's `--chunked-prefill-size`: None changes nothing, and a value below 1 means the context length.
 
-        Every running request needs a token of the budget, so it is at least `max_requests`.
+        Every running request needs a token of the budget, so it is at least `max_requests`. It is at most 65,536,
+        beyond which a step gets no faster per token and only takes more memory.
         """
         if tokens is None:
             return self
-        return replace(self, max_tokens=max(tokens if tokens > 0 else self.max_sequence_length, self.max_requests))
+        tokens = min(tokens if tokens > 0 else self.max_sequence_length, 65536)
+        return replace(self, max_tokens=max(tokens, self.max_requests))
 
     def _wrong_values(self) -> Iterator[str]:
         for name in ("max_sequence_length", "max_requests", "block_size_tokens", "max_tokens", "num_cuda_graphs"):

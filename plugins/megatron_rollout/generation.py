@@ -134,7 +134,7 @@ class Generation:
             # Send 25% more than an engine runs at once, so that it never waits for the driver between steps.
             max_in_flight=max(1, engine.max_requests * 5 // 4),
             # Prompt affinity only pays off with a prefix cache.
-            max_imbalance_tokens=8192 if engine.enable_prefix_caching else 0,
+            max_imbalance_tokens=8192 if engine.prefix_caching else 0,
         )
 
     # -- samples --------------------------------------------------------------------------------------------------

@@ -17,6 +17,8 @@ MAX_PREFILL_GRAPH = 2048
 
 def graph_sizes(largest: int, *, prefill: bool, multiple: int = 1, most: int | None = None) -> list[int]:
     """Return at most `most` ascending token counts up to `largest`, each rounded up to a `multiple`."""
+    if prefill:  # larger steps use kernels that depend on the host
+        largest = min(largest, MAX_PREFILL_GRAPH // multiple * multiple)
     sizes, size = {largest}, 32 if prefill else 1
     while size < largest:
         sizes.add(size)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Sequence
 
@@ -83,8 +84,9 @@ class KVCache:
         if not self.resident:
             return
         for tensors, kept in ((self._by_block, blocks), (self._by_slot, slots)):
-            index = torch.tensor(kept, dtype=torch.long, device=device())
-            for tensor in tensors if len(kept) else ():  # one layer at a time needs little device memory
+            # Pieces of one size need little device memory, and torch can reuse their pinned buffers the next time.
+            pieces = torch.tensor(kept, dtype=torch.long, device=device()).split(128) if kept else ()
+            for tensor, index in itertools.product(tensors, pieces):
                 self._offloaded.append((tensor, index, tensor[index].to("cpu", non_blocking=True)))
         if self._static is None:
             self._memory.untyped_storage().resize_(0)

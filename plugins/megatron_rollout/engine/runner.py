@@ -163,7 +163,7 @@ class ModelRunner:
             if self.forward.captures_decode:
                 self._sizes[False] = sizes(config.max_requests, prefill=False)
             if self.forward.captures_prefill:
-                self._sizes[True] = sizes(min(MAX_PREFILL_GRAPH, self._max_tokens), prefill=True)
+                self._sizes[True] = sizes(self._max_tokens, prefill=True)
         dummy = functools.partial(Batch.dummy, self._spare_block, config.block_size_tokens, config.max_requests)
         logits = self._logits(self._decoder(dummy(prefill=True), self._max_tokens), dummy(prefill=True))
         for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):  # MoE kernels differ

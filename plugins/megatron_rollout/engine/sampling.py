@@ -225,7 +225,10 @@ class RequestSampler(Sampling):
 
             return truncate(logits, self._slots, *(self._tables[name] for name in ("temperature", "top_k", "top_p")))
         scaled = logits.float() / self._column("temperature")[:, None]
-        outside = apply_top_k_top_p(scaled, self._column("top_k"), self._column("top_p")).isneginf()
+        slices = (
+            x.split(64) for x in (scaled, self._column("top_k"), self._column("top_p"))
+        )  # bounds the sort's memory
+        outside = torch.cat([apply_top_k_top_p(*rows).isneginf() for rows in zip(*slices, strict=True)])
         return logits.masked_fill(outside, -torch.inf), None
 
     def _draw_fused(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:

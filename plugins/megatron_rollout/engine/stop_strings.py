@@ -26,6 +26,6 @@ class StopStrings:
         # On its own, a token may be a part of a character, or lose its leading space.
         if text and "\ufffd" not in text and not any(stop[-1] in text or stop[-1] == " " for stop in stops):
             return None
-        window = min(sample.generated, _MARGIN + max(len(stop.encode()) for stop in stops))
+        window = min(sample.generated, _MARGIN + max(len(stop.encode(errors="replace")) for stop in stops))
         tail = self.tokenizer.decode(sample.tokens[-window:])
         return next((stop for stop in stops if stop in tail), None)

@@ -129,7 +129,7 @@ def _recur(
         upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
         for i in range(count):
             q, k, v, q_scale, k_scale, decay, beta = upcoming
-            ahead = tl.minimum(i + 1, count - 1)  # the next token loads while this one is computed
+            ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # the next token loads while this one is computed
             upcoming = _token_inputs(
                 conv + ahead * (HEADS * MIXED), scalars + ahead * (HEADS * GROUP * 4), dims, values, column < V, K
             )

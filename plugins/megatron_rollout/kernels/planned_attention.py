@@ -276,7 +276,7 @@ class PlannedAttention:
 
     def prefill(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor]) -> None:
         """Write the causal attention of the prefilled tokens into `out`. `plan` holds the arrays of `plan_prefill`."""
-        _prefill[(self.heads // self.group, len(q) // self.prefill_queries + 16)](
+        _prefill[(self.heads // self.group, min(len(q) // self.prefill_queries + 16, 65535))](
             q, keys, values, out, plan["table"], plan["prefill_count"], plan["prefill_items"], self.scale,
             **self._options(self.prefill_tiling),
         )  # fmt: skip

@@ -69,7 +69,7 @@ def _draw(
     target = uniform * whole
     # the first chunk with weight whose cumulative sum passes the target; the last with weight if rounding hides it
     last = tl.max(tl.where(weight > 0, chunks, 0), 0)
-    chosen = tl.minimum(tl.sum(tl.where(real & (cumulative <= target), 1, 0), 0), last)
+    chosen = tl.min(tl.where((weight > 0) & (cumulative > target), chunks, last), 0)
     rest = target - tl.sum(tl.where(chunks < chosen, weight, 0.0), 0)
 
     column = chosen * CHUNK + tl.arange(0, CHUNK)
@@ -77,8 +77,9 @@ def _draw(
     mass = tl.exp(x - top)
     inside = tl.cumsum(mass, 0)
     last_inside = tl.max(tl.where(mass > 0, column, 0), 0)
-    sampled = tl.minimum(chosen * CHUNK + tl.sum(tl.where(inside <= rest, 1, 0), 0), last_inside)
-    most_likely = tl.min(tl.where(largest == top, place, VOCAB), 0)
+    # A parallel scan can rise by a rounding error at a token that top-k or top-p has removed.
+    sampled = tl.min(tl.where((mass > 0) & (inside > rest), column, last_inside), 0)
+    most_likely = tl.min(tl.where(largest == top, place, VOCAB - 1), 0)
     token = tl.where(tl.load(GREEDY + slot) != 0, most_likely, sampled)
     chosen_logit = tl.div_rn(tl.load(LOGITS + row * row_stride + token).to(tl.float32), temperature)
     tl.store(TOKEN + row, token.to(tl.int64))

@@ -75,7 +75,7 @@ def parser() -> argparse.ArgumentParser:
     add("--rollout-kv-mode", choices=KV_MODES, default="persist", help="what happens to the KV cache during a pause")
     add("--rollout-prefix-cache", action="store_true", help="use the prefix cache (the default unless --deterministic)")
     add("--disable-radix-cache", action="store_true", help="turn the prefix cache off")
-    add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context length)")
+    add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context, up to 65536)")
     add("--rollout-attention-backend", default="auto", help="attention kernels: auto, flash, triton or torch")
     add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")

@@ -65,11 +65,13 @@ def test_sglangs_flags_reach_the_engine(checkpoints, flags, prefix_caching, max_
 def _sizes(rank, world):
     from megatron_rollout.engine.cuda_graphs import graph_sizes
 
-    return graph_sizes(690, prefill=False), graph_sizes(64, prefill=False, multiple=8, most=4)
+    mixed = graph_sizes(8192, prefill=True, multiple=3)
+    return graph_sizes(690, prefill=False), graph_sizes(64, prefill=False, multiple=8, most=4), mixed
 
 
 def test_graph_sizes_pad_little_and_include_the_largest_batch(one_rank):
-    [(sizes, few)] = one_rank.run(_sizes)
+    [(sizes, few, mixed)] = one_rank.run(_sizes)
     assert sizes[:4] == [1, 2, 4, 8] and sizes[-1] == 690
     assert all(larger - smaller <= max(8, smaller / 8) for smaller, larger in zip(sizes, sizes[1:], strict=False))
+    assert mixed[-1] == 2046, "rounding up would capture FlashAttention, which takes its lengths from the host"
     assert few == [16, 32, 48, 64]

@@ -26,7 +26,7 @@ CASES = [
 EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "update", "sleep"}
 
 
-@pytest.mark.parametrize("seeds", [(0, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [(0, 1, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("family", "options"), CASES)
 def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options, seeds):
     (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options)

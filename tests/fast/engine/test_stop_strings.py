@@ -22,7 +22,7 @@ def test_a_stop_string_is_found_at_the_token_that_completes_it(kind):
         ids = tokenizer.encode("".join(rng.choices(WORDS, k=20))).ids
         text = tokenizer.decode(ids)
         stop = text[rng.randrange(len(text)) :][: rng.randint(1, 9)]
-        sample = Sample(GenerationRequest("", (0,), SamplingParams(stop=(stop,))), len(ids), (), streams=False)
+        sample = Sample(GenerationRequest("", (0,), SamplingParams(stop=(stop, "\ud83d"))), len(ids), (), streams=False)
         for token in ids:
             sample.append(token, 0.0, 0)
             present = stop in tokenizer.decode(sample.output_ids)

@@ -53,6 +53,21 @@ def check_top_k_top_p(device, vocab):
     torch.testing.assert_close(normalizers[:, 0] / temperature + normalizers[:, 1], scaled.logsumexp(-1).float())
 
 
+def check_sampling(device):
+    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.types import SamplingParams
+
+    torch.manual_seed(0)
+    logits, results = torch.randn(12, 9000, device=device).mul(3), []
+    for fused in (True, False):
+        sampler = RequestSampler(9000, torch.device(device))
+        sampler.fused = fused
+        for slot in range(12):
+            sampler.register(slot, SamplingParams(temperature=slot % 4 / 2, top_k=slot % 3 * 5), seed=slot, drawn=slot)
+        results.append(sampler.sample(logits, list(range(12)))[0])
+    assert torch.equal(*results)
+
+
 if __name__ == "__main__":
     from megatron_rollout import device
 
@@ -64,5 +79,6 @@ if __name__ == "__main__":
     mend_interpreter()
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     check_top_k_top_p("cpu", 5000)
+    check_sampling("cpu")
     for path in sys.argv[1:]:
         check_engine(path)
