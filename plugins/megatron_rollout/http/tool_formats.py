@@ -102,7 +102,15 @@ def _parse_named(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list
 
 
 _PARAMETER = r"<parameter=([^<>]+)>"
+_PARAMETER_TAG = rf"(?:{_PARAMETER}|</parameter>)"
+#: A tag at the start or the end of a line is more likely a delimiter than a part of a value.
+_DELIMITING_TAG = rf"(?m)^[ \t]*{_PARAMETER_TAG}|{_PARAMETER_TAG}[ \t]*$"
 _GLM_KEY = r"<arg_key>([^<]*)</arg_key>\s*<arg_value>"
+
+
+def _runs_on(value: str, first: str, then: str) -> bool:
+    """Return whether a value holds the tag `first` and later `then`, as when it has swallowed what followed it."""
+    return first in value and then in value.partition(first)[2]
 
 
 def _parse_qwen3_coder(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
@@ -116,10 +124,12 @@ def _parse_qwen3_coder(scanner: _Scanner, header: re.Match[str], tools: Tools) -
         while key := scanner.accept(_PARAMETER):
             text = scanner.until(value_end)
             own_lines = text.startswith("\n")
-            if re.search(rf"(?m)^[ \t]*{_PARAMETER}" if own_lines else _PARAMETER, text):
-                raise ValueError("either the value holds a tag or its closing tag is missing")
-            if not closes and "<function=" in text:
-                raise ValueError("an unclosed value runs into the next call")
+            if re.search(_DELIMITING_TAG if own_lines else _PARAMETER_TAG, text):
+                raise ValueError("either the value holds a tag or another tag is missing")
+            if _runs_on(text, "</parameter>", "<parameter=") or _runs_on(
+                text, "<function=", "<parameter=" if closes else ""
+            ):
+                raise ValueError("the value runs into the next parameter or call")
             pairs.append((key[1].strip(), text.removeprefix("\n").removesuffix("\n")))
         scanner.expect("</function>")
         calls.append(_tagged_call(function[1].strip(), pairs, tools))
@@ -130,8 +140,10 @@ def _parse_glm(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[T
     pairs = []
     while key := scanner.accept(_GLM_KEY):
         text = scanner.until(r"</arg_value>(?=\s*(?:<arg_key>|</tool_call>))")
-        if re.search(r"</arg_key>\s*<arg_value>", text):
-            raise ValueError("either the value holds a tag or its closing tag is missing")
+        if re.search(r"</arg_key>\s*<arg_value>", text) or any(
+            _runs_on(text, end, tag) for end in ("</arg_value>", "<tool_call>") for tag in ("<arg_key>", "<arg_value>")
+        ):
+            raise ValueError("either the value holds a tag or another tag is missing")
         pairs.append((key[1].strip(), text))
     return [_tagged_call(header["name"], pairs, tools)]
 

@@ -1,6 +1,7 @@
 """Tool calls parse back to themselves or stay text, whole and streamed alike."""
 
 import json
+import re
 
 import openai
 import pytest
@@ -91,7 +92,7 @@ calls = st.tuples(st.sampled_from(list(TOOLS)), arguments)
 formats = st.sampled_from(list(WRITERS))
 chunkings = st.lists(st.integers(0, 300), max_size=8)
 #: A format that does not escape values is ambiguous where a value holds one of its own delimiters.
-DELIMITERS = {"qwen3_coder": ("<parameter=", "</parameter>"), "glm": ("</arg_key>", "</arg_value>")}
+DELIMITERS = {"qwen3_coder": ("<parameter=", "</parameter>"), "glm": ("<arg_key>", "<arg_value>", "</arg_value>")}
 seeded = settings(max_examples=300, deadline=None, derandomize=True)
 
 
@@ -131,6 +132,15 @@ def test_a_truncated_call_stays_text(form):
     text = WRITERS[form]("save", {"text": "a </tool_call> b", "n": 1})
     for length in range(len(text)):
         assert read(text[:length]) == (text[:length], "", [])
+
+
+@pytest.mark.parametrize("form", WRITERS)
+def test_a_missing_tag_never_gives_a_different_call(form):
+    written = [("save", {"text": "a", "n": 1}), ("web-get", {"n": 2, "text": "b"})]
+    text = "\n".join(WRITERS[form](*call) for call in written)
+    for tag in re.finditer(r"<[^<>]+>|[{}]", text):
+        damaged = text[: tag.start()] + text[tag.end() :]
+        assert all(call in written for call in read(damaged)[2]), damaged
 
 
 @pytest.mark.parametrize("parser", WRITERS)
@@ -202,6 +212,13 @@ CASES = {
         [("save", {"n": 1}), ("save", {"n": 2})],
     ),
     "T16-indented-llama-call": ('{\n  "name": "save",\n  "parameters": {"n": 1}\n}', [("save", {"n": 1})]),
+    "comma-between-parameters": (coder("save", {"text": "a</parameter>, <parameter=n>3"}), []),
+    "next-parameter-on-the-same-line": (coder("save", {"text": "a<parameter=n>\n3"}), []),
+    "unclosed-value-before-a-call": (
+        coder("save", {"text": "a\n</function>\n</tool_call>\n<tool_call>\n<function=save><parameter=text>b"}),
+        [],
+    ),
+    "comma-between-glm-arguments": (glm("save", {"text": "a</arg_value>,<arg_key>n</arg_key>3"}), []),
     "json-overflow": ('<tool_call>{"name": "save", "arguments": {"x": 1e999}}</tool_call>', []),
     "arguments-beside-the-name": ('<tool_call>{"name": "save", "n": 1}</tool_call>', []),
     "one-unclosed-value": (coder("save", {"text": "a", "n": 1}).replace("</parameter>\n", "", 1), []),
