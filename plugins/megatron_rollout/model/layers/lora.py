@@ -1,7 +1,7 @@
 """Applies a LoRA adapter unmerged: y = W x + B (A x). For inference only.
 
 A young adapter is smaller than bfloat16's resolution of both W and W x, so adding it to either rounds most of it away. Here
-B (A x) is added in the float32 accumulator of the main matrix product, and the sum is rounded once.
+B (A x) is added while W x is still in float32, and the sum is rounded once.
 """
 
 from __future__ import annotations
