@@ -35,7 +35,7 @@ _FIXED: dict[str, tuple[Any, ...]] = {
 }  # fmt: skip
 #: Keys that switch on something that we do not implement.
 _UNSUPPORTED = (
-    "mlp_bias", "attention_chunk_size", "dual_chunk_attention_config", "attn_logit_softcapping", "clip_qkv",
+    "mlp_bias", "attention_chunk_size", "attn_logit_softcapping", "clip_qkv",
     "final_logit_softcapping", "attention_multiplier", "no_rope_layers", "index_topk", "swiglu_limit", "llama_4_scaling",
     "per_layer_config", "rope_interleaved", "use_bidirectional_attention",
 )  # fmt: skip
@@ -102,7 +102,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         num_kv_heads=heads if latent else resolved["num_key_value_heads"] or heads,
         head_dim=latent.key if latent else resolved["head_dim"] or resolved["hidden_size"] // heads,
         vocab_size=resolved["vocab_size"],
-        max_positions=max_positions(rope, resolved["max_position_embeddings"]),
+        max_positions=_context_limit(resolved, stated),
         norm_eps=resolved["rms_norm_eps"],
         rope_theta=float(rope["rope_theta"]),
         rope_scaling=() if rope["rope_type"] == "default" else _hashable(rope),
@@ -144,6 +144,18 @@ def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
         return {name: getattr(config, name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
     except Exception as error:  # Its validators raise many unrelated types.
         raise ValueError(f"transformers rejects this config: {' '.join(str(error).split())}") from error
+
+
+def _context_limit(resolved: Mapping[str, Any], stated: Mapping[str, Any]) -> int:
+    """Return the context limit. Dual chunk attention (Qwen2.5-1M) equals full attention only within its first chunk."""
+    limit = max_positions(resolved["rope_parameters"], resolved["max_position_embeddings"])
+    if not (chunks := stated.get("dual_chunk_attention_config")):
+        return limit
+    if not all(isinstance(chunks.get(key), int) for key in ("chunk_size", "local_size")):
+        raise ValueError(f"dual_chunk_attention_config needs chunk_size and local_size, got {chunks}")
+    return min(
+        limit, chunks["chunk_size"] - chunks["local_size"], chunks.get("original_max_position_embeddings") or limit
+    )
 
 
 def _hashable(rope: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:

@@ -201,6 +201,12 @@ def test_unsupported_keys_are_rejected_by_name(checkpoints, family, change):
     assert all(key in str(error.value) for key in change)
 
 
+def test_dual_chunk_attention_limits_the_context_to_one_chunk():
+    chunks = dict(chunk_size=262144, local_size=8192, original_max_position_embeddings=262144)
+    config = BASE | dict(model_type="qwen2", max_position_embeddings=1010000, dual_chunk_attention_config=chunks)
+    assert architecture_from_config(config).max_positions == 253952
+
+
 def test_unknown_rope_parameters_are_rejected_by_name():
     with pytest.raises(ValueError, match="extrapolation_factor=0.5"):
         architecture_from_config(BASE | dict(model_type="qwen3", rope_scaling=YARN | {"extrapolation_factor": 0.5}))
