@@ -1,7 +1,4 @@
-"""megatron-core's dynamic engine by itself in one process: what everything around an engine is compared with.
-
-Its own sampling, its own attention calls, its own CUDA graphs; nothing of the rollout cell's engine.
-"""
+"""The baseline: megatron-core's dynamic engine in one process, with its own sampling, attention and CUDA graphs."""
 
 from __future__ import annotations
 

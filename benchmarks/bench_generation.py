@@ -9,7 +9,7 @@ ended, for a model that a GPU cannot hold twice.
 
 A point, MODEL:CONCURRENT:PROMPT:OUTPUT[:REQUESTS], is a model of shapes.py with random weights, how many requests decode at
 once, and lengths in tokens, each N or FROM-TO. Without --points: on the CPU a small point, on a GPU those of GPU_POINTS.
-A point that --output has already, measured on this kind of machine, is not run again, so that an interrupted run goes on.
+A point that --output has already, measured on this kind of machine, is not run again, so that an interrupted run continues.
 
 The last line is one JSON object: `python_ratio` and `http_ratio` (tokens/s against bare) and `cells_ratio` (two cells
 against one), each the worst of the points; and for each point those, and tokens/s and seconds of every way. A ratio is the

@@ -6,7 +6,7 @@ One engine in this process with random weights. The last line of stdout is one J
 attached), `gpu_busy_ms` (sum of kernels a step), `kernels` {name: ms a step}, `host` {function: ms a step, cumulative;
 the profiler itself slows the host down}, `bytes_per_step` and `roofline_fraction` against the measured copy bandwidth.
 
-Of a mixture of experts a step reads only the experts that some token of the batch is sent to. `experts_read` is their share,
+Of an MoE model a step reads only the experts that some token of the batch is sent to. `experts_read` is their share,
 on average over the layers, as the model's own routers choose for as many tokens of the prompts as decode at once.
 """
 
@@ -74,7 +74,7 @@ class ExpertsRead:
         for router, seen in zip(self._routers, self._chosen, strict=True):
             chosen = torch.cat(seen)
             rows = torch.linspace(0, len(chosen) - 1, batch).long()
-            shares.append(chosen[rows.to(chosen.device)].unique().numel() / router.experts.count)
+            shares.append(chosen[rows.to(chosen.device)].unique().numel() / router.experts.num_experts)
         return sum(shares) / len(shares) if shares else 1.0
 
 

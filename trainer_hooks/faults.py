@@ -18,14 +18,14 @@ from trainer_hooks.log import Event, EventLog
 
 #: Points before the vote. An exception there discards the step without killing the cell.
 _VOTED = ("forward", "backward", "before_reduce", "in_reduce", "after_reduce", "before_vote")
-#: The moments of an optimizer step, in their order.
+#: The injection points of an optimizer step, in order.
 STEP_MOMENTS = (*_VOTED, "before_step", "after_step")
 _HEALS = ("heal_source", "heal_destination")
-#: Moments of a trainer cell's ranks.
+#: The injection points in a trainer cell's ranks.
 TRAINER_MOMENTS = (*STEP_MOMENTS, "refit", "checkpoint", *_HEALS)
-#: Moments of a rollout cell's leader. "refit_colocated" is the refit where the trainer's processes generate.
+#: The injection points in a rollout cell's leader.
 ROLLOUT_MOMENTS = ("generate", "refit", "refit_stamp", "refit_colocated")
-#: Moments at which the driver breaks a cell of either side.
+#: The injection points at which the driver makes a trainer or rollout cell fail.
 DRIVER_MOMENTS = ("idle", "convert", "split")
 #: An exception at these points fails one refit, heal or checkpoint without killing the cell.
 _REPORTED = (*ROLLOUT_MOMENTS[1:], *_HEALS, "checkpoint")
@@ -103,7 +103,7 @@ class FaultPlan:
         return self._injected.keys() - self._observed
 
     def arm(self) -> None:
-        """Arm the faults of this rollout that wait for a moment in the cell's own work."""
+        """Arm this rollout's faults whose injection points are inside the cells."""
         for fault in self._due():
             if fault.moment not in (*DRIVER_MOMENTS, *_HEALS):
                 self.inject(fault)

@@ -45,7 +45,7 @@ def check_greedy(rank: Any, outputs: list[GenerationOutput]) -> None:
     [("0.5b", "auto"), ("0.5b", "triton"), ("mixture", "auto"), ("latent", "auto"), ("delta", "auto")],
 )
 def test_greedy_tokens_are_those_of_the_plain_forward(make_rank: Make, model: str, backend: str) -> None:
-    """A mixture of experts generates with one kernel, under CUDA graphs, and its plain forward has another."""
+    """An MoE model generates with one kernel, under CUDA graphs, and its plain forward has another."""
     rank = make_rank(model, attention_backend=backend, return_routed_experts=model == "latent")
     outputs = generate(rank, prompts(24, rank.architecture.vocab_size), greedy(48))
     assert all(len(o.output_ids) == 48 for o in outputs)
@@ -75,7 +75,7 @@ def test_logprobs_differ_from_training_by_less_than_rounding(make_rank: Make) ->
     assert difference.max() <= rounding.max() * 1.5
 
 
-def test_the_same_batch_twice_gives_the_same_bits(make_rank: Make) -> None:
+def test_the_same_batch_twice_gives_identical_bits(make_rank: Make) -> None:
     rank = make_rank("0.5b", deterministic=True)
     texts = prompts(40, rank.architecture.vocab_size)
     sampling = lambda i: SamplingParams(max_new_tokens=16, ignore_eos=True, seed=100 + i)  # noqa: E731
@@ -103,7 +103,7 @@ def test_graphs_are_captured_once_and_see_new_weights(make_rank: Make) -> None:
 
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
 def test_a_suspend_gives_back_what_its_mode_promises(make_rank: Make, mode: str) -> None:
-    """With requests in flight, which go on afterwards; graphs stay valid, as the cache keeps its address."""
+    """With requests in flight, which continue afterwards; graphs stay valid, as the cache keeps its address."""
     rank = make_rank("0.5b", kv_cache_management_mode=mode, buffer_size_gb=4.0)
     graphs, texts = captures(rank), prompts(16, rank.architecture.vocab_size)
     add_all(rank.engine, texts, greedy(40), "cut")
@@ -146,7 +146,7 @@ def test_abort_gives_the_blocks_back(make_rank: Make) -> None:
     assert int(rank.engine.context.kv_block_allocator.get_allocatable_count()) == free
 
 
-def test_top_k_and_alternatives_beside_plain_requests(make_rank: Make) -> None:
+def test_top_k_and_top_logprobs_in_a_mixed_batch(make_rank: Make) -> None:
     """One batch of the kernel's rows and of rows that it does not serve."""
     rank = make_rank("0.5b")
     sampling = [

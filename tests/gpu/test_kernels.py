@@ -18,7 +18,7 @@ def unfused_rotary(x: torch.Tensor, frequencies: torch.Tensor) -> torch.Tensor:
 
 @pytest.mark.parametrize(("heads", "dim"), [(12, 128), (2, 64), (7, 80)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_rotary_kernels_compute_the_bits_of_the_unfused_path(heads: int, dim: int, dtype: torch.dtype) -> None:
+def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int, dtype: torch.dtype) -> None:
     from megatron_rollout.kernels.rope import RotaryTable
 
     torch.manual_seed(0)
@@ -92,7 +92,7 @@ def test_the_sampling_kernel_follows_the_distribution() -> None:
     assert (shares - probabilities).abs().max() < 0.01
 
 
-def test_a_logprob_has_the_same_bits_whatever_is_beside_it_and_whatever_type_the_logits_have() -> None:
+def test_logprobs_are_invariant_to_batch_and_dtype() -> None:
     from megatron_rollout.kernels import logprobs as logprobs_kernels
 
     torch.manual_seed(4)
@@ -125,7 +125,7 @@ def test_logprobs_entropy_and_gradient_of_training_are_those_of_the_cpu(dtype: t
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_a_pack_is_rotated_at_once_to_the_bits_of_the_unfused_path(dtype: torch.dtype) -> None:
+def test_packed_rope_is_bitwise_equal_to_the_unfused_path(dtype: torch.dtype) -> None:
     from types import SimpleNamespace
 
     from megatron_rollout.model.layers.rope import _rotate_pack
@@ -145,7 +145,7 @@ def test_a_pack_is_rotated_at_once_to_the_bits_of_the_unfused_path(dtype: torch.
 
 
 @pytest.mark.parametrize("tokens", [1, 40, 700, 5000])
-def test_a_mixture_of_experts_equals_torch(tokens: int) -> None:
+def test_an_moe_model_equals_torch(tokens: int) -> None:
     check_experts(tokens, "cuda", torch.bfloat16, tolerance=0.02)
 
 

@@ -1,4 +1,4 @@
-"""The host's own trainer in trainer cells, as the product makes them, on actors that are forked processes."""
+"""The framework's own trainer in trainer cells, as the product makes them, on actors that are forked processes."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def cells_of(
 
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
-    """What the host's rollout manager makes of a rollout, before it is split. host: whoever has its `args`."""
+    """What the framework's rollout manager makes of a rollout, before it is split. host: whoever has its `args`."""
     manager = bare_manager(host_module("ray.rollout").RolloutManager.__ray_actor_class__, host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)

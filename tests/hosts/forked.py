@@ -1,8 +1,6 @@
-"""Ray in small: actors are forked processes, a reference is its value or a future. Enough for a train group of cells, whose
-driver runs as it is, in seconds instead of minutes.
+"""A minimal fake of Ray, in which actors are forked processes. It runs a real train group in seconds.
 
-    with forked.cluster():
-        ...  # ray.remote, get, put, wait, kill
+with forked.cluster(): ...  # replaces ray.remote, get, put, wait and kill
 """
 
 from __future__ import annotations
@@ -91,7 +89,7 @@ def _serve(pipe: Any, make: bytes, log: str) -> None:
     ray.get, ray.wait, ray.put = _get, _wait, lambda value, **_: value
     ray.get_gpu_ids = lambda: [0]
     ray.util.get_node_ip_address = lambda: "127.0.0.1"
-    gc.freeze()  # the hosts collect garbage whenever they sleep: not what all processes have imported
+    gc.freeze()  # the frameworks collect garbage whenever they sleep: not what all processes have imported
     kind, arguments = cloudpickle.loads(make)
     served = kind(*arguments)
     sending = threading.Lock()

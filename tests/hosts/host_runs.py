@@ -1,4 +1,4 @@
-"""A run of the host's own training script, as a process of the test."""
+"""A run of the framework's own training script, as a process of the test."""
 
 from __future__ import annotations
 

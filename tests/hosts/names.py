@@ -2,7 +2,7 @@
 
     python tests/hosts/names.py CHECKOUT
 
-says what a checkout has otherwise, and writes it down. Reads the host's source alone, and needs no environment.
+says what a checkout has otherwise, and writes it down. Reads the framework's source alone, and needs no environment.
 """
 
 from __future__ import annotations

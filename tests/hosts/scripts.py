@@ -89,7 +89,7 @@ DELTA = dict(
 )
 #: Checkpoints with this rotary scaling.
 YARN = re.compile("DeepSeek|Kimi-K2")
-#: Options of the Megatron in the hosts' images, which is newer than the one here, and how many values they have.
+#: Options of the Megatron in the frameworks' images, which is newer than the one here, and how many values they have.
 NEWER = {
     "--use-gated-attention": 0,
     "--original-max-position-embeddings": 1,
@@ -99,7 +99,7 @@ NEWER = {
 }
 #: What the SGLang in Miles' image knows besides.
 SGLANG = dict(sglang_cuda_graph_backend_prefill=None, sglang_experts_shared_outer_loras=False)
-#: As the hosts' tools write it, and as it is in Kimi-K2-Thinking, with groups of 32.
+#: As the frameworks' tools write it, and as it is in Kimi-K2-Thinking, with groups of 32.
 INT4 = {
     "quant_method": "compressed-tensors",
     "format": "pack-quantized",

@@ -1,4 +1,4 @@
-"""Trainer cells take the steps that one undisturbed rank takes with the whole batch, whoever dies.
+"""Trainer cells take the steps that one fault-free rank takes with the whole batch, whoever dies.
 
 Miles' tests run in CI. slime's are more: DIR/bin/python -m pytest tests/hosts, in the environment that `make_env.sh` makes.
 """
@@ -221,7 +221,7 @@ def test_trackers_get_one_log(dense: Path, tmp_path: Path) -> None:
 
 
 @slime
-def test_a_run_goes_on_from_its_checkpoint(dense: Path, tmp_path: Path) -> None:
+def test_a_run_continues_from_its_checkpoint(dense: Path, tmp_path: Path) -> None:
     saved = (
         "--save",
         f"{tmp_path}/saved",

@@ -1,4 +1,4 @@
-"""The host's own training script on our rollout servers.
+"""The framework's own training script on our rollout servers.
 
 The servers run in the project's environment: `.venv`, or that of the interpreter in $ROLLOUT_PYTHON.
 """
@@ -182,7 +182,7 @@ def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_a_colocated_mixture_with_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
+def test_colocated_moe_with_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
     """As slime's scripts for large models have it."""
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --colocate --no-offload-train --trainer-cell-size 2
         --expert-model-parallel-size 2 --rollout-num-gpus-per-engine 2 --sglang-ep-size 2 --check-weight-update-equal"""
@@ -219,7 +219,7 @@ async def reward_of_experts(args: Any, sample: Any) -> int:
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None:
-    """slime's `train_async.py` with a mixture of experts, whose routing is replayed. A cell dies while the third rollout is
+    """slime's `train_async.py` with an MoE model, whose routing is replayed. A cell dies while the third rollout is
     generated, and is replaced before that ends; then an engine dies in a weight update."""
     make_job(tmp_path / "job", experts=8, rollouts=0)
     output, log = tmp_path / "run", tmp_path / "log"
@@ -278,7 +278,7 @@ def test_a_second_model_is_served(tmp_path: Path) -> None:
 
 
 @pytest.mark.only("slime")
-def test_servers_that_cells_cannot_be_are_refused(dense: Path, tmp_path: Path) -> None:
+def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> None:
     from trainer_hooks.slime import problems
 
     (config := tmp_path / "config.yaml").write_text("""

@@ -1,4 +1,4 @@
-"""What this project relies on in the host, and the host's example scripts behind our launcher."""
+"""The framework names that we rely on, and the framework's example scripts behind our launcher."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from names import differences
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
-from megatron_rollout.refit.tensors import dequantised_all
+from megatron_rollout.refit.tensors import dequantize_all
 from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 
 ROOT = Path(host_module("utils").__path__[0]).parents[1]
@@ -26,7 +26,7 @@ def test_the_names_that_we_rely_on_are_there() -> None:
 
 
 @pytest.mark.only("slime", "miles")
-def test_a_starter_submits_our_launcher_with_our_options(tmp_path: Path) -> None:
+def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
     path, *words = STARTER
     ours = ["--rollout-backend", "megatron", "--num-trainer-cells", "2"]
     command = alone(submitted, ROOT / path, [*words, "--", *ours], ROOT, tmp_path)
@@ -35,8 +35,8 @@ def test_a_starter_submits_our_launcher_with_our_options(tmp_path: Path) -> None
 
 
 @pytest.mark.only("slime", "miles")
-def test_what_a_trainer_sends_in_int4_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its kernel that rounds needs a GPU; all else is the host's own."""
+def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its kernel that rounds needs a GPU; all else is the framework's own."""
     host = host_module("backends.megatron_utils.megatron_to_hf.processors.quantizer_compressed_tensors")
 
     def rounded(
@@ -51,7 +51,7 @@ def test_what_a_trainer_sends_in_int4_is_read(monkeypatch: pytest.MonkeyPatch) -
     name = "model.layers.1.mlp.experts.0.up_proj.weight"
     sent = host.quantize_params_compressed_tensors([(name, expert), ("model.norm.weight", norm)], INT4)
     assert [end for end, _ in sent] == [f"{name}_packed", f"{name}_scale", f"{name}_shape", "model.norm.weight"]
-    read = dict(dequantised_all(sent))
+    read = dict(dequantize_all(sent))
     numbers, scale, _ = rounded(expert, (1, 128), True)
     assert torch.equal(read[name], (numbers.float() * scale.float().repeat_interleave(128, 1)).bfloat16())
     assert torch.equal(read["model.norm.weight"], norm) and len(read) == 2
@@ -59,6 +59,6 @@ def test_what_a_trainer_sends_in_int4_is_read(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
-def test_the_page_of_examples_is_what_they_say_today() -> None:
+def test_script_table_is_up_to_date() -> None:
     written = Path(__file__).parents[2] / f"docs/scripts_{HOST}.md"
     assert written.read_text() == page(list(examples(ROOT))), "tests/hosts/scripts.py writes it anew"

@@ -1,4 +1,4 @@
-"""The host's own trainer without GPUs: what everything else here is measured by."""
+"""Tests of the harness itself, which runs the framework's trainer without GPUs as the baseline for other tests."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Voter(TrainActor):
         return self.ask_driver(question)
 
 
-def test_the_driver_answers_when_every_rank_has_asked_or_died(dense: Path) -> None:
+def test_harness_answers_once_every_rank_has_asked_or_died(dense: Path) -> None:
     with Host(dense) as host:
         first, second, third = worlds = host.start(3, actor=Voter)
         for world, question in zip(worlds, ("yes", "die", "no"), strict=True):

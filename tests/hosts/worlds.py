@@ -40,7 +40,7 @@ _fork: Any = multiprocessing.get_context("fork")
 
 
 class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]
-    """The host's own train actor, and what tests want to know of it."""
+    """The framework's own train actor, and what tests want to know of it."""
 
     _get_parallel_config = None  # abstract and defined nowhere; Ray's actors do not mind
 
@@ -192,7 +192,7 @@ def weights(worlds: list[World]) -> list[Weights]:
 
 @functools.cache
 def manager_class() -> Any:
-    """The host's own rollout manager, also when trainer cells have put another in its place."""
+    """The framework's own rollout manager, also when trainer cells have put another in its place."""
     return host_module("ray.rollout").RolloutManager.__ray_metadata__.modified_class
 
 
@@ -247,7 +247,7 @@ class Host:
         return started
 
     def batch(self, rollout: int, dp_size: int) -> Any:
-        """What the host's own rollout manager makes of a rollout for a world with so many data-parallel ranks."""
+        """What the framework's own rollout manager makes of a rollout for a world with so many data-parallel ranks."""
         manager = bare_manager(self.manager, self.args)
         manager.set_train_parallel_config(
             {"dp_size": dp_size, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}

@@ -1,4 +1,4 @@
-"""The life cycle of trainer and rollout cells: starting, monitoring, killing and replacing them.
+"""The lifecycle of trainer and rollout cells: starting, monitoring, killing and replacing them.
 
     starting --> empty <--> ready
                    |          |

@@ -1,4 +1,4 @@
-"""The life cycle of rollout cells. A replacement, or a cell that missed a refit, serves only after its next refit."""
+"""The lifecycle of rollout cells. A replacement, or a cell that missed a refit, serves only after its next refit."""
 
 from __future__ import annotations
 

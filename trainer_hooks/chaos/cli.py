@@ -201,7 +201,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--list", action="store_true", help="Only list the trials")
     parser.add_argument("extra", nargs="*", help="Additional trainer options, after --")
     options = parser.parse_args(argv)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that goes on is ended first
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that continues is ended first
     console = Console()
     trials = [] if options.soak else chosen(options)
     if options.list:

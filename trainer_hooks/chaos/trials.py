@@ -199,7 +199,8 @@ def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequen
         found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
         if found is None or found != expected:
             return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
-    elif rollout == 0:  # later steps do not begin from equal weights: sums over fewer cells round otherwise
+    # Later steps start from different weights, because an all-reduce over fewer cells rounds differently.
+    elif rollout == 0:
         distance = relative_distance(_commits(events, 0)[0]["gradient"], _commits(reference, 0)[0]["gradient"])
         if not distance <= GRADIENT_DISTANCE:
             return replace(verdict, why=f"the gradient differs by {distance:.1e} of its norm")

@@ -19,7 +19,7 @@ from trainer_hooks.hosts.auth import NO_TOKEN, token_problems
 
 BACKEND = "megatron"
 
-#: Options of SGLang's (--sglang-…) that the hosts themselves read.
+#: Options of SGLang's (--sglang-…) that the frameworks themselves read.
 _READ_BY_HOSTS = ("config", "server-concurrency", "router-")
 
 
@@ -66,7 +66,7 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
             default=1200.0,
             help="Seconds without a finished micro-batch after which a working cell counts as hung",
         )
-    # The hosts change SGLang's settings after parsing: only the command line says what the user wants.
+    # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
     parser.set_defaults(given_sglang_options=tuple(dict.fromkeys(given)))
     return parser

@@ -92,7 +92,7 @@ class Runtime:
         started.callback(ray.shutdown)
         store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
         self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
-        first = next(self.log.recovered, None)  # a run goes on under the name that it began with
+        first = next(self.log.recovered, None)  # a run continues under the name that it began with
         self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
         self.log.append(
             "run_started",

@@ -214,7 +214,7 @@ def add_dimensions(args: argparse.Namespace) -> None:
     args.num_layers, args.hidden_size, args.ffn_hidden_size = model.num_layers, model.hidden_size, model.active_ffn_size
     args.num_attention_heads, args.num_query_groups = model.num_heads, model.num_kv_heads
     args.kv_channels, args.vocab_size = model.head_dim, model.vocab_size
-    args.moe_router_topk = model.experts.chosen if model.experts else 0
+    args.moe_router_topk = model.experts.top_k if model.experts else 0
     args.group_query_attention = args.swiglu = True
     args.rollout_max_context_len = args.rollout_max_context_len or model.max_positions
 

@@ -39,7 +39,7 @@ from megatron.core.transformer.transformer_layer import get_transformer_layer_of
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.engine.memory import StaticMemory
 from megatron_rollout.engine.sampling import RequestSampler
-from megatron_rollout.model.architecture import Architecture, Delta
+from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig
 from megatron_rollout.patches import patch
 
 
@@ -79,7 +79,7 @@ class Context(DynamicInferenceContext):
         if (experts := architecture.experts) is not None:
             # The model's own config omits these fields, because training would then expect megatron-core's MoE layers.
             model_config = copy.copy(model_config)
-            model_config.num_moe_experts, model_config.moe_router_topk = experts.count, experts.chosen
+            model_config.num_moe_experts, model_config.moe_router_topk = experts.num_experts, experts.top_k
             model_config.inference_grouped_gemm_backend = None  # no buffers for kernels of those layers
         if architecture.delta is not None:
             states = _delta_states(architecture.delta, model_config, inference_config)
@@ -217,7 +217,7 @@ class Context(DynamicInferenceContext):
     def fuse_rotary(self, rotary_embedding: torch.nn.Module, dtype: torch.dtype) -> None:
         """Rotate queries with one kernel, and keys with the one that writes them into the cache. CUDA only.
 
-        rotary_embedding: the model's. The kernels compute the same bits as megatron-core's unfused path.
+        rotary_embedding: the model's. The kernels compute identical bits as megatron-core's unfused path.
         """
         from megatron_rollout.kernels.rope import RotaryTable
 
@@ -274,7 +274,9 @@ class Context(DynamicInferenceContext):
         return selected, sampling.log_probs_kernel(logits.squeeze(0), self) if alternatives else selected
 
 
-def _delta_states(delta: Delta, config: TransformerConfig, engine: InferenceConfig) -> MambaInferenceStateConfig:
+def _delta_states(
+    delta: GatedDeltaNetConfig, config: TransformerConfig, engine: InferenceConfig
+) -> MambaInferenceStateConfig:
     """Describe the per-request Gated DeltaNet states. Raise ValueError if they need over half of the cache."""
     rank = 0 if engine.pg_collection is None else engine.pg_collection.pp.rank()
     first, tp = get_transformer_layer_offset(config, pp_rank=rank), config.tensor_model_parallel_size

@@ -81,6 +81,9 @@ NAMES = {
         "score_sums": "megatron_rollout.kernels.logprobs",
     },
     "megatron_rollout.model.architecture": {
+        "Delta": "megatron_rollout.model.architecture:GatedDeltaNetConfig",
+        "Experts": "megatron_rollout.model.architecture:MoEConfig",
+        "Latent": "megatron_rollout.model.architecture:MLAConfig",
         "ExpertNames": "megatron_rollout.model.families",
         "FAMILIES": "megatron_rollout.model.families",
         "Family": "megatron_rollout.model.families",
@@ -95,7 +98,7 @@ NAMES = {
     "megatron_rollout.model.checkpoint": {
         "PACKED": "megatron_rollout.model.quantization",
         "SCALES": "megatron_rollout.model.quantization",
-        "dequantised": "megatron_rollout.model.quantization",
+        "dequantised": "megatron_rollout.model.quantization:dequantize",
         "unpacked": "megatron_rollout.model.quantization",
         "weights_among": "megatron_rollout.model.quantization",
     },
@@ -122,7 +125,8 @@ NAMES = {
         "adapter_pairs": "megatron_rollout.refit.lora",
         "adapter_scale": "megatron_rollout.refit.lora",
         "combined": "megatron_rollout.refit.checksums",
-        "cut": "megatron_rollout.refit.buckets",
+        "cut": "megatron_rollout.refit.buckets:make_buckets",
+        "dequantised_all": "megatron_rollout.refit.tensors:dequantize_all",
         "flatten": "megatron_rollout.refit.buckets",
         "hf_checksums": "megatron_rollout.refit.checksums",
         "take": "megatron_rollout.refit.buckets",
@@ -145,4 +149,9 @@ NAMES = {
         "run_rank": "megatron_rollout.serve.supervisor",
         "wait_at_gate": "megatron_rollout.serve.supervisor",
     },
+}
+
+ADAPTERS = {
+    "megatron_rollout.model.architecture": "megatron_rollout.compat.renamed_fields",
+    "megatron_rollout.model.families": "megatron_rollout.compat.renamed_fields",
 }

@@ -1,8 +1,7 @@
-"""Where a cell serves HTTP, and for whom. Ports stay ours from reservation to the server: bound at once, listened on only by
-the server. Loads no web server.
+"""Reserve TCP ports for servers that start later, and describe where a server listens.
 
-A held port is bound but not listening: a client is refused, not left hanging, and no other program can bind it. The
-server binds it beside the holder, from whatever process of the same user (`SO_REUSEPORT`): connections go to who listens.
+A held port is bound but not listening, so clients are refused at once and other programs cannot take it. The server
+binds the same port with `SO_REUSEPORT`, from any process of the same user.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import socket
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-#: Where servers that are started by hand, and those who speak to them, find the token.
+#: The environment variable from which standalone servers and their clients read the token.
 TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
 
 
@@ -69,11 +68,16 @@ def base_url(host: str, port: int, path: str = "") -> str:
 
 
 def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.socket:
-    """A TCP socket bound to `host:port` (0: any free port), not listening, that no other program can bind beside us.
+    """Bind a TCP socket exclusively, without listening.
 
-    reserved: the port may be held (`HeldPort`), by any process of this user.
+    Args:
+        host: The address.
+        port: The port, or 0 for any free one.
+        reserved: Allow a port that a `HeldPort` holds.
 
-    Raises OSError naming the address if it cannot be bound, ValueError for a number that is no port.
+    Raises:
+        OSError: The address cannot be bound.
+        ValueError: `port` is out of range.
     """
     if not 0 <= port < 2**16:  # getaddrinfo would take it modulo 2**16
         raise ValueError(f"port must be in [0, 65535], got {port}")
@@ -111,8 +115,7 @@ def answers(address: tuple[object, ...]) -> bool:
 
 
 class HeldPort:
-    """A port of `host` (0: any free one), held until it is closed for a server that is to come with
-    `bind_socket(host, port, reserved=True)`, in whatever process."""
+    """Hold a port (0: any free one) until `close`, for a server that calls `bind_socket(..., reserved=True)`."""
 
     def __init__(self, host: str = "127.0.0.1", port: int = 0) -> None:
         self.host = host.strip("[]")

@@ -25,7 +25,11 @@ def kv_bytes_per_token(architecture: Architecture, *, tp: int = 1, pp: int = 1, 
     a = architecture.over(tp)
     recurrent = a.delta.layers if a.delta else frozenset()
     layers = max(len(set(stage) - recurrent) for stage in a.stages(pp))
-    width = a.latent.kv_rank + a.latent.rotated if a.latent else 2 * a.num_kv_heads * a.kv_copies // tp * a.head_dim
+    width = (
+        a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
+        if a.latent
+        else 2 * a.num_kv_heads * a.kv_copies // tp * a.head_dim
+    )
     return max(1, layers) * width * _ITEM_BYTES[dtype]
 
 

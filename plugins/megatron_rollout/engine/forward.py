@@ -67,7 +67,7 @@ class Forward:
         self.inputs = StepInputs(self._capacities(max_tokens) | {"table": config.max_requests * self.table_width})
         self.routing: Tensor | None = None
         if config.return_routed_experts and architecture.experts:
-            shape = max_tokens, architecture.num_layers, architecture.experts.chosen
+            shape = max_tokens, architecture.num_layers, architecture.experts.top_k
             self.routing = torch.zeros(shape, dtype=torch.int32, device=device())
 
     def _capacities(self, tokens: int) -> dict[str, int]:
@@ -179,23 +179,28 @@ class Forward:
         Both projections are views of the model's weight, so a refit leaves nothing to refresh.
         """
         latent = module.latent
-        content, q_rope = module.project_query(x)[:, 0].split([latent.content, latent.rotated], -1)
+        content, q_rope = module.project_query(x)[:, 0].split([latent.qk_nope_head_dim, latent.qk_rope_head_dim], -1)
         if self.architecture.rotary_scale != 1:
             q_rope = q_rope * self.architecture.rotary_scale
         down = module.linear_kv_down_proj(x)
         if module.config.sequence_parallel:
             down = gather_from_sequence_parallel_region(down, group=module.pg_collection.tp)
         tokens, heads, _ = content.shape
-        to_keys, to_values = module.kv_up_weight().unflatten(0, (heads, -1)).split([latent.content, latent.value], 1)
-        q, out = x.new_empty(tokens, heads, latent.kv_rank + latent.rotated), x.new_empty(tokens, heads, latent.value)
+        to_keys, to_values = (
+            module.kv_up_weight().unflatten(0, (heads, -1)).split([latent.qk_nope_head_dim, latent.v_head_dim], 1)
+        )
+        q, out = (
+            x.new_empty(tokens, heads, latent.kv_lora_rank + latent.qk_rope_head_dim),
+            x.new_empty(tokens, heads, latent.v_head_dim),
+        )
         if (lora := adapter_of(module.linear_kv_up_proj)) is None:
-            torch.bmm(content.transpose(0, 1), to_keys, out=q[..., : latent.kv_rank].transpose(0, 1))
+            torch.bmm(content.transpose(0, 1), to_keys, out=q[..., : latent.kv_lora_rank].transpose(0, 1))
         else:
-            b_keys, b_values = lora.b.unflatten(0, (heads, -1)).split([latent.content, latent.value], 1)
+            b_keys, b_values = lora.b.unflatten(0, (heads, -1)).split([latent.qk_nope_head_dim, latent.v_head_dim], 1)
             by_head = content.transpose(0, 1)
-            q[..., : latent.kv_rank] = add_product(by_head @ b_keys @ lora.a, by_head, to_keys).transpose(0, 1)
+            q[..., : latent.kv_lora_rank] = add_product(by_head @ b_keys @ lora.a, by_head, to_keys).transpose(0, 1)
         self._append_latent(q_rope, down[:, 0], q, cache[0], module.kv_layernorm)
-        attended = self._attend(q, *cache)[..., : latent.kv_rank]
+        attended = self._attend(q, *cache)[..., : latent.kv_lora_rank]
         if lora is not None:
             by_head = attended.transpose(0, 1)
             return out.copy_(add_product(by_head @ lora.a.t() @ b_values.mT, by_head, to_values.mT).transpose(0, 1))

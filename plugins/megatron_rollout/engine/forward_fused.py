@@ -49,7 +49,7 @@ class FusedForward(_KernelForward):
         a = self.architecture
         heads = a.num_heads // self.model.config.tensor_model_parallel_size
         for keys, _ in self.cache.attention.values():
-            return PlannedAttention(heads, keys, a.latent.kv_rank if a.latent else a.head_dim, self.scale)
+            return PlannedAttention(heads, keys, a.latent.kv_lora_rank if a.latent else a.head_dim, self.scale)
         return None
 
     def _capacities(self, tokens: int) -> dict[str, int]:

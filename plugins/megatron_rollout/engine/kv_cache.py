@@ -51,7 +51,7 @@ class KVCache:
         attention = [layer for layer in layers if layer not in recurrent]
         parts, heads, width = 2, a.num_kv_heads * a.kv_copies // tp, a.head_dim
         if a.latent:
-            parts, heads, width = 1, 1, a.latent.kv_rank + a.latent.rotated
+            parts, heads, width = 1, 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
         shapes: list[tuple[tuple[int, ...], torch.dtype]] = [
             ((len(attention), parts, blocks, heads, block_size, width), dtype)
         ]

@@ -129,7 +129,7 @@ class ModelRunner:
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
         self._multiple = self._shards * (
             16 if on_gpu() else 1
-        )  # Triton compiles anew for sizes that 16 does not divide
+        )  # Triton compiles again for sizes that 16 does not divide
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         self.cache = KVCache(

@@ -1,1 +1,1 @@
-"""The HTTP side of a rollout cell: one app for the OpenAI and the SGLang wire, and the ports it serves on."""
+"""The HTTP server of a rollout cell, with the OpenAI and SGLang APIs."""

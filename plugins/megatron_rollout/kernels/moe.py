@@ -1,7 +1,7 @@
-"""Triton kernels for a mixture of experts that generates: nothing depends on the host, so CUDA graphs can hold them.
+"""Triton kernels for MoE inference. They need no CPU sync, so they can be captured in CUDA graphs.
 
-A decode step is as fast as the weights of the chosen experts are read. So each expert's rows are cut into tiles, which read
-its weights once for all of them, and everything around the two products is one kernel each.
+Decoding is bound by reading the selected experts' weights. Tokens are therefore sorted by expert and processed in
+tiles, each of which reads its expert's weights once.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-#: Pairs of a token and one of its experts that one program looks at in one go.
+#: The number of (token, expert) pairs that a program handles at once.
 _PAIRS = 1024
 
 
@@ -20,7 +20,7 @@ def _count(
     CHOSEN, ENDS, TILES, NEXT, pairs, first,
     EXPERTS: tl.constexpr, PAD: tl.constexpr, ROWS: tl.constexpr, PAIRS: tl.constexpr, TIMES: tl.constexpr,
 ):  # fmt: skip
-    """Where each expert's rows end, and its tiles; NEXT: where its rows begin."""
+    """Compute where each expert's rows and tiles end, and store the start of its rows in NEXT."""
     counts = tl.zeros([PAD], tl.int32)
     for i in range(TIMES):
         pair = i * PAIRS + tl.arange(0, PAIRS)
@@ -112,7 +112,7 @@ def _add_up(
     number = tl.arange(0, PAD)
     column = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     expert = tl.load(CHOSEN + token * COUNT + number, mask=number < COUNT, other=-1).to(tl.int32) - first
-    ours = (expert >= 0) & (expert < EXPERTS)  # nobody wrote the others' rows
+    ours = (expert >= 0) & (expert < EXPERTS)  # The rows of other ranks' experts are uninitialized.
     score = tl.load(SCORE + token * COUNT + number, mask=ours, other=0.0)
     x = tl.load(
         X + (token * COUNT + number)[:, None] * WIDTH + column[None],
@@ -145,7 +145,7 @@ def experts(
     rows = launch["ROWS"]
     ends, tiles, following = torch.empty((3, pad), dtype=torch.int32, device=tokens.device)
     pair = torch.empty(pairs, dtype=torch.int32, device=tokens.device)
-    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))  # not just as many: each number is compiled anew
+    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))  # Rounded up to limit recompilation.
     _count[(1,)](
         chosen, ends, tiles, following, pairs, first, EXPERTS=here, PAD=pad, ROWS=rows, PAIRS=_PAIRS, TIMES=times
     )
@@ -177,7 +177,7 @@ def experts(
 
 
 def _tiles(rows_each: int) -> dict[str, int]:
-    """How the products are cut up for so many rows an expert on average: the fastest of some 15 on an H200."""
+    """Return the tile sizes for an average number of rows per expert, as tuned on an H200."""
     if rows_each <= 32:
         return dict(ROWS=16 if rows_each <= 8 else 32, COLUMNS=64, INNER=128, num_warps=4, num_stages=3)
     return dict(ROWS=128, COLUMNS=128, INNER=64, num_warps=8, num_stages=3)
@@ -224,9 +224,10 @@ def _choose(
 def choose(
     logits: Tensor, count: int, *, sigmoid: bool, normalized: bool, bias: Tensor | None, scale: float
 ) -> tuple[Tensor, Tensor]:
-    """The best `count` experts of each row of float32 logits [T, experts]: their scores, and int64 numbers, [T, count].
+    """Select the top `count` experts from float32 logits [T, experts], and return weights and indices [T, count].
 
-    Scores are a softmax over these (normalized) or all experts; or sigmoids, divided by their sum. The bias only chooses.
+    The weights are a softmax over the selected experts (`normalized`) or over all of them, or normalized sigmoids.
+    `bias` affects only the selection.
     """
     rows, number = logits.shape
     scores = torch.empty(rows, count, dtype=torch.float32, device=logits.device)

@@ -1,7 +1,4 @@
-"""What a Hugging Face `config.json` says of a model, checked: the families that the engine builds, and refusals.
-
-Pure: reads a mapping or a directory's config.json; torch and megatron-core stay out.
-"""
+"""The description of a model: its sizes, and its MoE, MLA and Gated DeltaNet layers. This module needs no torch."""
 
 from __future__ import annotations
 
@@ -13,12 +10,12 @@ from megatron_rollout.model.families import ExpertNames, Family
 
 
 @dataclass(frozen=True)
-class Experts:
+class MoEConfig:
     """The MoE layers of a model.
 
     Attributes:
         layers: The indices of the MoE layers.
-        count, chosen: The number of experts, and the router's top-k.
+        num_experts, top_k: The number of experts, and the router's top-k.
         ffn_hidden_size, shared_size: The width of one expert, and of the shared expert (0 without one).
         normalized, sigmoid: See `Family`.
         scale: `routed_scaling_factor`.
@@ -26,8 +23,8 @@ class Experts:
     """
 
     layers: frozenset[int]
-    count: int
-    chosen: int
+    num_experts: int
+    top_k: int
     ffn_hidden_size: int
     shared_size: int
     normalized: bool
@@ -38,28 +35,23 @@ class Experts:
 
 
 @dataclass(frozen=True)
-class Latent:
-    """The sizes of multi-head latent attention (MLA).
+class MLAConfig:
+    """The sizes of multi-head latent attention (MLA). `q_lora_rank` is None if queries are not compressed."""
 
-    Attributes:
-        q_rank: `q_lora_rank`, or None if queries are not compressed.
-        kv_rank: `kv_lora_rank`.
-        content, rotated, value: `qk_nope_head_dim`, `qk_rope_head_dim` and `v_head_dim`.
-    """
-
-    q_rank: int | None
-    kv_rank: int
-    content: int
-    rotated: int
-    value: int
+    q_lora_rank: int | None
+    kv_lora_rank: int
+    qk_nope_head_dim: int
+    qk_rope_head_dim: int
+    v_head_dim: int
 
     @property
     def key(self) -> int:
-        return self.content + self.rotated
+        """The size of a query or key head."""
+        return self.qk_nope_head_dim + self.qk_rope_head_dim
 
 
 @dataclass(frozen=True)
-class Delta:
+class GatedDeltaNetConfig:
     """The Gated DeltaNet layers of a hybrid model.
 
     Attributes:
@@ -120,9 +112,9 @@ class Architecture:
     rotary_share: float = 1.0
     attention_scale: float = 1.0
     family: Family = Family()
-    experts: Experts | None = None
-    latent: Latent | None = None
-    delta: Delta | None = None
+    experts: MoEConfig | None = None
+    latent: MLAConfig | None = None
+    delta: GatedDeltaNetConfig | None = None
     eos_token_ids: tuple[int, ...] = ()
     pad_token_id: int | None = None
     kv_copies: int = 1
@@ -138,7 +130,7 @@ class Architecture:
         if self.experts is None:
             return self.ffn_hidden_size
         experts, sparse = self.experts, len(self.experts.layers)
-        width = experts.chosen * experts.ffn_hidden_size + experts.shared_size
+        width = experts.top_k * experts.ffn_hidden_size + experts.shared_size
         return (sparse * width + (self.num_layers - sparse) * self.ffn_hidden_size) // self.num_layers
 
     def check_parallel(self, *, tp: int, pp: int, cp: int = 1, option_prefix: str = "--") -> None:
@@ -151,7 +143,7 @@ class Architecture:
             "vocab_size": self.vocab_size,
         }
         if self.experts is not None:
-            sizes |= {"number of experts": self.experts.count, "shared expert's size": self.experts.shared_size}
+            sizes |= {"number of experts": self.experts.num_experts, "shared expert's size": self.experts.shared_size}
         if self.delta is not None:
             sizes["linear_num_key_heads"] = self.delta.key_heads
             if cp > 1:

@@ -184,8 +184,8 @@ def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
             layer.submodules.self_attention = ModuleSpec(module=GatedDelta, params={"delta": a.delta})
     if a.latent is not None:
         attention.module, attention.params["latent"] = LatentAttention, a.latent
-        attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.value)
-    if a.family.rotates_pairs:
+        attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.v_head_dim)
+    if a.family.interleaved_rope:
         attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
     if a.rotary_scale != 1:
         attention.module = with_rotary_scale(attention.module, int(a.head_dim * a.rotary_share), a.rotary_scale)

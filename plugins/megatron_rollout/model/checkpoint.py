@@ -16,7 +16,7 @@ from megatron_rollout.model.quantization import (
     TensorInfo,
     check_tensors,
     config_problems,
-    dequantised,
+    dequantize,
     unpacked,
     weights_among,
 )
@@ -149,7 +149,7 @@ class HFReader:
         piece = tensor[start:stop] if dim == 0 else tensor[:, start:stop]
         for end in SCALES:
             if f"{name}{end}" in self._stored:
-                return dequantised(piece, self._slice(f"{name}{end}")[...], dim, start)
+                return dequantize(piece, self._slice(f"{name}{end}")[...], dim, start)
         return piece
 
     def shape(self, name: str) -> tuple[int, ...]:

@@ -31,7 +31,7 @@ class Family:
         normalized: Whether a token's routing weights sum to 1, for families without `norm_topk_prob`.
         sigmoid: Whether the router scores by sigmoid and selects experts with a correction bias.
         latent: Whether attention is MLA.
-        rotates_pairs: Whether RoPE is interleaved.
+        interleaved_rope: Whether RoPE is interleaved.
         norms_after: Whether the outputs of attention and MLP are normalized too.
         joint_gate_up: Whether checkpoints store a dense MLP's gate and up projections as one tensor.
         delta: The names of the input projections of Gated DeltaNet layers. Such models also have gated attention and
@@ -48,7 +48,7 @@ class Family:
     normalized: bool = False
     sigmoid: bool = False
     latent: bool = False
-    rotates_pairs: bool = False
+    interleaved_rope: bool = False
     norms_after: bool = False
     joint_gate_up: bool = False
     delta: tuple[str, ...] = ()
@@ -73,9 +73,9 @@ FAMILIES = {
     "qwen2": Family(qkv_bias=True),
     "mimo": Family(qkv_bias=True, config_type="qwen2"),
     "qwen3": Family(qk_norm=True),
-    "glm": Family(qkv_bias="attention_bias", partial_rotary=True, rotates_pairs=True, joint_gate_up=True),
+    "glm": Family(qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True),
     "glm4": Family(
-        qkv_bias="attention_bias", partial_rotary=True, rotates_pairs=True, joint_gate_up=True, norms_after=True
+        qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True, norms_after=True
     ),
     "qwen2_moe": Family(qkv_bias="qkv_bias", experts=_GATED_SHARED),
     "qwen3_moe": Family(qk_norm=True, experts=ExpertNames()),

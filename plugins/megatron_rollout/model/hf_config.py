@@ -13,7 +13,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.model.architecture import Architecture, Delta, Experts, Latent
+from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
 from megatron_rollout.model.rope_config import attention_scales, max_positions, rope_problems
 
@@ -109,7 +109,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         tied_embeddings=bool((stated | resolved)["tie_word_embeddings"]),
         qkv_bias=_is_set(resolved, family.qkv_bias),
         qk_norm=_is_set(resolved, family.qk_norm),
-        rotary_share=latent.rotated / latent.key if latent else float(rope.get("partial_rotary_factor") or 1),
+        rotary_share=latent.qk_rope_head_dim / latent.key if latent else float(rope.get("partial_rotary_factor") or 1),
         attention_scale=attention_scale,
         rotary_scale=rotary_scale,
         experts=_experts(resolved, family, family.experts) if family.experts else None,
@@ -172,13 +172,13 @@ def _ids(value: int | list[int] | None) -> tuple[int, ...]:
     return tuple(value) if isinstance(value, list) else (value,)
 
 
-def _latent(config: Mapping[str, Any]) -> Latent:
-    return Latent(config["q_lora_rank"], *(config[key] for key in _LATENT_SIZES))
+def _latent(config: Mapping[str, Any]) -> MLAConfig:
+    return MLAConfig(config["q_lora_rank"], *(config[key] for key in _LATENT_SIZES))
 
 
-def _delta(config: Mapping[str, Any]) -> Delta:
+def _delta(config: Mapping[str, Any]) -> GatedDeltaNetConfig:
     layers = frozenset(i for i, kind in enumerate(config["layer_types"]) if kind == "linear_attention")
-    return Delta(layers, **{name: config[key] for name, key in _DELTA_SIZES.items()})
+    return GatedDeltaNetConfig(layers, **{name: config[key] for name, key in _DELTA_SIZES.items()})
 
 
 def _moe_layers(config: Mapping[str, Any]) -> frozenset[int]:
@@ -189,12 +189,12 @@ def _moe_layers(config: Mapping[str, Any]) -> frozenset[int]:
     return frozenset(i for i in layers if i not in dense and (i + 1) % step == 0)
 
 
-def _experts(config: Mapping[str, Any], family: Family, names: ExpertNames) -> Experts:
+def _experts(config: Mapping[str, Any], family: Family, names: ExpertNames) -> MoEConfig:
     size = config.get("moe_intermediate_size") or config["intermediate_size"]
-    return Experts(
+    return MoEConfig(
         layers=_moe_layers(config),
-        count=next(config[key] for key in _NUM_EXPERTS if config.get(key)),
-        chosen=config["num_experts_per_tok"],
+        num_experts=next(config[key] for key in _NUM_EXPERTS if config.get(key)),
+        top_k=config["num_experts_per_tok"],
         ffn_hidden_size=size,
         shared_size=config.get("shared_expert_intermediate_size") or size * config.get("n_shared_experts", 0),
         normalized=config.get("norm_topk_prob", family.normalized),
@@ -263,8 +263,8 @@ def _attention_problems(config: Mapping[str, Any], resolved: Mapping[str, Any], 
     if family.latent:
         if missing := [key for key in _LATENT_SIZES if not config[key]]:
             yield f"MLA needs {', '.join(missing)}"
-        elif (latent := _latent(config)).value > latent.key:
-            yield f"v_head_dim {latent.value} is not supported, only up to a key's {latent.key}"
+        elif (latent := _latent(config)).v_head_dim > latent.key:
+            yield f"v_head_dim {latent.v_head_dim} is not supported, only up to a key's {latent.key}"
     elif (heads := config["num_attention_heads"]) % (kv_heads := config["num_key_value_heads"] or heads):
         yield f"num_key_value_heads {kv_heads} (stated, or the family's default) does not divide the {heads} heads"
 

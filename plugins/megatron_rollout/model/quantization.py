@@ -97,7 +97,7 @@ def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
     return [(name.removesuffix(PACKED), name) for name in names if name not in others]
 
 
-def dequantised(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: int = 0) -> torch.Tensor:
+def dequantize(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: int = 0) -> torch.Tensor:
     """Dequantize FP8 to float32. `weight` may be the slice from `start` on along `dim`; `scale` is always whole."""
     scale = scale.float()
     if scale.numel() > 1:

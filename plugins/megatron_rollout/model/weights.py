@@ -21,7 +21,7 @@ from safetensors.torch import save_file
 
 from megatron_rollout.directories import STAGING, publish, stage
 from megatron_rollout.distributed.parallel import together
-from megatron_rollout.model.architecture import Architecture, Delta, Experts, Latent
+from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 
 Shape = tuple[int, ...]
@@ -114,22 +114,26 @@ def _attention(a: Architecture, at: str) -> dict[str, Mapping]:
     return table
 
 
-def _latent_attention(a: Architecture, latent: Latent, at: str) -> dict[str, Mapping]:
+def _latent_attention(a: Architecture, latent: MLAConfig, at: str) -> dict[str, Mapping]:
     """Return the mappings of an MLA layer."""
     hidden, heads = a.hidden_size, a.num_heads
     parts: dict[str, tuple[str, Shape, int | None]] = {
-        "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_rank + latent.rotated, hidden), None),
-        "kv_layernorm": ("kv_a_layernorm", (latent.kv_rank,), None),
-        "linear_kv_up_proj": ("kv_b_proj", (heads * (latent.content + latent.value), latent.kv_rank), 0),
-        "linear_proj": ("o_proj", (hidden, heads * latent.value), 1),
+        "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_lora_rank + latent.qk_rope_head_dim, hidden), None),
+        "kv_layernorm": ("kv_a_layernorm", (latent.kv_lora_rank,), None),
+        "linear_kv_up_proj": (
+            "kv_b_proj",
+            (heads * (latent.qk_nope_head_dim + latent.v_head_dim), latent.kv_lora_rank),
+            0,
+        ),
+        "linear_proj": ("o_proj", (hidden, heads * latent.v_head_dim), 1),
     }
-    if latent.q_rank is None:
+    if latent.q_lora_rank is None:
         parts["linear_q_up_proj"] = ("q_proj", (heads * a.head_dim, hidden), 0)
     else:
         parts |= {
-            "linear_q_down_proj": ("q_a_proj", (latent.q_rank, hidden), None),
-            "q_layernorm": ("q_a_layernorm", (latent.q_rank,), None),
-            "linear_q_up_proj": ("q_b_proj", (heads * a.head_dim, latent.q_rank), 0),
+            "linear_q_down_proj": ("q_a_proj", (latent.q_lora_rank, hidden), None),
+            "q_layernorm": ("q_a_layernorm", (latent.q_lora_rank,), None),
+            "linear_q_up_proj": ("q_b_proj", (heads * a.head_dim, latent.q_lora_rank), 0),
         }
     return {
         f"self_attention.{ours}.weight": Mapping({f"{at}self_attn.{theirs}.weight": shape}, dim)
@@ -137,7 +141,7 @@ def _latent_attention(a: Architecture, latent: Latent, at: str) -> dict[str, Map
     }
 
 
-def _gated_delta(delta: Delta, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
+def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
     """Return the mappings of a Gated DeltaNet layer whose input projections are called `names`."""
     sizes = [rows * delta.key_heads for rows in delta.rows]
     convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
@@ -175,17 +179,17 @@ def _dense(ours: str, theirs: str, hidden: int, size: int, *, joint: bool = Fals
     }
 
 
-def _sparse(experts: Experts, hidden: int, at: str) -> dict[str, Mapping]:
+def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
     names, size = experts.names, experts.ffn_hidden_size
     *first, down = names.parts
-    each = [f"{at}{names.experts}.{i}" for i in range(experts.count)]
+    each = [f"{at}{names.experts}.{i}" for i in range(experts.num_experts)]
     table = {
-        "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.count, hidden)}),
+        "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.num_experts, hidden)}),
         "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, hidden) for e in each for part in first}, whole=True),
         "mlp.fc2": Mapping({f"{e}.{down}.weight": (hidden, size) for e in each}, whole=True),
     }
     if experts.sigmoid:
-        table["mlp.router.bias"] = Mapping({f"{at}{names.router}.e_score_correction_bias": (experts.count,)})
+        table["mlp.router.bias"] = Mapping({f"{at}{names.router}.e_score_correction_bias": (experts.num_experts,)})
     if names.shared:
         table |= _dense("mlp.shared", f"{at}{names.shared}", hidden, experts.shared_size)
     if names.shared_gate:

@@ -121,7 +121,7 @@ def _streams() -> None:
         "Stream": Stream,
         "current_stream": lambda *args, **kwargs: only,
         "default_stream": lambda *args, **kwargs: only,
-        "stream": lambda stream: contextlib.nullcontext(),
+        "stream": lambda *args, **kwargs: contextlib.nullcontext(),
     }.items():
         patch(torch.cuda, name, replacement, reason="CPU work is synchronous, so streams and events do nothing.")
     for name in ("range_push", "range_pop"):

@@ -1,1 +1,1 @@
-"""How weights get from trainer cells into rollout cells: who takes part, in which order, over which transport."""
+"""Weight updates (refits) from trainer cells to rollout cells: transports, ordering and LoRA."""

@@ -11,7 +11,7 @@ from megatron_rollout.refit.tensors import BadWeights, Entry, Named
 BUCKET_BYTES = 64 << 20
 
 
-def cut(items: Sequence[Entry], bucket_bytes: int = BUCKET_BYTES) -> list[list[Entry]]:
+def make_buckets(items: Sequence[Entry], bucket_bytes: int = BUCKET_BYTES) -> list[list[Entry]]:
     """Group entries, in order, into buckets of at most `bucket_bytes`. A larger tensor gets its own bucket."""
     buckets: list[list[Entry]] = []
     size = 0

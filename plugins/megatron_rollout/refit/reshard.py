@@ -33,9 +33,9 @@ _OUTPUT, _EMBEDDING = "output_layer.weight", "embedding.word_embeddings.weight"
 
 Ops = Sequence[TransferOp]
 Slices = Mapping[int | None, torch.Tensor]  # {task: its slice on this rank}
-#: {name in the whole model: what the ranks that have it say of it}
+#: Maps a global parameter name to its metadata on each source rank.
 Sources = Mapping[str, Sequence[ParameterMetadata]]
-#: {rank: {name in the whole model: what it says of it}}
+#: Maps a destination rank to the metadata of its parameters, by global name.
 Destinations = Mapping[int, Mapping[str, ParameterMetadata]]
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 
 from megatron_rollout.model.checkpoint import HFReader, fused_experts, is_transposed
-from megatron_rollout.model.quantization import PACKED, SCALES, check_tensors, dequantised, unpacked, weights_among
+from megatron_rollout.model.quantization import PACKED, SCALES, check_tensors, dequantize, unpacked, weights_among
 from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, check_tied_head, hf_shapes, own_parameters
 
 Named = tuple[str, torch.Tensor]
@@ -67,7 +67,7 @@ def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]
     return complete, incomplete
 
 
-def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
+def dequantize_all(tensors: Sequence[Named]) -> list[Named]:
     """Replace each quantized weight and its scale by bfloat16 values. Raises BadWeights for an unsupported format."""
     found = dict(tensors)
     try:
@@ -79,7 +79,7 @@ def dequantised_all(tensors: Sequence[Named]) -> list[Named]:
         weight = found[stored]
         scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
         if scale is not None:
-            weight = (unpacked if stored.endswith(PACKED) else dequantised)(weight, scale).to(torch.bfloat16)
+            weight = (unpacked if stored.endswith(PACKED) else dequantize)(weight, scale).to(torch.bfloat16)
         weights.append((name, weight))
     return weights
 
@@ -114,7 +114,7 @@ class HFLoader:
         Raises BadWeights with every unknown, repeated, missing or misshapen tensor. A model with persistent buffers is
         rejected too, because no Hugging Face tensor would update them.
         """
-        from megatron.core.resharding.utils import named_persistent_buffers  # not in the hosts' megatron-core
+        from megatron.core.resharding.utils import named_persistent_buffers  # not in the frameworks' megatron-core
 
         counts = Counter(name for name, _ in tensors)
         problems = []

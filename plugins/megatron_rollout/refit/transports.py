@@ -21,7 +21,7 @@ from megatron_rollout.distributed.parallel import together
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.weights import ModelPart, save_hf, whole_tensors
-from megatron_rollout.refit.buckets import BUCKET_BYTES, cut, flatten, unflatten
+from megatron_rollout.refit.buckets import BUCKET_BYTES, flatten, make_buckets, unflatten
 from megatron_rollout.refit.reshard import ReshardTransfer
 from megatron_rollout.refit.tensors import BadWeights, Entry, HFLoader, entries
 
@@ -98,7 +98,9 @@ class BroadcastTransfer:
 
     def _agree(self, version: int) -> None:
         offers = self.link.exchange([] if self._source is None else entries(self._source))
-        self._buckets = [(stage, b) for stage, offer in enumerate(offers) for b in cut(offer, self._bucket_bytes)]
+        self._buckets = [
+            (stage, b) for stage, offer in enumerate(offers) for b in make_buckets(offer, self._bucket_bytes)
+        ]
         objection = ""
         if self._destination is not None:
             try:

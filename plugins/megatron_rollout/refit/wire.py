@@ -31,7 +31,7 @@ from megatron_rollout.refit.tensors import (
     Entry,
     HFLoader,
     Named,
-    dequantised_all,
+    dequantize_all,
     listed,
     split_incomplete,
     unfused,
@@ -128,7 +128,7 @@ class WireUpdates:
             if self.updates.has_end and self._bad_format:
                 raise BadWeights(self._bad_format)
             if self.updates.missing == set():
-                dequantised_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
+                dequantize_all(self._incomplete)  # Raises for a scale that no quantized weight has claimed.
         matrices, self._matrices = self._matrices, []
         if any_rank(self.cell_group, bool(matrices)):
             self._load_adapter(*self._registered, lambda: matrices)
@@ -274,13 +274,13 @@ class WireUpdates:
     def _dequantize(self, tensors: list[Named]) -> list[Named]:
         """Dequantize a bucket. Between begin and end, the tensors of one weight may arrive in different buckets."""
         if not self.updates.has_end:
-            return dequantised_all(tensors)
+            return dequantize_all(tensors)
         if self._bad_format:  # Without the rejected tensor, such as a zero point, the others would be misread.
             raise BadWeights(self._bad_format)
         tensors, rest = split_incomplete([*self._incomplete, *tensors])
         self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # The sender may reuse its memory.
         try:
-            return dequantised_all(tensors)
+            return dequantize_all(tensors)
         except BadWeights as error:
             self._bad_format = f"this weight update was rejected; begin a new one: {error}"
             raise

@@ -1,5 +1,4 @@
-"""What a cell of either side is in: every way to be ready, the ways that do not exist, and the restart budget. Processes are
-threads."""
+"""Cell state transitions and the restart budget, with threads in place of processes."""
 
 from __future__ import annotations
 

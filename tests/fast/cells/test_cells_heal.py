@@ -79,7 +79,7 @@ def test_a_router_bias_is_not_rounded_before_the_first_forward_pass():
 
 
 class DelayedScaling(torch.nn.Module):
-    """Like a Transformer Engine module, this serializes its history anew each time, and has none at first."""
+    """Like a Transformer Engine module, this serializes its history again each time, and has none at first."""
 
     history = None
 

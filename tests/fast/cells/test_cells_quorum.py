@@ -1,4 +1,4 @@
-"""Quorums, votes and decisions: one durable decision an attempt, one commit a step, also across a driver restart."""
+"""Commit decisions are durable and unique per step, even across a driver restart."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_each_vote_waits_for_its_own_decision() -> None:
     assert ballot.next(False, 0.01) == Vote(None, applied=(0, 0)), "work that has ended says so whenever it is asked"
 
 
-def test_neither_side_waits_for_ever() -> None:
+def test_neither_side_waits_forever() -> None:
     ballot = Ballot()
     with pytest.raises(TimeoutError, match=r"no vote within 0\.01 s"):
         ballot.next(None, 0.01)
@@ -144,7 +144,7 @@ def test_a_decision_that_cannot_be_written_is_not_made(court: Court, monkeypatch
     assert court.arbiter.committed == {"actor": (0, 0)}, "after the restart the log alone decides"
 
 
-def test_a_driver_restart_keeps_decisions_and_nothing_that_was_open(court: Court) -> None:
+def test_driver_restart_keeps_decisions_and_drops_open_attempts(court: Court) -> None:
     court.commit(STEP)
     later = 4, QUORUM[1]
     court.log.append("quorum", role="actor", quorum_id=4, members=[[cell, 1] for cell in QUORUM[1]])

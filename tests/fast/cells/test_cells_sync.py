@@ -1,4 +1,4 @@
-"""Rollout cells that die, come back, stay away or are taken out, in front of a real dispatcher; processes are threads."""
+"""Failure, replacement and suspension of rollout cells, with a real dispatcher and fake processes."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_the_dispatcher_never_waits_for_the_fleet(make: Make) -> None:
     late[0].result(20.0)
 
 
-def test_an_operator_is_told_what_cannot_be_done(make: Make) -> None:
+def test_invalid_suspend_and_resume_are_rejected(make: Make) -> None:
     generation = make(2, restarts=1)
     fleet = generation.fleet
     refit(generation, 1, [0, 1])
@@ -284,7 +284,7 @@ class Rank:
         return future
 
 
-def test_a_refit_group_is_built_anew_iff_its_processes_changed_or_it_failed() -> None:
+def test_a_refit_group_is_built_again_iff_its_processes_changed_or_it_failed() -> None:
     trainers = {index: TrainerCell(index, actors=[Rank(), Rank()]) for index in range(3)}
     meeting: Any = dict(store="host:1", timeouts=CellTimeouts())
     group: Any = SimpleNamespace(cells=trainers, live=list(trainers.values()), **meeting)

@@ -1,4 +1,4 @@
-"""Whatever breaks wherever: every step is taken once by all, from all of its samples, and the log proves it."""
+"""Under any injected failure, every step is applied exactly once with all of its samples."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_random_faults_leave_weights_and_audit_correct(seed: int, tmp_path: Path
 
 
 @pytest.mark.parametrize(("moment", "how"), list(itertools.product(MOMENTS, HOWS)))
-def test_the_only_other_cell_breaks_at_every_moment(moment: str, how: str, tmp_path: Path) -> None:
+def test_second_cell_fails_at_every_injection_point(moment: str, how: str, tmp_path: Path) -> None:
     """Of two cells with two ranks each, one rank breaks."""
     timeouts = QUICK if how == "SIGSTOP" else PATIENT
     with group_of(2, tmp_path / "log", ranks=2, timeouts=timeouts) as (group, log):
@@ -218,7 +218,9 @@ def test_a_cell_that_is_suspended_while_it_starts_leaves_nothing_behind(tmp_path
         assert len(weights(group)) == 2
 
 
-def test_no_replacement_before_the_kernel_has_ended_the_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replacement_waits_until_the_dead_processes_have_exited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with group_of(2, tmp_path / "log") as (group, _):
         kill, stuck = ray_utils.kill_actors, threading.Event()
 

@@ -54,7 +54,7 @@ def test_a_cell_dies_before_the_first_step_and_the_weights_are_those_without_fai
 
 
 @pytest.mark.slow
-def test_a_pair_dies_while_it_generates_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_a_pair_dies_while_it_generates_and_the_run_continues(tmp_path: Path) -> None:
     events = run(tmp_path, Setup(2, "continue", "pairs"), [(Fault("generate", "SIGKILL", "rollout", 0),)])
     died = [(e["side"], e["cell"]) for e in events if e.kind == "cell_dead"]
     assert sorted(died) == [("rollout", 0), ("trainer", 0)], "a pair is one failure unit"
@@ -81,7 +81,7 @@ def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_a_dead_driver_is_the_same_command_with_load(tmp_path: Path) -> None:
+def test_run_resumes_with_load_after_the_driver_dies(tmp_path: Path) -> None:
     output = tmp_path / "run"
     options = [*RUN.split(), *Setup(2).options, *PATIENT, "--num-rollout", "8"]
     options += ["--save-interval", "4"]  # however fast it is written, a rollout lies between checkpoint and death
@@ -114,7 +114,7 @@ def _weights(events: list[Event]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_loss_of_a_node_with_a_pair_is_made_up_for_on_another(tmp_path: Path) -> None:
+def test_cells_of_a_lost_node_restart_on_a_spare_node(tmp_path: Path) -> None:
     """Each node has room for one pair; the third is spare."""
     with ray_nodes([{"num_cpus": 0}, {"num_cpus": 1}, {"num_cpus": 1}, {"num_cpus": 1}]) as cluster:
         options = [*RUN.split(), *Setup(2, "continue", "pairs").options, *PATIENT, "--num-rollout", "12"]

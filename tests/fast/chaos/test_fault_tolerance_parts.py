@@ -1,4 +1,4 @@
-"""What keeps a run alive, without processes: fault plan, dispatcher, trials and their judgement."""
+"""Unit tests of failure handling that need no processes."""
 
 from __future__ import annotations
 

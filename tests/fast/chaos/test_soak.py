@@ -1,4 +1,4 @@
-"""The soak's own judgement: whom it kills, and how far two runs are apart."""
+"""The soak test's kill schedule and its comparison of runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults on purpose, and the trials of a chaos run: what is tried, and when a trial held."""
+"""Fault injection, the selection of chaos trials, and their pass criteria."""
 
 from __future__ import annotations
 
@@ -241,7 +241,7 @@ def log_of(path: Path, *, leave_out: str = "", weights: str = "same", gradient: 
         ("continue", {"gradient": 1.1}, "the gradient differs"),
     ],
 )
-def test_a_trial_holds_only_if_everything_happened(
+def test_trial_passes_only_with_all_expected_events(
     tmp_path: Path, policy: str, happened: dict[str, Any], why: str
 ) -> None:
     reference = log_of(tmp_path / "reference.jsonl")

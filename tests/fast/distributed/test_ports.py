@@ -67,14 +67,14 @@ def test_the_same_number_on_two_addresses_of_one_machine():
         assert one.port == two.port and one.url != two.url
 
 
-def test_g12_many_held_at_once_are_all_different():
+def test_many_held_at_once_are_all_different():
     held = [HeldPort() for _ in range(50)]
     assert len({h.port for h in held}) == 50
     for h in held:
         h.close()
 
 
-def test_g12_eight_processes_of_two_runs_reserve_at_once():
+def test_eight_processes_of_two_runs_reserve_at_once():
     script = (
         "import sys; from megatron_rollout.distributed.ports import HeldPort\n"
         "h = [HeldPort() for _ in range(20)]; print(*(x.port for x in h), flush=True); sys.stdin.readline()"

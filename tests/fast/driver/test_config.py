@@ -14,7 +14,7 @@ import pytest
 from config_support import PP, TP, problems_of
 
 from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig, Timeouts
-from megatron_rollout.model.architecture import Delta
+from megatron_rollout.model.architecture import GatedDeltaNetConfig
 from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.serve import args as serve_args
 
@@ -68,7 +68,7 @@ def test_every_layer_is_in_one_stage():
 
 def test_every_stage_of_a_server_has_attention():
     layers = frozenset(layer for layer in range(24) if layer % 4 != 3)
-    delta = Delta(layers=layers, key_heads=16, value_heads=16, key=128, value=128, window=4)
+    delta = GatedDeltaNetConfig(layers=layers, key_heads=16, value_heads=16, key=128, value=128, window=4)
     assert serve_args.layout(replace(QWEN3_4B, num_layers=24), tp=7, pp=1) == (1, 7)
     with pytest.raises(ValueError, match="7 GPUs a cell do not divide this model; 6 would"):
         serve_args.layout(replace(QWEN3_4B, num_layers=24, delta=delta), tp=7, pp=1)

@@ -6,7 +6,7 @@ import pytest
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache_size import default_max_requests, kv_bytes_per_token
-from megatron_rollout.model.architecture import Latent
+from megatron_rollout.model.architecture import MLAConfig
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 
@@ -18,7 +18,7 @@ def qwen3_4b(checkpoints):
 
 def test_mla_caches_only_the_latent(qwen3_4b):
     deepseek_v3 = replace(
-        qwen3_4b, num_layers=61, num_heads=128, num_kv_heads=128, latent=Latent(1536, 512, 128, 64, 128)
+        qwen3_4b, num_layers=61, num_heads=128, num_kv_heads=128, latent=MLAConfig(1536, 512, 128, 64, 128)
     )
     assert kv_bytes_per_token(deepseek_v3) == kv_bytes_per_token(deepseek_v3, tp=8) == 70_272
 

@@ -46,7 +46,7 @@ def _greedy_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: b
 
 
 @pytest.mark.parametrize("family", sorted({*FAMILIES, *MIXTURES, *OTHERS}))
-def test_greedy_is_that_of_transformers(one_rank: RankPool, checkpoints: dict[str, Path], family: str) -> None:
+def test_greedy_output_matches_transformers(one_rank: RankPool, checkpoints: dict[str, Path], family: str) -> None:
     (result,) = one_rank.run(_greedy_case, str(checkpoints[family]), 1, 1)
     assert result["wrong"] == []
     assert result["worst"] <= LOGPROB_TOLERANCE
@@ -77,7 +77,7 @@ def _weights_case(rank: int, world: int, checkpoint: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_ranks_beyond_the_key_value_heads_have_copies(
+def test_kv_heads_are_replicated_when_tp_exceeds_them(
     one_rank: RankPool, four_ranks: RankPool, checkpoints: dict[str, Path]
 ) -> None:
     checkpoint = str(checkpoints["qwen2"])  # two heads
@@ -138,7 +138,7 @@ def _routing_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: 
     ("family", "tp", "pp", "sp"),
     [("qwen3_moe", 1, 1, False), ("qwen3_moe", 2, 1, True), ("qwen2_moe", 1, 2, False)],  # a stage of dense layers
 )
-def test_outputs_say_which_experts_each_token_went_through(
+def test_outputs_include_the_moe_routing(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], family: str, tp: int, pp: int, sp: bool
 ) -> None:
     pool = one_rank if tp * pp == 1 else two_ranks
@@ -181,7 +181,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
             worst = max(abs(a - b) for a, b in zip(o.logprobs, expected, strict=True))
             result["worst logprob"] = max(result["worst logprob"], worst)
 
-    # an aborted sample goes on with the same noise, and says which version made which token
+    # an aborted sample continues with the same random draws, and says which version made which token
     engine.drop_prefix_cache()
     free = int(engine.context.kv_block_allocator.pool_avail)
     engine.add(request(3))
@@ -315,7 +315,7 @@ def _convention_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
-def test_g09_logprobs_are_those_that_training_recomputes(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_logprobs_are_those_that_training_recomputes(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_convention_case, str(checkpoints["qwen3"]))
     assert result["three logits, raw=False"] <= 1e-6
     assert result["three logits, raw=True"] <= 1e-6
@@ -357,7 +357,7 @@ def _distribution_case(rank: int, world: int, checkpoint: str, count: int) -> di
     }
 
 
-def test_the_noise_follows_the_distribution(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_sampling_follows_the_distribution(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_distribution_case, str(checkpoints["llama"]), 1500)
     # 99.99 % point of chi-square with n cells, by Wilson and Hilferty
     n = result["cells"]
@@ -393,7 +393,7 @@ def _limits_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     }
 
 
-def test_g14_limits_and_refusals(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_limits_and_invalid_requests(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_limits_case, str(checkpoints["qwen2"]))
     assert "empty" in result["refused"]["empty"]
     assert "129" in result["refused"]["long"] and "128" in result["refused"]["long"]
@@ -536,7 +536,7 @@ def _suspended_scoring_case(rank: int, world: int, checkpoint: str) -> dict[str,
     return {"same": scores() == expected, "given up": given_up}
 
 
-def test_a_prompt_is_scored_when_the_engine_goes_on(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_a_prompt_is_scored_when_the_engine_continues(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_suspended_scoring_case, str(checkpoints["llama"]))
     assert result == {"same": True, "given up": None}
 
@@ -565,7 +565,7 @@ def _full_disk_case(rank: int, world: int, checkpoint: str, directory: str) -> l
     return said
 
 
-def test_a_rank_that_cannot_write_the_checkpoint_says_so_to_all(
+def test_checkpoint_write_error_reaches_all_ranks(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path
 ) -> None:
     first, second = two_ranks.run(_full_disk_case, str(checkpoints["llama"]), str(tmp_path / "saved"))

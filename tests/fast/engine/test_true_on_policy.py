@@ -43,12 +43,12 @@ def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
         process.wait()
 
 
-def test_a_mixture_of_experts_equals_torch(interpreted: Callable[[str], str]) -> None:
+def test_an_moe_model_equals_torch(interpreted: Callable[[str], str]) -> None:
     """The GPU's kernels, as `tests/gpu/test_kernels.py` checks them there."""
     interpreted("experts")
 
 
-def test_training_and_rollout_compute_the_same_bits(interpreted: Callable[[str], str]) -> None:
+def test_training_and_rollout_logprobs_are_bitwise_equal(interpreted: Callable[[str], str]) -> None:
     """The GPU's kernels, on the CPU in Triton's interpreter: varied batches, three temperatures, packed and padded."""
     found = json.loads(interpreted("logprobs").splitlines()[-1])
     assert found["tokens"] >= 45

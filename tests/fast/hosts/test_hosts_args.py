@@ -1,4 +1,4 @@
-"""What the hosts' options mean for cells, and the launcher around a host's own script. No processes."""
+"""Translation of RL framework options, and the launcher. These tests start no processes."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def host_args(checkpoint, *given: str, **others) -> Namespace:
     return args
 
 
-def test_scripts_for_mixtures_of_experts_are_taken(checkpoints):
+def test_moe_scripts_are_accepted(checkpoints):
     args = host_args(
         checkpoints["qwen3_moe"], sglang_ep_size=4, use_rollout_routing_replay=True, experts_shared_outer_loras=True
     )
     assert list(miles.problems(args)) == []
 
 
-def test_what_only_a_later_miles_asks_of_servers(checkpoints):
+def test_server_options_of_newer_miles_versions(checkpoints):
     later = dict(
         rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
     )
@@ -81,7 +81,7 @@ def test_a_server_is_started_with_sglangs_options_and_ours(checkpoints):
     assert spec.engine.return_routed_experts and not spec.load_weights
 
 
-def test_what_a_server_cannot_do_is_refused_in_one_error(checkpoints, caplog):
+def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
     sglang = "--quantization fp8 --dp-size 2 --context-length 9999 --cuda-graph-max-bs 8"
     sglang += " --mem-fraction-static 80 --chat-template chatml"
     with pytest.raises(ConfigError) as refused:
@@ -94,7 +94,7 @@ def test_what_a_server_cannot_do_is_refused_in_one_error(checkpoints, caplog):
         replace_sglang(lambda: "vllm serve", ["python"])
 
 
-def test_what_only_tunes_sglang_is_taken(checkpoints, caplog):
+def test_sglang_tuning_flags_are_accepted(checkpoints, caplog):
     """A cell has as many GPUs as the engine that was asked for, spread as the model allows."""
     tuned = "--enable-dp-attention --dp-size 8 --enable-dp-lm-head --speculative-algorithm EAGLE --kv-cache-dtype auto"
     args = started(checkpoints["qwen3"], sglang=f"--tp-size 8 {tuned}")
@@ -104,7 +104,7 @@ def test_what_only_tunes_sglang_is_taken(checkpoints, caplog):
 
 
 @pytest.mark.parametrize(("usable", "said"), [(True, "GPU 2 is not among the 2"), (False, "cannot use the 2 GPUs")])
-def test_gpus_that_cannot_be_had_are_refused(usable, said, checkpoints, monkeypatch):
+def test_unavailable_gpus_are_rejected(usable, said, checkpoints, monkeypatch):
     monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
     monkeypatch.setattr("torch.cuda.is_available", lambda: usable)
     with pytest.raises(ConfigError, match=said):
@@ -138,7 +138,7 @@ def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):
     assert "TP 4 x PP 1" in problem
 
 
-def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints, monkeypatch):
+def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypatch):
     monkeypatch.setattr("trainer_hooks.hosts.miles_options.has_rollout_manager", lambda: True)
     wrong = dict(sglang_dp_size=2, use_distributed_post=True, multi_lora=True, update_weight_transfer_mode="p2p")
     wrong |= dict(multimodal_keys={"image": "images"}, rollout_http_token="secret")
@@ -157,8 +157,8 @@ def test_all_that_cells_cannot_do_is_refused_in_one_error(checkpoints, monkeypat
     assert slime.problems(host_args(checkpoints["qwen3"])) == []
 
 
-def test_settings_of_sglang_that_cells_lack_are_refused_if_given(checkpoints, monkeypatch, caplog):
-    """By the command line alone: the hosts put values of their own into the parsed options."""
+def test_settings_of_sglang_that_cells_lack_are_rejected_if_given(checkpoints, monkeypatch, caplog):
+    """By the command line alone: the frameworks put values of their own into the parsed options."""
     argv = "train.py --sglang-quantization fp8 --sglang-cuda-graph-max-bs=8 --sglang-mem-fraction-static 0.7"
     monkeypatch.setattr(
         sys, "argv", [*argv.split(), "--sglang-kv_cache_dtype", "fp8", "--sglang-router-policy", "random"]
@@ -195,12 +195,12 @@ def problems_in_cells(**others) -> list[str]:
         (dict(moe_router_load_balancing_type="global_aux_loss"), "global_aux_loss: .* use aux_loss"),
     ],
 )
-def test_what_a_hosts_trainer_cannot_do_in_cells_is_refused_by_name(wrong, message):
+def test_options_unsupported_in_trainer_cells_are_rejected_by_name(wrong, message):
     (found,) = problems_in_cells(**wrong)
     assert re.search(message, found), found
 
 
-def test_what_it_can_do_in_cells_is_not_refused():
+def test_options_supported_in_trainer_cells_are_accepted():
     fine = dict(tensor_model_parallel_size=2, use_critic=True, colocate=True, rollout_num_gpus_per_engine=4)
     assert (
         problems_in_cells(**fine, use_opd=True, opd_type="sglang", release_train=False, update_weight_mode="full") == []
@@ -271,7 +271,7 @@ def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, mo
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
 
 
-def test_a_host_that_is_not_as_the_tested_one_is_named(fake_host, monkeypatch):
+def test_incompatible_framework_is_reported(fake_host, monkeypatch):
     del fake_host.Manager
     install(make_host(tested="1234"))
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
@@ -295,7 +295,7 @@ def test_a_host_at_another_commit_is_named_also_if_it_works(fake_host, tmp_path,
 
 
 @pytest.mark.parametrize(("source", "words"), [("'ray job submit'", []), ("", ["--"])])
-def test_a_script_that_would_start_sglang_by_itself_is_refused(source, words, tmp_path, monkeypatch):
+def test_a_script_that_would_start_sglang_by_itself_is_rejected(source, words, tmp_path, monkeypatch):
     (script := tmp_path / "run.py").write_text(source)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setattr(sys, "argv", [])
@@ -318,7 +318,7 @@ def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch):
     assert fake_host.trains_in_cells and fake_host.Manager is upstream
 
 
-def test_launcher_refuses_what_the_host_would_ignore_or_cells_cannot_do(fake_host, monkeypatch):
+def test_launcher_rejects_unknown_and_unsupported_options(fake_host, monkeypatch):
     install(make_host(problems=lambda args: ["--lr: too low", "--x: too high"]))
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", "--rollout-kv-cach-gb", "3"])
     with pytest.raises(ConfigError, match="fake does not know --rollout-kv-cach-gb and would ignore it"):
@@ -329,7 +329,7 @@ def test_launcher_refuses_what_the_host_would_ignore_or_cells_cannot_do(fake_hos
     fake_host.parse_args(lambda parser: parser.set_defaults(debug_train_only=True) or parser)  # it has no engines
 
 
-def test_launcher_runs_the_hosts_script(fake_host, tmp_path, monkeypatch, capsys):
+def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, capsys):
     script = tmp_path / "train.py"
     script.write_text("from fake_host import parse_args\nprint(__name__, parse_args().rollout_backend)\n")
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -348,7 +348,7 @@ def test_launcher_runs_the_hosts_script(fake_host, tmp_path, monkeypatch, capsys
             launch(make_host(), wrong)
 
 
-#: Calls of the hosts' engine clients by another name than their endpoint's, and those that are no request to it.
+#: Calls of the frameworks' engine clients by another name than their endpoint's, and those that are no request to it.
 OTHER_NAMES = {
     "abort_all_requests": "abort_request", "check_weights": "weights_checker", "get_parallelism_info": "parallelism_config",
 }  # fmt: skip
@@ -356,7 +356,7 @@ NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
 
 
 def test_every_request_that_a_host_can_make_has_an_endpoint():
-    """By the table that tests/hosts/names.py makes of the hosts' source."""
+    """By the table that tests/hosts/names.py makes of the frameworks' source."""
     table = json.loads((Path(__file__).parents[2] / "hosts/names.json").read_text())
     calls = [
         re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)

@@ -1,4 +1,4 @@
-"""The OpenAI wire through the official client, against a live server on loopback with a stand-in engine."""
+"""The OpenAI API through the official client, against a live server on loopback with a stand-in engine."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_n_samples_differ_and_a_seed_repeats(cell):
     assert [r.sampling.seed for r in engine.submitted[-4:]] == [choice_seed(7, i) for i in range(4)]
     assert len({r.group for r in engine.submitted[-4:]}) == 1
     alone = client.completions.create(model="m", prompt="the cat", seed=7, max_tokens=12)
-    assert alone.choices[0].text == texts[0][0]  # sample 0 draws the seed's own noise
+    assert alone.choices[0].text == texts[0][0]  # sample 0 draws the seed's own random draws
 
 
 def test_max_tokens_zero_with_echo_scores_the_prompt(cell):

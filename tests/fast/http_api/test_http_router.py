@@ -90,7 +90,7 @@ def test_load_is_balanced_and_a_killed_worker_loses_nothing(router, processes):
         process.kill()
         second = [answer.result(timeout=60) for answer in answers]
     assert Counter((status, tokens) for status, tokens, _ in second) == {(200, 100): 32}
-    assert second[:16] == first  # what was re-run elsewhere drew the same noise: the seed belongs to the sample
+    assert second[:16] == first  # what was re-run elsewhere drew the same random draws: the seed belongs to the sample
     router.until(lambda health: health.get(one) is False and health.get(two) is True)
 
 

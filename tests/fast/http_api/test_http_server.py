@@ -1,4 +1,4 @@
-"""What holds on both wires: limits, token, disconnects, deadlines, metrics, start and stop. Engine: a stand-in."""
+"""What holds on both APIs: limits, token, disconnects, deadlines, metrics, start and stop. Engine: a stand-in."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_every_route_but_probes_and_metrics_asks_for_the_token():
         assert client.post("/generate", json=LONG, headers=good).status_code == 200
 
 
-def test_what_changes_the_cell_asks_for_the_admin_token_where_there_is_one():
+def test_mutating_routes_require_the_admin_token_if_set():
     with served(FakeEngine(TOKENIZER), token="user", settings={"admin_token": "admin"}) as handle:
         for path, body, allowed in (("/generate", LONG, "user"), ("/pause_generation", {}, "admin")):
             for token in ("user", "admin"):
@@ -92,7 +92,7 @@ PAGE = {"origin": "http://page.example"}
         ({}, 200),
         ({"host": "localhost:8000"}, 200),
         ({"host": "[::1]:8000"}, 200),
-        ({"host": "10.0.0.7:8000"}, 200),  # a host's own address
+        ({"host": "10.0.0.7:8000"}, 200),  # a framework's own address
         ({"host": "page.example"}, 403),  # its name server says 127.0.0.1
         ({"host": "127.0.0.1.page.example:8000"}, 403),
         ({"origin": "null"}, 403),
@@ -190,7 +190,7 @@ def test_a_full_server_sends_retry_after():
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", ["/generate", "/v1/completions"])
-def test_a_client_that_goes_away_frees_the_engine(path, stream):
+def test_client_disconnect_aborts_the_request(path, stream):
     engine = FakeEngine(TOKENIZER, step_s=0.01)
     engine.hold = 9
     with served(engine) as handle:
@@ -351,7 +351,7 @@ def test_logprobs_that_json_can_carry():
     assert sent == [-1.0, -1e308, None, -9999.0, None, None]
 
 
-def test_a_body_that_does_not_come_is_not_waited_for(caplog):
+def test_missing_request_body_times_out(caplog):
     head = b"POST /generate HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{"
     with served(FakeEngine(TOKENIZER), body_timeout_s=0.2) as handle:
         with socket.create_connection((handle.host, handle.port), timeout=10) as slow:

@@ -1,4 +1,4 @@
-"""The SGLang wire against a live server on loopback with a stand-in engine: what slime and Miles send and read."""
+"""The SGLang API against a live server on loopback with a stand-in engine: what slime and Miles send and read."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def events(client: httpx.Client, **body) -> list[dict]:
     return [json.loads(line) for line in lines[:-1]]
 
 
-def test_what_slime_sends_gets_what_slime_reads(cell):
+def test_slime_request_and_response_fields(cell):
     engine, client = cell
     ids = [5, 6, 7]
     out = generate(
@@ -142,7 +142,7 @@ def test_batches_and_n(cell):
     assert len({item["text"] for item in same}) == 4  # a batch of one prompt is not four times one sample
 
 
-def test_streams_repeat_what_came_before(own_cell):
+def test_stream_events_are_cumulative(own_cell):
     _, client = own_cell
     body = {"text": "x", "return_logprob": True, "sampling_params": {"max_new_tokens": 20, "sampling_seed": 4}}
     whole = generate(client, **body)

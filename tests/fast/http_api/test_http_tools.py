@@ -1,4 +1,4 @@
-"""Thoughts and tool calls: the formats that models write, and an agent's conversation with OpenAI's own client."""
+"""Parsing of reasoning content and tool calls, and an agent conversation through the OpenAI client."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_llama_answers_with_a_bare_call(mark, size):
         "1 <tool 2 <",
     ],
 )
-def test_what_is_no_call_stays_text(text, size):
+def test_invalid_tool_calls_stay_text(text, size):
     assert read(text, size and max(size, len(text) // 50)) == (text, None, [])
 
 

@@ -29,10 +29,10 @@ def _in_blocks(weight: Any) -> tuple[Any, Any]:
 
 def _fp8(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
     """(what stands in the place of this tensor, the numbers that it means)."""
-    from megatron_rollout.model.quantization import dequantised
+    from megatron_rollout.model.quantization import dequantize
 
     fp8, scale = _in_blocks(weight)
-    return {name: fp8, f"{name}_scale_inv": scale}, dequantised(fp8, scale)
+    return {name: fp8, f"{name}_scale_inv": scale}, dequantize(fp8, scale)
 
 
 def _fp8_whole(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
@@ -74,13 +74,13 @@ def _blocks(rank: int, world: int) -> tuple[float, list[bool]]:
     """How far FP8 is from what it was made of; whether parts of a tensor are those of the whole."""
     import torch
 
-    from megatron_rollout.model.quantization import dequantised
+    from megatron_rollout.model.quantization import dequantize
 
     whole = torch.randn(200, 300)
     fp8, scale = _in_blocks(whole)
-    numbers = dequantised(fp8, scale)
+    numbers = dequantize(fp8, scale)
     parts = [(fp8.narrow(dim, 70, 100), scale, dim, 70) for dim in (0, 1)]
-    same = [torch.equal(dequantised(*part), numbers.narrow(part[2], 70, 100)) for part in parts]
+    same = [torch.equal(dequantize(*part), numbers.narrow(part[2], 70, 100)) for part in parts]
     return float((numbers - whole).abs().max() / whole.abs().max()), same
 
 
@@ -89,7 +89,7 @@ def test_fp8_blocks_are_dequantized(one_rank: RankPool) -> None:
     assert off < 0.05 and same == [True, True]
 
 
-def _quantised(rank: int, world: int, checkpoint: str, directory: str, kind: str) -> dict[str, Any]:
+def _quantized(rank: int, world: int, checkpoint: str, directory: str, kind: str) -> dict[str, Any]:
     import torch
     from refit_payloads import _checksums, _payload, _said
     from refit_ranks import Layout, checksums, rollout_of
@@ -146,7 +146,7 @@ def _quantised(rank: int, world: int, checkpoint: str, directory: str, kind: str
 def test_checkpoints_and_updates_are_dequantized(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, kind: str
 ) -> None:
-    for found in two_ranks.run(_quantised, str(checkpoints["qwen3"]), str(tmp_path / kind), kind):
+    for found in two_ranks.run(_quantized, str(checkpoints["qwen3"]), str(tmp_path / kind), kind):
         assert found["loaded"] and found["saved"] and found["sent"] == (True, 1)
         assert "is quantized, but model.layers.0.mlp.down_proj.weight_scale" in found["refused"]
         assert "without 14 of 25 tensors: model.layers.0" in found["incomplete"]

@@ -1,4 +1,4 @@
-"""The text part of a model that also sees generates, and what is not text stays in its checkpoint."""
+"""The language model of a VLM generates, and saving preserves the vision encoder's weights."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     (whole / "config.json").write_text(json.dumps({"model_type": kind, "text_config": config, "vision_config": {}}))
 
     rollout = build_rank(checkpoint)
-    if kind != "kimi_k25":  # the hosts name the weights of a Qwen3.5 as if it saw
+    if kind != "kimi_k25":  # The frameworks always use the VLM weight names for Qwen3.5.
         rollout.do_check_weights("reset_tensors")
         rollout.do_update_weights_from_tensor([_payload(list(apart.items()))], weight_version=1)
     alone, rollout = answer(rollout), build_rank(str(whole))
@@ -59,7 +59,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     read = HFReader(saved)
     changed = [n for n, t in apart.items() if n not in read or not torch.equal(read(n, 0, 0, len(t)), t)]
     answers = {answer(rollout)}
-    # the hosts send one tensor an expert, their bridges all; slime names those of Kimi as if it did not see
+    # The frameworks send one tensor per expert, and their bridges send fused ones. slime uses text-only names for Kimi.
     for version, sent in enumerate((tensors, apart, text, None), 1):
         rollout.do_check_weights("reset_tensors")
         if sent is None:

@@ -356,7 +356,7 @@ def test_whole_lines_cut_off_at_the_end_are_found_by_the_audit(tmp_path: Path) -
     assert main([str(path)]) == 1
 
 
-def test_only_a_torn_last_line_is_tolerated_and_writing_goes_on(tmp_path: Path) -> None:
+def test_only_a_torn_last_line_is_tolerated_and_writing_continues(tmp_path: Path) -> None:
     run = failures(tmp_path / "log")
     drop(run.events, "run_finished")
     path = run.write()
@@ -415,7 +415,7 @@ def test_a_log_has_only_one_writer(tmp_path: Path) -> None:
 
 
 def test_the_lock_is_released_when_the_writer_exits(tmp_path: Path) -> None:
-    """F08's kind: what a process held is free when it was killed with SIGKILL."""
+    """A killed process releases its lock."""
     code = (
         "import sys, os, signal\n"
         "from trainer_hooks.log import EventLog\n"

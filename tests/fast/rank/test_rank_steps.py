@@ -1,4 +1,4 @@
-"""The life cycle on a real engine: KV modes with requests in flight, sleep and wake, weights put away."""
+"""The lifecycle on a real engine: KV modes with requests in flight, sleep and wake, weights put away."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def _cache_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         engine.add(GenerationRequest(str(turn), prompt, SamplingParams(temperature=0, max_new_tokens=20)))
         output = drain(engine)[str(turn)]
         cached.append(output.cached_tokens)
-    # given up and prefilled anew in the middle
+    # given up and prefilled again in the middle
     engine.add(GenerationRequest("retracted", prompt, SamplingParams(temperature=0, max_new_tokens=20)))
     for _ in range(5):
         engine.step()

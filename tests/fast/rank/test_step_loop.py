@@ -105,9 +105,7 @@ def _failure_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return {"causes": causes, "late": late, "command": isinstance(command, EngineFailed)}
 
 
-def test_g06_an_engine_error_fails_every_request_with_its_cause(
-    one_rank: RankPool, checkpoints: dict[str, Path]
-) -> None:
+def test_an_engine_error_fails_every_request_with_its_cause(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_failure_case, str(checkpoints["llama"]))
     assert all(right and "logits are not finite" in cause for right, cause in result["causes"])
     assert "logits are not finite" in result["late"]

@@ -1,4 +1,4 @@
-"""Refits between trainer and rollout cells, exact to the bit, in engines that go on generating."""
+"""Refits between trainer and rollout cells, exact to the bit, in engines that continue generating."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""W08: readers of weights on disk while a writer goes on: one version whole, or an error that names both."""
+"""During concurrent writes, a reader gets one complete weight version or an error."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What a refit does to an engine at work: which weights made which token, and what is left when it fails.
-
-A trainer of one rank refits a cell of two (TP2). W01 to W07 are the inputs of the specification.
-"""
+"""Refits during generation: the weight version of each token, and the state after a failure. The cell has TP 2."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The weight commands of the SGLang wire, driven as a trainer of another project drives them: with torch alone.
-
-The trainer is one process, the rollout cell two (TP2); W03 is the specification's input of that name.
-"""
+"""SGLang's weight update commands, sent with plain torch from one trainer process to a TP 2 cell."""
 
 from __future__ import annotations
 
@@ -64,7 +61,7 @@ def _foreign_trainer(rank: int, world: int, port: int, checkpoint: str) -> Any:
             else:
                 dist.broadcast(torch.cat([weights[n].reshape(-1).view(torch.uint8) for n in bucket]), 0, group=group)
         found.append(_checksums(weights))
-    for factor in (4.0, 5.0):  # the first one is refused
+    for factor in (4.0, 5.0):  # the first one is rejected
         dist.broadcast(weights[NORM] * factor, 0, group=group)
     dist.destroy_process_group(group)
     return found
@@ -133,7 +130,7 @@ def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
         receive()
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
     assert not rank._joined, "it was left"
-    rank.do_destroy_weights_update_group("group")  # slime 0.4.0 ends an engine that refuses this
+    rank.do_destroy_weights_update_group("group")  # slime 0.4.0 ends an engine that rejects this
 
 
 def _flat(weights: dict[str, Any]) -> bytes:
@@ -179,7 +176,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     update([_flat(weights)], load_format="flattened_bucket", weight_version=2)
     result["flat"] = checksums(rollout) == _checksums(weights), state()
 
-    # what does not fit is refused whole, with every name
+    # what does not fit is rejected whole, with every name
     before = checksums(rollout)
     wrong = [("model.foo", weights[norm]), ("model.bar", weights[norm]), (norm, weights[norm][:3])]
     result["refused"] = _said(update, [_payload(wrong)], weight_version=3), state(), checksums(rollout) == before
@@ -203,7 +200,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     rollout.do_end_weight_update()
     result["complete"] = state()
 
-    # memory comes back in parts; the engine goes on with the last one, whichever it is
+    # memory comes back in parts; the engine continues with the last one, whichever it is
     rollout.do_release_memory()
     seen = []
     for tag in ("weights", "kv_cache"):
@@ -223,7 +220,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["disk"] = checksums(rollout) == _checksums(_weights(checkpoint, 1.0, "float32")), state()
     result["no directory"] = _said(rollout.do_update_weights_from_disk, f"{checkpoint}-none", weight_version=6), state()
 
-    # a pusher dies in the middle; the next one pauses and sends everything anew with the same version
+    # a pusher dies in the middle; the next one pauses and sends everything again with the same version
     first, *rest = list(weights.items())
     result["pushed again"] = []
     for pauses, bucket in ((True, rest), (True, [first]), (False, rest)):
@@ -296,7 +293,7 @@ def test_handles_of_a_newer_torch_are_taken_where_only_their_version_differs(mon
         opened(b"\x03e..")
 
 
-def test_what_a_payload_held_is_given_back_without_the_garbage_collector() -> None:
+def test_payload_memory_is_freed_without_garbage_collection() -> None:
     import gc
     import time
     import weakref
@@ -332,7 +329,7 @@ def _without_memory(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     rollout.do_resume_memory()
     rollout.do_begin_weight_update()
     rollout.do_release_memory()
-    rollout.do_resume()  # generation is to go on, but there is nothing to generate with
+    rollout.do_resume()  # generation is to continue, but there is nothing to generate with
     waits = rollout.engine.suspended
     rollout.do_resume_memory()
     return {"said": said, "waits": waits, "serves": not rollout.engine.suspended, "same": greedy(rollout) == before}

@@ -191,7 +191,7 @@ def test_samples_round_trip_through_the_sglang_api():
 
 
 def test_a_hung_external_server_is_reported_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its connections stay open. One that is slow but well goes on."""
+    """Its connections stay open. One that is slow but well continues."""
     monkeypatch.setattr(external, "_QUIET_S", 0.0)
     hangs, over = threading.Event(), threading.Event()
     aborted = []

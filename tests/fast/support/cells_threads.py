@@ -235,7 +235,7 @@ class Worker(CellRank):
 
     def arm(self, moment: str, how: str, after: int = 0) -> None:
         """Break this process once, when it comes to `moment` the next time but `after`. how: "hang", too: the thread that
-        comes there does not return, the others go on."""
+        comes there does not return, the others continue."""
         self.armed[moment] = (how, after)
 
     def break_at(self, moment: str) -> None:

@@ -92,7 +92,7 @@ def draw(prompt_ids: tuple[int, ...], seed: int | None, position: int, vocab: in
 
 class FakeEngine:
     """A `LeaderClient` without a model. `script` (ids) is what every request samples, if given, and then EOS. `hold`: tokens
-    at which every request stays until a test goes on, so that it is in flight however busy the machine is."""
+    at which every request stays until a test continues, so that it is in flight however busy the machine is."""
 
     def __init__(
         self,

@@ -134,7 +134,9 @@ def needed_bytes(checkpoint: Path, case: Case) -> int:
     if a.delta is not None:
         replicated += delta_layers * a.delta.value  # norms
     if a.experts is not None:  # routers, and what weighs the shared expert
-        replicated += len(a.experts.layers) * (a.experts.count + bool(a.experts.names.shared_gate)) * a.hidden_size
+        replicated += (
+            len(a.experts.layers) * (a.experts.num_experts + bool(a.experts.names.shared_gate)) * a.hidden_size
+        )
     size = 4 if case.dtypes[1] == "float32" else 2
     return (elements + replicated * (layout.tp - 1)) * size * layout.replicas
 

@@ -22,7 +22,7 @@ CUTS: dict[str, dict[str, Any]] = {
 
 
 def mend_interpreter() -> None:
-    """Triton 3.6 converts arrays of one element with int(), which numpy 2.4 refuses, and patches its language anew for each
+    """Triton 3.6 converts arrays of one element with int(), which numpy 2.4 rejects, and patches its language again for each
     launch, which takes longer than these kernels; megatron-core asks for the GPU. A row of numpy's float32 product has other
     bits at another place of the tile on some processors, which no tensor core does: double precision hides it."""
     import numpy as np

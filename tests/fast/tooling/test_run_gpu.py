@@ -56,7 +56,7 @@ def test_a_step_out_of_time_ends_what_it_started(tmp_path: Path) -> None:
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
 
-def test_only_what_passed_here_and_as_it_is_now_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ran: list[str] = []
     status, machine = "passed", {"device": "1 x GPU"}
 

@@ -24,7 +24,7 @@ def test_a_snapshot_is_the_state_as_it_was(tmp_path: Path) -> None:
     flat = torch.arange(8.0)
     state = {"a": flat[:4], "b": flat[4:].view(2, 2), "steps": 3, "empty": torch.empty(0)}
     snapshot = Snapshot(state)
-    flat.zero_()  # the optimizer goes on
+    flat.zero_()  # the optimizer continues
     digest = snapshot.write(tmp_path / "rank.pt")
     found = read_state(tmp_path / "rank.pt", digest)
     assert found["a"].tolist() == [0, 1, 2, 3] and found["b"].tolist() == [[4, 5], [6, 7]] and found["steps"] == 3

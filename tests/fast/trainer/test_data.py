@@ -227,7 +227,7 @@ def test_no_chat_template(write: Any) -> None:
         PromptData(write({"input": "x"}), input_key="input", tokenizer=object())
 
 
-def test_a_run_goes_on_another_day_with_the_same_prompts(write: Any) -> None:
+def test_a_run_continues_another_day_with_the_same_prompts(write: Any) -> None:
     """Llama 3.2's template writes today's date into every prompt."""
     written = """{{ strftime_now("%d %b %Y") }} {{ strftime_now( '%A' ) }}: {{ messages[0].content }}"""
     first = datetime(2024, 7, 26)

@@ -1,4 +1,4 @@
-"""One step through Megatron is the same number whatever the cut: cells, micro-batches, token caps, layouts."""
+"""A training step does not depend on the split into cells and micro-batches, or on the parallel layout."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def _other_experts(trainer: Any, data: dict[str, Any]) -> dict[str, Any]:
     import numpy as np
 
     rng, experts = np.random.default_rng(7), trainer.architecture.experts
-    layers = np.arange(experts.count, dtype=np.int32) * np.ones((trainer.architecture.num_layers, 1), np.int32)
-    drawn = [rng.permuted([layers] * (len(t) - 1), axis=-1)[..., : experts.chosen] for t in data["tokens"]]
+    layers = np.arange(experts.num_experts, dtype=np.int32) * np.ones((trainer.architecture.num_layers, 1), np.int32)
+    drawn = [rng.permuted([layers] * (len(t) - 1), axis=-1)[..., : experts.top_k] for t in data["tokens"]]
     return data | {"rollout_routed_experts": drawn}
 
 
@@ -67,7 +67,7 @@ def test_one_two_and_three_cells_take_the_same_step(one_rank: RankPool, checkpoi
             assert 0 in sizes, "a cell without samples takes part"
 
 
-def test_thirteen_samples_over_every_cut(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_thirteen_samples_over_every_split(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     fixed: list[dict[str, Any]] = [{"cells": c, "micro_batch_size": m} for c in (1, 2, 3, 4) for m in (1, 2, 4)]
     capped = [
         {"cells": c, "use_dynamic_batch_size": True, "max_tokens_per_gpu": cap}
@@ -335,7 +335,7 @@ def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, repla
 
 
 @pytest.mark.parametrize(("family", "replay"), [*((family, False) for family in MIXTURES), ("qwen3_moe", True)])
-def test_a_mixtures_gradients_are_those_of_transformers(
+def test_moe_gradients_match_transformers(
     one_rank: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str, replay: bool
 ) -> None:
     """replay: the rollout had sent the tokens through other experts."""
@@ -369,7 +369,7 @@ def _resume_case(rank: int, world: int, checkpoint: str) -> tuple[list[float], l
     return uninterrupted, steps(other, 3)
 
 
-def test_a_resumed_trainer_goes_on_bitwise(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_a_resumed_trainer_continues_bitwise(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     ((uninterrupted, resumed),) = one_rank.run(_resume_case, str(checkpoints["qwen3-tied"]))
     assert uninterrupted == resumed
     assert len(set(uninterrupted)) > 2

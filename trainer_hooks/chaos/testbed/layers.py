@@ -17,14 +17,14 @@ from megatron.core.transformer.moe import moe_utils, token_dispatcher
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 
-if not hasattr(utils, "InferenceMode"):  # the hosts' megatron-core is older than that of the rollout cells
+if not hasattr(utils, "InferenceMode"):  # the frameworks' megatron-core is older than that of the rollout cells
     utils.InferenceMode = SimpleNamespace(is_active=lambda: False)
 
 from megatron_rollout.model.layers.attention import layer_spec  # noqa: E402
 from megatron_rollout.model.layers.norm import RMSNorm  # noqa: E402
 from megatron_rollout.patches import patch  # noqa: E402
 
-moe_utils.te_general_gemm = None  # megatron-core forgets it where Transformer Engine is absent
+moe_utils.te_general_gemm = None  # megatron-core leaves it undefined without Transformer Engine.
 patch(
     token_dispatcher,
     "maybe_move_tensor_to_cpu",
@@ -47,7 +47,7 @@ class NormedLinear(ColumnParallelLinear):
 
 
 class GroupedLinear(torch.nn.Module):
-    """One [rows, columns] matrix an expert: weight0, weight1, …"""
+    """One [rows, columns] matrix per expert, named weight0, weight1 and so on."""
 
     def __init__(self, count: int, rows: int, columns: int, config: Any) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Is a training batch what it says it is? All that is wrong with it, in one error, before any of it is used."""
+"""Validate a training batch, and report all problems in one error."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class MicroBatchOptions:
 
     @classmethod
     def from_args(cls, args: Any, train_parallel_config: Mapping[str, Any] | None = None) -> MicroBatchOptions:
-        """From the host's options and its train_parallel_config (dp_size: ranks inside one cell, cp_size, vpp_size,
+        """From the framework's options and its train_parallel_config (dp_size: ranks inside one cell, cp_size, vpp_size,
         microbatch_group_size_per_vp_stage; each 1 if absent). Raises one ValueError with all that is wrong."""
         config = dict(train_parallel_config or {})
         problems: list[str] = []
@@ -120,7 +120,7 @@ def split_to_multiple(
 def distribute(
     packed: list[MicroBatch], costs: Sequence[float], k: int, *, balance: bool, sizes: str
 ) -> list[list[MicroBatch]]:
-    """Whole micro-batches over k parts: balanced by the sums of their samples' costs, or dealt out in turn."""
+    """Whole micro-batches over k parts: balanced by the sums of their samples' costs, or assigned round-robin."""
     if balance:
         weights = [sum(costs[i] for i in micro_batch) for micro_batch in packed]
         parts = seqlen_balanced_partitions(weights, k, sizes=sizes)
@@ -160,7 +160,7 @@ def schedule_cell(
     """Micro-batches of one cell in one step, packed over the whole cell, then distributed: [ranks][count][positions].
 
     lengths: [n] tokens of the cell's samples (none: a cell that got no sample still takes part in the step).
-    costs: [n], what ranks are balanced by (default: lengths); balance False: micro-batches are dealt out in turn.
+    costs: [n], what ranks are balanced by (default: lengths); balance False: micro-batches are assigned round-robin.
 
     Invariants: each position is in exactly one micro-batch; every rank has the same number of micro-batches, at least
     one and a multiple of `options.group`; empty ones come last; the cap of `pack_micro_batches` holds.

@@ -46,7 +46,7 @@ class DpSchedule:
     """All steps of a batch. dropped: samples of a trimmed partial step. oversized: (sample, tokens) above the cap, each
     alone in its micro-batch. notes: what a user should be told (dropped, kept partial, oversized); logged already.
 
-    The hosts' flat form, over parts (cell-major: part = cell * ranks + rank): `partitions`, `micro_batch_indices`.
+    The frameworks' flat form, over parts (cell-major: part = cell * ranks + rank): `partitions`, `micro_batch_indices`.
     """
 
     steps: list[StepSchedule]
@@ -102,7 +102,7 @@ def build_dp_schedule(
 ) -> DpSchedule:
     """Steps, cells, ranks and micro-batches of a whole batch.
 
-    args: the host's options (micro_batch_size, or use_dynamic_batch_size with max_tokens_per_gpu; balance_data,
+    args: the framework's options (micro_batch_size, or use_dynamic_batch_size with max_tokens_per_gpu; balance_data,
     balance_by, balance_sizes; disable_rollout_trim_samples and use_dynamic_global_batch_size keep a trailing partial
     step, else it is trimmed). train_parallel_config: `MicroBatchOptions.from_args`, and `num_cells` unless given.
     total_lengths: [n] tokens. global_batch_size: rollouts per step. rollout_indices: [n] rollout of each sample

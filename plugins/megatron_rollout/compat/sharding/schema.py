@@ -1,6 +1,6 @@
 """Columns of a batch: which hold one row per sample, which belong to the batch as a whole, and how rows are taken.
 
-A batch is a mapping from column name to value. The kind of a column that the hosts know comes from the schema, whatever
+A batch is a mapping from column name to value. The kind of a column that the frameworks know comes from the schema, whatever
 its value looks like; any other column is told by its shape (`ColumnSchema.kind`), and none is ever dropped.
 """
 
@@ -50,7 +50,7 @@ class ColumnSchema:
     def kind(self, name: str, value: Any, num_samples: int) -> ColumnKind:
         """The kind of a column. Unknown ones: per sample iff a list, tuple, array or tensor of `num_samples` rows.
 
-        A known per-sample column whose value is None (a host's way to say that it has none) is carried whole.
+        A known per-sample column whose value is None (a framework's way to say that it has none) is carried whole.
         """
         if name in self.batch_wide:
             return ColumnKind.BATCH_WIDE

@@ -26,7 +26,7 @@ def split_train_data_by_dp(
 ) -> list[Shard]:
     """Split a batch into `dp_size` shards, one per cell (a host: per data-parallel rank).
 
-    args: the host's options; read are balance_data, balance_by, balance_sizes, use_dynamic_global_batch_size,
+    args: the framework's options; read are balance_data, balance_by, balance_sizes, use_dynamic_global_batch_size,
     num_steps_per_rollout and, for FLOPs, the model's dimensions. data: columns by name, never changed. samples: the
     global indices to split (those of one step; default: all).
 

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from megatron_rollout.device import device
-from megatron_rollout.model.architecture import Delta
+from megatron_rollout.model.architecture import GatedDeltaNetConfig
 from megatron_rollout.model.layers.attention import padded_lengths
 
 #: The chunk length of the chunkwise-parallel delta rule.
@@ -35,7 +35,9 @@ _CHUNK = 64
 class GatedDelta(MegatronModule):
     """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
 
-    def __init__(self, *, delta: Delta, config: Any, layer_number: int, pg_collection: Any, **_: Any) -> None:
+    def __init__(
+        self, *, delta: GatedDeltaNetConfig, config: Any, layer_number: int, pg_collection: Any, **_: Any
+    ) -> None:
         super().__init__(config=config)
         self.delta, self.tp = delta, pg_collection.tp
         self.number = layer_number - get_transformer_layer_offset(config, pp_rank=pg_collection.pp.rank())

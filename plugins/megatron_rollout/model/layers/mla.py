@@ -13,7 +13,7 @@ from megatron.core.tensor_parallel import (
 )
 from megatron.core.transformer.attention import Attention
 
-from megatron_rollout.model.architecture import Latent
+from megatron_rollout.model.architecture import MLAConfig
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.rope import deinterleave
 
@@ -25,7 +25,7 @@ class LatentAttention(Attention):
     head, where megatron-core expects them. Checkpoints store them last.
     """
 
-    def __init__(self, config: Any, submodules: Any, layer_number: int, *, latent: Latent, **rest: Any) -> None:
+    def __init__(self, config: Any, submodules: Any, layer_number: int, *, latent: MLAConfig, **rest: Any) -> None:
         super().__init__(config, submodules, layer_number, attention_type="self", **rest)
         self.latent = latent
         self.k_layernorm = self.q_layernorm = None
@@ -43,13 +43,13 @@ class LatentAttention(Attention):
                 rank, heads * size, config=config, init_method=config.init_method, bias=False, tp_group=tp
             )
 
-        if latent.q_rank is not None:
-            self.linear_q_down_proj = shared(latent.q_rank)
-            self.q_layernorm = RMSNorm(config, latent.q_rank, _LATENT_EPS)
-        self.linear_q_up_proj = of_heads(latent.q_rank or hidden, latent.key)
-        self.linear_kv_down_proj = shared(latent.kv_rank + latent.rotated)
-        self.kv_layernorm = RMSNorm(config, latent.kv_rank, _LATENT_EPS)
-        self.linear_kv_up_proj = of_heads(latent.kv_rank, latent.content + latent.value)
+        if latent.q_lora_rank is not None:
+            self.linear_q_down_proj = shared(latent.q_lora_rank)
+            self.q_layernorm = RMSNorm(config, latent.q_lora_rank, _LATENT_EPS)
+        self.linear_q_up_proj = of_heads(latent.q_lora_rank or hidden, latent.key)
+        self.linear_kv_down_proj = shared(latent.kv_lora_rank + latent.qk_rope_head_dim)
+        self.kv_layernorm = RMSNorm(config, latent.kv_lora_rank, _LATENT_EPS)
+        self.linear_kv_up_proj = of_heads(latent.kv_lora_rank, latent.qk_nope_head_dim + latent.v_head_dim)
 
     def project_query(self, hidden_states: torch.Tensor) -> torch.Tensor:
         """Return the queries [s, b, heads, qk_nope_head_dim + qk_rope_head_dim] before RoPE, in the checkpoint's order."""
@@ -67,18 +67,20 @@ class LatentAttention(Attention):
         """Project [s, b, H] to query, key and value, each [s, b, heads, d]. Values are zero-padded to the key size."""
         latent, tp = self.latent, self.pg_collection.tp
         query = self.project_query(hidden_states)
-        content, rotated = query.split([latent.content, latent.rotated], -1)
+        content, rotated = query.split([latent.qk_nope_head_dim, latent.qk_rope_head_dim], -1)
         query = torch.cat([deinterleave(rotated), content], -1)
 
-        compressed, rotated = self.linear_kv_down_proj(hidden_states).split([latent.kv_rank, latent.rotated], -1)
+        compressed, rotated = self.linear_kv_down_proj(hidden_states).split(
+            [latent.kv_lora_rank, latent.qk_rope_head_dim], -1
+        )
         if self.config.sequence_parallel:
             rotated = gather_from_sequence_parallel_region(rotated, group=tp)
         else:
             rotated = copy_to_tensor_model_parallel_region(rotated, group=tp)
         pairs = self.linear_kv_up_proj(self.kv_layernorm(compressed))[0].unflatten(
-            -1, (-1, latent.content + latent.value)
+            -1, (-1, latent.qk_nope_head_dim + latent.v_head_dim)
         )
-        content, value = pairs.split([latent.content, latent.value], -1)
+        content, value = pairs.split([latent.qk_nope_head_dim, latent.v_head_dim], -1)
         key = torch.cat([deinterleave(rotated)[:, :, None].expand(-1, -1, content.shape[2], -1), content], -1)
         return query, key, F.pad(value, (0, key.shape[-1] - value.shape[-1]))
 

@@ -19,7 +19,7 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
-from megatron_rollout.model.architecture import Experts
+from megatron_rollout.model.architecture import MoEConfig
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 
 # These layers replace megatron-core's `MoELayer`, whose experts need Transformer Engine. Whole experts are sharded
@@ -43,13 +43,15 @@ class Router(torch.nn.Module):
     replayed: Tensor | None = None
     overruled: Tensor
 
-    def __init__(self, experts: Experts, config: TransformerConfig) -> None:
+    def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
         super().__init__()
         self.experts = experts
-        self.weight = _parameter(experts.count, config.hidden_size, dtype=config.params_dtype)
+        self.weight = _parameter(experts.num_experts, config.hidden_size, dtype=config.params_dtype)
         self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
         # A frozen parameter instead of a buffer, so that loading, saving and refits include it.
-        self.bias = _parameter(experts.count, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
+        self.bias = (
+            _parameter(experts.num_experts, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
+        )
         self.replay = RouterReplay()
         RouterReplay.global_router_replay_instances.pop()  # `record_experts` registers only the engine's routers.
 
@@ -61,7 +63,7 @@ class Router(torch.nn.Module):
         route = functools.partial(
             topk_routing_with_score_function,
             add_lora(router_gating_linear(tokens, self.weight, None, torch.float32), tokens, adapter_of(self)),
-            experts.chosen,
+            experts.top_k,
             use_pre_softmax=not experts.normalized,
             num_groups=groups,
             group_topk=of_groups,
@@ -84,7 +86,7 @@ class Router(torch.nn.Module):
         logits = add_lora(torch.mm(tokens, self.weight.t(), out_dtype=torch.float32), tokens, adapter_of(self))
         e = self.experts
         scores, chosen = choose(
-            logits, e.chosen, sigmoid=e.sigmoid, normalized=e.normalized, bias=self.bias, scale=e.scale
+            logits, e.top_k, sigmoid=e.sigmoid, normalized=e.normalized, bias=self.bias, scale=e.scale
         )
         if self.replay.router_replay_action is RouterReplayAction.RECORD:
             self.replay.record_indices(chosen)
@@ -107,7 +109,7 @@ class SparseMLP(MegatronModule):
     def __init__(
         self,
         *,
-        experts: Experts,
+        experts: MoEConfig,
         dense: Callable[..., torch.nn.Module],
         config: TransformerConfig,
         pg_collection: ProcessGroupCollection,
@@ -116,7 +118,7 @@ class SparseMLP(MegatronModule):
         super().__init__(config=config)
         self.tp = pg_collection.tp
         self.router = Router(experts, config)
-        count, hidden, size = experts.count // self.tp.size(), config.hidden_size, experts.ffn_hidden_size
+        count, hidden, size = experts.num_experts // self.tp.size(), config.hidden_size, experts.ffn_hidden_size
         self.first = self.tp.rank() * count
         self.fc1 = _parameter(count, 2 * size, hidden, dtype=config.params_dtype)  # Gate rows, then up rows.
         self.fc2 = _parameter(count, hidden, size, dtype=config.params_dtype)

@@ -1,0 +1,19 @@
+"""Renamed classes and fields of the model description keep their released names."""
+
+from dataclasses import replace
+
+import pytest
+
+from megatron_rollout.model.architecture import MLAConfig
+
+
+def test_released_field_names_work_as_keywords_and_attributes():
+    with pytest.deprecated_call():
+        from megatron_rollout.engine.architecture import ExpertNames, Experts, Family, Latent
+
+        mla = Latent(q_rank=1, kv_rank=2, content=3, rotated=4, value=5)
+        assert mla == MLAConfig(1, 2, 3, 4, 5)
+        assert (mla.q_rank, mla.kv_rank, mla.content, mla.rotated, mla.value) == (1, 2, 3, 4, 5)
+        moe = replace(Experts(frozenset(), 8, 2, 32, 0, True, False, 1.0, None, ExpertNames()), chosen=4)
+        assert (moe.count, moe.chosen, moe.top_k) == (8, 4, 4)
+        assert Family(rotates_pairs=True).interleaved_rope
