@@ -42,6 +42,10 @@ NAMES = {
         "SlimeRank": "trainer_hooks.hosts.slime_actor",
         "install": "trainer_hooks.hosts.slime_actor",
     },
+    "trainer_hooks.trainer.report": {
+        "Profile": "trainer_hooks.trainer.profiling",
+        "chrome_trace": "trainer_hooks.trainer.profiling",
+    },
     "trainer_hooks.training.forward": {
         "COLUMNS": "trainer_hooks.training.microbatches",
         "MicroBatch": "trainer_hooks.training.microbatches",

@@ -205,7 +205,7 @@ class HostCells:
         means = {name: fmean(column) for name, column in numbers.items() if column}
         self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
         if dropped := sorted(set(range(len(batch["tokens"]))) - set(rows)):
-            cause = "the host drops rollouts that fill no step"
+            cause = "the framework drops rollouts that fill no step"
             self.run.log.append("abandoned", rollout_id=rollout_id, samples=_ids(rollout_id, dropped), cause=cause)
         self.run.accepted.update((rollout_id, role) for role in roles)
 

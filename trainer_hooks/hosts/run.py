@@ -68,7 +68,7 @@ class Run:
 
         def owner(side: str) -> TrainGroup:
             if side == "rollout":
-                raise ValueError("the host replaces its engines itself")
+                raise ValueError("the framework replaces its engines itself")
             return self.groups["actor"]
 
         def facts() -> dict[str, Any]:

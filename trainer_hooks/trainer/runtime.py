@@ -37,7 +37,7 @@ from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
-from trainer_hooks.trainer.report import Profile
+from trainer_hooks.trainer.profiling import Profile
 from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
 from trainer_hooks.training.group import ModelGroup, TrainSpec

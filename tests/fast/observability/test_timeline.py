@@ -12,12 +12,12 @@ import pytest
 from ray.exceptions import ActorDiedError
 
 from megatron_rollout.tracing import Span
-from trainer_hooks.trainer import report
+from trainer_hooks.trainer import profiling
 
 
-def profile(output: Path) -> report.Profile:
+def profile(output: Path) -> profiling.Profile:
     options = dict(profile=True, profile_step_start=2, profile_step_end=3, rollout_backend="megatron")
-    return report.Profile(argparse.Namespace(**options, colocate=False, output_dir=str(output)))
+    return profiling.Profile(argparse.Namespace(**options, colocate=False, output_dir=str(output)))
 
 
 def test_unresponsive_process_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,7 +29,7 @@ def test_unresponsive_process_is_skipped(tmp_path: Path, monkeypatch: pytest.Mon
             raise answers[0]
         return answers
 
-    monkeypatch.setattr(report, "get", get)
+    monkeypatch.setattr(profiling, "get", get)
     answers = [ActorDiedError(), TimeoutError(), [Span("main", "train", 1.0, 2.0, {})]]
     cells = [SimpleNamespace(index=i, actors=[actor(answer)]) for i, answer in enumerate(answers)]
     group: Any = SimpleNamespace(live=cells)

@@ -1,0 +1,91 @@
+"""`--profile`: collect the spans of all processes into one Chrome trace."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from megatron_rollout.driver.cell import RolloutCell
+from megatron_rollout.ray_utils import get
+from megatron_rollout.tracing import Span, take_spans
+from trainer_hooks.cells.health import first_line
+
+if TYPE_CHECKING:
+    from trainer_hooks.training.group import ModelGroup
+
+logger = logging.getLogger(__name__)
+
+#: Seconds to wait for the spans of all processes.
+_ANSWER_S = 30.0
+
+
+class Profile:
+    """Write timeline.json for the rollouts from `--profile-step-start` up to, but excluding, `--profile-step-end`."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self._start, self._end = args.profile_step_start, args.profile_step_end
+        self._wanted = args.profile
+        self._colocated = args.colocate
+        self._megatron_rollouts = args.rollout_backend == "megatron"
+        self.path = Path(args.output_dir) / "timeline.json"
+
+    def resumed(self, rollout_id: int) -> None:
+        """Start the timeline no earlier than `rollout_id`, at which the run resumes."""
+        self._start = max(self._start, rollout_id)
+        if self._wanted and self._start >= self._end:
+            self._wanted = False
+            logger.warning(
+                "--profile writes no timeline: the run goes on with rollout %d, --profile-step-end is %d",
+                rollout_id,
+                self._end,
+            )
+
+    def reached(self, rollout_id: int, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]) -> None:
+        """Start or finish the timeline at the boundary before `rollout_id`. `groups` holds the trainer cells by role."""
+        if self._wanted and rollout_id == self._start:
+            self._collect(groups, rollouts)  # Discard the earlier spans.
+        elif self._wanted and rollout_id == self._end:
+            self.path.write_text(json.dumps(chrome_trace(self._collect(groups, rollouts))))
+
+    def _collect(
+        self, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]
+    ) -> list[tuple[str, list[Span]]]:
+        """Return (process name, spans) for each process that responds. A dead one is skipped with a warning."""
+        from ray.exceptions import RayError
+
+        processes = []
+        for role, group in groups.items():
+            kind = "critic cell" if role == "critic" else "cell" if self._colocated else "trainer cell"
+            processes += [(f"{kind} {c.index}, rank {r}", a) for c in group.live for r, a in enumerate(c.actors)]
+        if self._megatron_rollouts and not self._colocated:
+            cells = sorted(rollouts.items())
+            processes += [(f"rollout cell {i}, rank {r}", a) for i, c in cells for r, a in enumerate(c.actors)]
+        answers = [(name, actor.take_timeline.remote()) for name, actor in processes]
+        found, until = [("driver", take_spans())], time.monotonic() + _ANSWER_S
+        for name, answer in answers:
+            try:
+                found.append((name, get([answer], max(0.0, until - time.monotonic()))[0]))
+            except (RayError, TimeoutError) as error:
+                logger.warning("--profile: the timeline lacks %s: %s", name, first_line(error))
+        return found
+
+
+def chrome_trace(processes: Iterable[tuple[str, Sequence[Span]]]) -> dict[str, Any]:
+    """Convert spans to the Chrome Trace Event Format, with one thread per track."""
+    events: list[dict[str, Any]] = []
+    for pid, (name, spans) in enumerate(processes):
+        events.append({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}})
+        events.append({"ph": "M", "name": "process_sort_index", "pid": pid, "args": {"sort_index": pid}})
+        tracks = {track: tid for tid, track in enumerate(dict.fromkeys(span.track for span in spans))}
+        for track, tid in tracks.items():
+            events.append({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": track}})
+        for one in spans:
+            where = {"pid": pid, "tid": tracks[one.track]}
+            when = {"ts": one.begin * 1e6, "dur": (one.end - one.begin) * 1e6}
+            events.append({"ph": "X", "name": one.name, **where, **when, "args": one.details})
+    return {"traceEvents": events, "displayTimeUnit": "ms"}
