@@ -178,6 +178,12 @@ def common_problems(args: Any) -> list[str]:
 
 def _image_problems(args: Any) -> list[str]:
     problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
+    default_rollout = getattr(args, "rollout_function_path", None) == "slime.rollout.sglang_rollout.generate_rollout"
+    if default_rollout and args.partial_rollout and not args.custom_generate_function_path:
+        problems.append(
+            "with --partial-rollout, slime resumes a sample that has images without its partial response; "
+            "use a --custom-generate-function-path that sends input_ids"
+        )
     try:
         read_vision_config(args.hf_checkpoint)
     except ValueError as error:

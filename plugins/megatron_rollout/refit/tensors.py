@@ -88,6 +88,12 @@ def unfused(tensors: Iterable[Named], hidden_size: int = 0) -> Iterator[Named]:
     """Split fused MoE tensors into one view per expert."""
     for name, tensor in tensors:
         if is_transposed(name, tensor.shape, hidden_size):
+            width = tensor.shape[1] if name.endswith("down_proj") else tensor.shape[2] // 2
+            if hidden_size in (width, 2 * width):
+                raise BadWeights(
+                    f"{name} is transposed, so the layout of the layer's other, square expert tensor is unknown; "
+                    "send one tensor per expert"
+                )
             tensor = tensor.mT
         if experts := fused_experts(name, tensor.shape):
             yield from ((weight, tensor[index]) for weight, index in experts.items())

@@ -379,3 +379,7 @@ def test_multimodal_keys_are_accepted_for_images_only(tmp_path, framework):
     assert framework.problems(host_args(tmp_path, multimodal_keys={"image": "images"})) == []
     found = framework.problems(host_args(tmp_path, multimodal_keys={"video": "clips"}))
     assert found == ["--multimodal-keys: video is not supported, only image"]
+    partial = dict(partial_rollout=True, rollout_function_path="slime.rollout.sglang_rollout.generate_rollout")
+    for generate, rejected in ((None, True), ("own.generate", False)):
+        args = host_args(tmp_path, multimodal_keys={"image": "i"}, custom_generate_function_path=generate, **partial)
+        assert any("--partial-rollout" in line for line in framework.problems(args)) == rejected

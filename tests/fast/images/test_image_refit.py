@@ -8,6 +8,7 @@ from safetensors.torch import save_file
 from tiny_vlms import END, PAD, START, Reference, make_vlm, picture
 
 from megatron_rollout.model.vision.processor import ImageProcessor
+from megatron_rollout.refit.tensors import unfused
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 
@@ -37,8 +38,11 @@ def _updates(rank, world, checkpoint, trained):
         return reference.difference([*ids, *output.output_ids], uris, output.logprobs) < 1e-4
 
     misfit = {"model.visual.pos_embed.weight": torch.ones(3)}
-    send(0, misfit)  # A text-only run ignores it.
     with pytest.raises(ValueError, match="the vision encoder lacks"):
+        matches(old)
+    send(0, old_vision, misfit)  # Before the first image, it fails image requests instead of the update.
+    rollout.engine.check(GenerationRequest("text", (1, 2)))
+    with pytest.raises(ValueError, match="in a weight update, model.visual.pos_embed.weight has shape"):
         matches(old)
     send(0, old_vision)
     assert matches(old)
@@ -58,6 +62,12 @@ def _updates(rank, world, checkpoint, trained):
     send(4, new_text, new_vision)
     rollout.do_end_weight_update()
     assert matches(new)
+
+
+@pytest.mark.parametrize(("name", "shape"), [("down_proj", (2, 4, 8)), ("gate_up_proj", (2, 8, 16))])
+def test_transposed_experts_beside_square_ones_are_rejected(name, shape):
+    with pytest.raises(ValueError, match="send one tensor per expert"):
+        list(unfused([(f"mlp.experts.{name}", torch.zeros(shape))], hidden_size=8))
 
 
 def test_vision_tensors_may_come_first_last_or_not_at_all(one_rank, tmp_path):

@@ -36,6 +36,7 @@ def _generate_calls(http, reference):
         "image 0: image file is truncated": dict(text=TAG, image_data=WIDE[:-4000]),
         "48 tokens, but the prompt has 47": dict(input_ids=[PAD] * 47, image_data=WIDE),
         "URLs and paths are not read": dict(text=TAG, image_data=f"{http.base_url}/health"),
+        "placeholders for 1 images, but the request has 0": dict(text=TAG),
         "1 values for 2 prompts": dict(text=[TAG, TAG], image_data=[WIDE]),
     }
     with ThreadPoolExecutor(9) as threads:

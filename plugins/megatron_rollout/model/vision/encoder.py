@@ -15,6 +15,7 @@ from megatron_rollout.device import device
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.vision.cache import ImageCache
 from megatron_rollout.model.vision.config import VisionConfig, read_vision_config
+from megatron_rollout.model.vision.processor import placeholder_runs
 from megatron_rollout.types import PromptImage
 
 logger = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ class VisionEncoder:
         self.encoded = 0
         self._features: ImageCache[Tensor] = ImageCache(_CACHED_TOKENS)
         self._shapes: dict[str, tuple[int, ...]] = {}
-        self._unsupported, self._on_device = "", False
+        self._unsupported, self._misfit, self._on_device = "", "", False
         try:
             self.config = read_vision_config(checkpoint)
         except ValueError as error:
@@ -72,12 +73,16 @@ class VisionEncoder:
 
     def check(self, prompt_ids: Sequence[int], images: Sequence[PromptImage]) -> None:
         """Raise ValueError unless these images can be encoded and lie on the prompt's placeholders."""
+        if not images:
+            if not self._unsupported and self.config.image_token_id in prompt_ids:
+                placeholder_runs(prompt_ids, 0, self.config)
+            return
         if self._unsupported:
             raise ValueError(self._unsupported)
         if missing := self._missing:
             raise ValueError(
                 f"the vision encoder lacks {len(missing)} of its {len(self._shapes)} tensors, such as {min(missing)}; "
-                "add them to the checkpoint or send them in a weight update"
+                + (self._misfit or "add them to the checkpoint or send them in a weight update")
             )
         end, (patch, merge, _) = 0, self.config.patch_shape
         for index, image in enumerate(images):
@@ -112,13 +117,18 @@ class VisionEncoder:
             self._on_device = False
 
     def check_weights(self, shapes: Iterable[tuple[str, Sequence[int]]]) -> None:
-        """Raise ValueError for a vision tensor that does not fit. A run that has had no image only gets a warning."""
+        """Raise ValueError for a vision tensor that does not fit.
+
+        Before the first image, the run may be text-only. The update then goes on, but `check` rejects images until all
+        vision tensors have been sent again.
+        """
         for name, shape in shapes if self._shapes else ():
             if name.startswith(_PREFIX) and tuple(shape) != (wanted := self._shapes.get(name)):
                 problem = f"{name} has shape {tuple(shape)}, but the vision encoder has {wanted or 'no such tensor'}"
                 if self.encoded:
                     raise ValueError(problem)
-                logger.warning("%s; it is ignored", problem)
+                logger.warning("%s; images are rejected until all vision tensors are updated", problem)
+                self._missing, self._misfit = frozenset(self._shapes), f"in a weight update, {problem}"
 
     def check_files(self, read: HFReader) -> None:
         """Apply `check_weights` to a checkpoint."""

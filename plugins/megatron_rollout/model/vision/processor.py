@@ -71,7 +71,7 @@ class ImageProcessor:
         """
         if len(sources) > MAX_IMAGES:
             raise ValueError(f"the prompt has {len(sources)} images, the limit is {MAX_IMAGES}")
-        runs = _placeholder_runs(ids, len(sources), self.config)
+        runs = placeholder_runs(ids, len(sources), self.config)
         expanded: list[int] = []
         opened, copied = [], 0
         for index, (source, (start, end)) in enumerate(zip(sources, runs, strict=True)):
@@ -124,8 +124,8 @@ def _load_processor(checkpoint: str) -> Any:
         raise ValueError(f"{checkpoint} has no readable preprocessor_config.json; copy the base model's") from error
 
 
-def _placeholder_runs(ids: Sequence[int], images: int, config: VisionConfig) -> list[tuple[int, int]]:
-    """Return the range of each image's placeholders."""
+def placeholder_runs(ids: Sequence[int], images: int, config: VisionConfig) -> list[tuple[int, int]]:
+    """Return the range of each image's placeholders. Raises ValueError unless they are for `images` images."""
     edges = np.flatnonzero(np.diff(np.equal(ids, config.image_token_id), prepend=False, append=False))
     runs = [(start, end) for start, end in edges.reshape(-1, 2).tolist()]
     if len(runs) == images:
