@@ -1,0 +1,39 @@
+"""The manual agrees with the source tree."""
+
+import re
+import runpy
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+
+
+def prose(page):
+    return re.sub(r"(?s)```.*?```", "", page.read_text())
+
+
+def anchors(page):
+    titles = re.findall(r"(?m)^#+ (.*)", prose(page))
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def test_generated_pages_are_up_to_date():
+    pages = runpy.run_path(str(ROOT / "docs/generate.py"))["pages"]()
+    assert [path.name for path, text in pages.items() if path.read_text() != text] == [], "run python docs/generate.py"
+
+
+def test_links_resolve():
+    broken = []
+    for page in PAGES:
+        for path, anchor in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose(page)):
+            target = page.parent / path if path else page
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{page.name}: {path}#{anchor}")
+    assert broken == []
+
+
+def test_source_files_named_in_the_developer_pages_exist():
+    roots = (ROOT, ROOT / "plugins/megatron_rollout", ROOT / "trainer_hooks")
+    text = prose(ROOT / "docs/architecture.md") + prose(ROOT / "docs/contributing.md")
+    paths = re.findall(r"`([\w/]+(?:\.py|/))`", text)
+    assert paths and [path for path in paths if not any((root / path).exists() for root in roots)] == []
