@@ -108,11 +108,13 @@ class Rank:
 
 def run_cell(args: argparse.Namespace) -> None:
     """Run this machine's part of the cell, and print the URL once it serves. Raises CellEnded when a rank has ended."""
-    spec, settings = make_spec(args), make_settings(args)
-    local, rest = divmod(spec.tp * spec.pp, args.nnodes)
+    local, rest = divmod(args.tp_size * args.pp_size, args.nnodes)
     if rest:
-        raise ConfigError([f"--nnodes {args.nnodes} does not divide the {spec.tp * spec.pp} ranks of the cell"])
+        raise ConfigError(
+            [f"--nnodes {args.nnodes} does not divide the {args.tp_size * args.pp_size} ranks of the cell"]
+        )
     _check_gpus(args.base_gpu_id + local)
+    spec, settings = make_spec(args), make_settings(args)
     host, _, port = (args.dist_init_addr if args.nnodes > 1 else "127.0.0.1:0").rpartition(":")
     store, http = (host.strip("[]"), int(port)), None
     if args.node_rank == 0:
