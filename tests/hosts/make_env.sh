@@ -18,7 +18,7 @@ python3 - >"$outside/pins.txt" <<'END'
 import tomllib
 with open("pyproject.toml", "rb") as project:
     pins = tomllib.load(project)["tool"]["uv"]["constraint-dependencies"]
-print("numpy<2", "pyarrow<22", *(pin for pin in pins if not pin.startswith("numpy==")), sep="\n")
+print("numpy<2", "pyarrow<22", *(pin for pin in pins if not pin.startswith(("numpy==", "pyarrow=="))), sep="\n")
 END
 if [[ $checkout ]]; then # without versions, and without what only GPUs need
   sed -E 's/[;~=<># ].*//; /^(memray|nvidia-resiliency-ext|onnxscript|ring_flash_attn|torchft-nightly)$/d' \

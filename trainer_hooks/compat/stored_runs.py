@@ -26,9 +26,10 @@ def migrate_event(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def migrate_run_state(state: dict[str, Any], path: Path) -> None:
-    """Add the run's start date, which b584427 did not store, to the contents of the `run.json` at `path`."""
+    """Add what b584427 did not store to the contents of the `run.json` at `path`."""
     if "day" in state["data"]:
         return
+    state["tool_key"] = ""  # That release ignored the tools column, and the prompts must not change.
     started = path.stat().st_mtime
     with suppress(OSError, ValueError, LookupError), open(path.parents[2] / "events.jsonl") as log:
         if (first := json.loads(log.readline()))["run"] == state["run"]:

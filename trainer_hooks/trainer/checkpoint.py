@@ -145,6 +145,7 @@ class Checkpoints:
         state = {
             "format": CHECKPOINT_FORMAT,
             "run": self.run,
+            "tool_key": self.args.tool_key,
             "model": model_dimensions(self.args),
             "shards": shards(self.args),
             "rollout_id": rollout_id,

@@ -16,7 +16,7 @@ from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.checkpoint_files import check_checkpoints, first_day, goes_on
+from trainer_hooks.trainer.checkpoint_files import check_checkpoints, first_day, goes_on, loaded_state
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
@@ -61,6 +61,8 @@ def prepare(args: argparse.Namespace) -> Job:
         count_steps(args)
         check_cells(args)
         add_dimensions(args)
+        if args.load is not None and "tool_key" not in args.given:
+            args.tool_key = loaded_state(args).get("tool_key", args.tool_key)
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)

@@ -98,6 +98,15 @@ def test_the_prompt_order_continues_and_the_spill_is_reused(release, run):
     assert [(s.index, s.prompt) for s in job.prompts.next_batch(3)] == [(s.index, s.prompt) for s in spilled]
 
 
+@pytest.mark.parametrize("release", ["b584427"], indirect=True)
+def test_a_tools_column_that_the_release_ignored_stays_ignored(release):
+    path = Path("prompts.jsonl")
+    path.write_text(path.read_text().replace("}", ', "tools": [{"name": "search"}]}'))
+    job = prepare(parse_args(resume_options("grpo")))
+    job.open.close()
+    assert job.prompts.prompts[0].metadata == {}
+
+
 def test_the_audit_accepts_the_logs(release, capsys):
     assert audit.main(["ppo/events.jsonl"]) == 0
     assert audit.main(["grpo/events.jsonl", "--shrinks", "1", "--heals", "1"]) == 0
