@@ -40,6 +40,7 @@ class CellRank(CellProcess):
     cells: CrossCellGroup | None = None
     #: A value for the driver that is sent with the next vote.
     result: Any = None
+    _watched_models: tuple[torch.nn.Module, ...] = ()
 
     # Methods that the trainer implements.
 
@@ -92,7 +93,6 @@ class CellRank(CellProcess):
         self._error: Exception | None = None
         self._nonfinite = False
         self._compute_began = time.monotonic()
-        self._watched_models: list[torch.nn.Module] = []
         self._lockstep = False
         self._early_stop: EarlyStop | None = None
         self._ballot, self._attempt = Ballot(), 0
@@ -130,7 +130,7 @@ class CellRank(CellProcess):
             self.moved()
             fault_point("backward")
 
-        self._watched_models.append(model)
+        self._watched_models += (model,)
         self._lockstep |= lockstep and not alone
         model.register_forward_hook(forward)
 
