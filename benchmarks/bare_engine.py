@@ -7,20 +7,20 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-#: For the start with its kernels' compilation, and for one pass over all requests.
+# This timeout applies to startup, including kernel compilation, and to each pass over the requests.
 DEADLINE_S = 600.0
 
 
 @dataclass(frozen=True)
 class Work:
-    """prompts and, for each, the number of tokens to generate."""
+    """The prompts, and the number of tokens to generate for each."""
 
     prompts: list[list[int]]
     outputs: list[int]
 
 
 class BareEngine:
-    """A process with the engine for the model in `checkpoint`, weights drawn at random. engine: an `EngineConfig`."""
+    """Runs megatron-core's engine in a subprocess, with random weights for `checkpoint` and an `EngineConfig`."""
 
     def __init__(self, checkpoint: str, engine: Any) -> None:
         context = multiprocessing.get_context("spawn")
@@ -30,17 +30,17 @@ class BareEngine:
         there.close()
 
     def attention(self) -> str:
-        """Which paged attention it uses. Waits until it has started."""
+        """Wait for the engine to start, and return the name of its attention backend."""
         return str(self._answer())
 
     def run(self, work: Work) -> tuple[float, float]:
-        """Seconds by the clock and of processor time for all of `work`, submitted at once, with logprobs."""
+        """Submit all of `work` at once, with logprobs, and return the wall-clock and CPU seconds."""
         self._pipe.send(work)
         seconds, processor = self._answer()
         return seconds, processor
 
     def _answer(self) -> Any:
-        """Raises RuntimeError if the process ended, TimeoutError if it is silent."""
+        """Return the next reply. Raise RuntimeError if the process exited, or TimeoutError if it hangs."""
         if not self._pipe.poll(DEADLINE_S):
             raise TimeoutError(f"the bare engine did not answer within {DEADLINE_S:g} s")
         try:
@@ -80,7 +80,7 @@ def _serve(pipe: Any, checkpoint: str, engine: Any) -> None:
 
 
 def _build(checkpoint: str, engine: Any) -> tuple[Any, str]:
-    """(the engine, the name of its attention)"""
+    """Return the engine and the name of its attention backend."""
     import torch
     import torch.distributed as dist
 
@@ -113,7 +113,7 @@ def _build(checkpoint: str, engine: Any) -> tuple[Any, str]:
 
 
 def _attention() -> str:
-    """flash-attn where it is installed, as megatron-core would, else what a rollout cell falls back to."""
+    """Select FlashAttention if it is installed, as megatron-core would, and otherwise our fallback."""
     from megatron_rollout.engine import paged_attention
 
     try:
@@ -123,7 +123,7 @@ def _attention() -> str:
 
 
 class _NoTokenizer:
-    """The requests are token ids, and so are the answers."""
+    """A stub tokenizer, since prompts and responses are token ids."""
 
     eod = -1
 

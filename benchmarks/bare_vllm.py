@@ -1,8 +1,9 @@
-"""vLLM by itself, given the requests of bench_generation.py: tokens/s to compare with. Needs vLLM and a GPU.
+"""Measure vLLM's throughput on the workloads of bench_generation.py. This needs vLLM and a GPU.
 
     python benchmarks/bare_vllm.py [--repeats N] [--llm JSON] [--points POINT ...]
 
-Points as in bench_generation.py, all of one model. The last line is JSON: tokens/s of each, the median of the repeats.
+Points have the format of bench_generation.py and must all use one model. The last output line is JSON with the median
+tokens/s of each point.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from result_file import machine
 from shapes import write_config
 
 POINTS = ["30b-a3b:256:128:256", "30b-a3b:64:128:256", "30b-a3b:1024:128:256"]
-#: vLLM takes a config that does not name its class for an embedding model's.
+# vLLM treats a config without `architectures` as an embedding model.
 CLASSES = {"llama": "Llama", "qwen2": "Qwen2", "qwen3": "Qwen3", "qwen3_moe": "Qwen3Moe"}
 
 
 def start(points: list[Point], directory: Path, options: dict[str, Any]) -> Any:
-    """An `LLM` that decodes all requests of any of the points at once. options: its arguments, before those of here."""
+    """Start an `LLM` that fits the largest batch of `points`. `options` override our default arguments."""
     from vllm import LLM
 
     file = write_config(points[0].model, directory) / "config.json"
     config = json.loads(file.read_text())
     file.write_text(json.dumps(config | {"architectures": [CLASSES[config["model_type"]] + "ForCausalLM"]}))
     most, longest = max(point.concurrent for point in points), max(point.longest for point in points)
-    # graphs for the numbers of requests that decode while others are still read, or when others have ended
+    # Also capture the smaller batches that occur while some requests are in prefill or have finished.
     sizes = {2**i for i in range(8)} | set(range(128, most, 128)) | {most}
     graphs = {"cudagraph_capture_sizes": sorted(size for size in sizes if size <= most)}
     defaults: dict[str, Any] = dict(
@@ -45,7 +46,7 @@ def start(points: list[Point], directory: Path, options: dict[str, Any]) -> Any:
 
 
 def seconds(llm: Any, point: Point) -> float:
-    """Time for all requests of the point, submitted at once, with the logprob of every sampled token."""
+    """Time all requests of `point`, submitted at once, with logprobs of the sampled tokens."""
     from vllm import SamplingParams
 
     work, common = point.work(), dict(ignore_eos=True, logprobs=0, flat_logprobs=True, detokenize=False)

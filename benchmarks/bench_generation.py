@@ -43,7 +43,7 @@ from result_file import Results  # noqa: E402
 from shapes import SHAPES, hold_all, write_config  # noqa: E402
 
 CPU_POINTS, CPU_QUICK = ["cells-cpu:256:8-24:64"], ["cells-cpu:64:8-24:16"]
-#: In the order of their worth: a run that is cut off has the first ones.
+# The most important points come first, in case the run is cut short.
 GPU_POINTS = [
     "1.5b:256:128:256",
     "1.5b:1024:128:256",
@@ -56,7 +56,10 @@ _RATIOS = {"python_ratio": ("bare", "python"), "http_ratio": ("bare", "http"), "
 
 @dataclass(frozen=True)
 class Point:
-    """concurrent: requests that decode at once, of `requests` in all. prompt, output: (shortest, longest), tokens."""
+    """One workload.
+
+    `concurrent` of the `requests` decode at once. `prompt` and `output` are (shortest, longest) lengths in tokens.
+    """
 
     model: str
     concurrent: int
@@ -66,7 +69,7 @@ class Point:
 
     @classmethod
     def parse(cls, text: str) -> Point:
-        """Raises argparse.ArgumentTypeError with what is wrong."""
+        """Parse MODEL:CONCURRENT:PROMPT:OUTPUT[:REQUESTS], or raise argparse.ArgumentTypeError."""
         parts = text.split(":")
         try:
             model, concurrent, prompt, output, *rest = parts
@@ -83,7 +86,7 @@ class Point:
         return self.prompt[1] + self.output[1]
 
     def work(self) -> Work:
-        """Prompts that have nothing in common, and output lengths spread evenly on a logarithmic scale."""
+        """Return prompts without shared prefixes, and log-uniform output lengths."""
         (shortest, longest), vocab = self.prompt, SHAPES[self.model]["vocab_size"]
         rng = random.Random(0)
         prompts = [
@@ -100,8 +103,10 @@ def _lengths(text: str) -> tuple[int, int]:
 
 
 class HttpClients:
-    """One kept connection a request, opened beforehand, as a trainer's pool has them. As light as it can be: what is
-    measured is the server."""
+    """A minimal HTTP client, so that the measurement reflects the server.
+
+    Like a trainer's connection pool, it opens one keep-alive connection per request in advance.
+    """
 
     def __init__(self, url: str) -> None:
         host, _, port = url.removeprefix("http://").partition(":")
@@ -110,7 +115,7 @@ class HttpClients:
         self._connections: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     def seconds(self, work: Work) -> float:
-        """Time for all requests at once, each a call of its own."""
+        """Time all requests, sent concurrently as separate HTTP calls."""
         return self._runner.run(self._all(work))
 
     async def _all(self, work: Work) -> float:
@@ -144,7 +149,7 @@ class HttpClients:
 
 @dataclass
 class Measured:
-    """What was seen of one point: {way: a number for each repeat}."""
+    """The timings of one point, as {variant: one value per repeat}."""
 
     seconds: dict[str, list[float]] = field(default_factory=dict)
     processor: dict[str, list[float]] = field(default_factory=dict)
@@ -165,7 +170,7 @@ class Measured:
 
 
 class Sides:
-    """The bare engine and the cells for the points of one model, or one of the two. Use as a context manager; Ray runs."""
+    """A context manager that starts the bare engine, the cells or both for one model. Ray must be running."""
 
     def __init__(self, points: Sequence[Point], directory: Path, *, bare: bool = True, cells: bool = True) -> None:
         from megatron_rollout.config import EngineConfig
@@ -180,7 +185,7 @@ class Sides:
         )
         engine = hold_all(points[0].model, engine)
         self._http: HttpClients | None = None
-        self._bare = BareEngine(checkpoint, engine) if bare else None  # starts while the cells do
+        self._bare = BareEngine(checkpoint, engine) if bare else None  # It starts concurrently with the cells.
         try:
             if cells:
                 self._generation = self._start_cells(checkpoint, engine)
@@ -227,7 +232,7 @@ class Sides:
             generation.shutdown()
 
     def measure(self, point: Point, repeats: int, found: Measured) -> None:
-        """Every way in turn, `repeats` times after a warm-up; adds them to `found`."""
+        """Run the variants alternately, `repeats` times after a warm-up, and add the timings to `found`."""
         work = point.work()
         ways: dict[str, Callable[[], tuple[float, float]]] = {}
         if (bare := self._bare) is not None:
@@ -327,7 +332,7 @@ def main() -> int:
                             sides.measure(point, repeats, found[point])
                             if number == len(rounds):
                                 results.add(_name(point), found[point].figures(point.work()))
-            except Exception:  # the other models are measured all the same
+            except Exception:  # Continue with the other models.
                 print(f"{model}:\n{traceback.format_exc()}", file=sys.stderr, flush=True)
                 failed += 1
     ray.shutdown()

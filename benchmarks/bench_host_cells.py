@@ -1,16 +1,17 @@
-"""What trainer cells cost in slime's own trainer, and what the loss of one costs with them and without.
+"""Measure the overhead of trainer cells in slime, and the cost of a failure with and without them.
 
     SLIME_ENVIRONMENT/bin/python benchmarks/bench_host_cells.py [--quick] [--output FILE]
 
-The environment is the one of the tests (`tests/hosts/make_env.sh slime`): no GPUs, gloo. The last line of stdout is one JSON
-object:
-- `overhead`: a step of two cells of one rank over the same step of slime's own two data-parallel ranks, in turn, on
-  processes of the same kind; the median over the rollouts
-- `redo_steps`: one of two cells is killed (SIGKILL) before its vote, in slime's train.py on Ray: from its declared death
-  until the redone step counts, over a normal step
-- `detection_s`: from the kill until the cell was declared dead; `back_s`: from then until its replacement holds the state
-- `restart_s`: what slime alone needs then: its train.py from the start until the first step is done, without the steps
-  since the last checkpoint
+It runs on the CPU over gloo, in the environment from `tests/hosts/make_env.sh slime`. The last line of stdout is JSON:
+
+    overhead: The median ratio of the step time of two one-rank cells to that of slime's own two data-parallel ranks.
+        The two run alternately.
+    redo_steps: The time from a cell's declared death to the commit of the retried step, in normal steps. One of two
+        cells gets SIGKILL before its vote, in slime's train.py on Ray.
+    detection_s: The time from the kill until the cell is declared dead.
+    back_s: The time from then until its replacement has healed.
+    restart_s: The time that plain slime needs to start and finish one step. It excludes redoing the steps since the
+        last checkpoint.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from typing import Any
 HOSTS = Path(__file__).resolve().parents[1] / "tests" / "hosts"
 sys.path.insert(0, str(HOSTS))
 
-import conftest  # noqa: E402, F401  the environment of the hosts' tests
+import conftest  # noqa: E402, F401  Sets up the framework tests' environment.
 import slime  # noqa: E402
 from result_file import commit, machine  # noqa: E402
 
@@ -39,14 +40,14 @@ from trainer_hooks.chaos.testbed.job import make_job, options  # noqa: E402
 from trainer_hooks.log import Event, read_events  # noqa: E402
 
 TRAIN = Path(slime.__file__).parents[1] / "train.py"
-#: Large enough that a step takes longer than what is said about it.
+# The model is large enough that computation outweighs the coordination messages.
 SHAPE = dict(layers=4, hidden=256, heads=4, kv_heads=4, head_dim=64, ffn=1024)
 KILLED, ROLLOUTS = 1, 3
 DEADLINE_S = 600.0
 
 
 def overhead(job: Path, directory: Path, rounds: int) -> dict[str, float]:
-    """Both train on the same rollouts, in turn."""
+    """Time plain slime and trainer cells alternately on the same rollouts."""
     from cells import cells_of, whole_batch
     from worlds import Host, call
 
@@ -68,7 +69,7 @@ def overhead(job: Path, directory: Path, rounds: int) -> dict[str, float]:
 
 
 def train(job: Path, *more: str, launcher: bool) -> float:
-    """slime's train.py on a Ray of its own; seconds until it ended."""
+    """Run slime's train.py on its own Ray cluster, and return its duration in seconds."""
     program = ["trainer_hooks.slime", str(TRAIN)] if launcher else [str(TRAIN)]
     words = [*program, *options(job, "--global-batch-size", "16", *more, gpus=2)]
     began = time.monotonic()

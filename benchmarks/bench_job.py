@@ -1,11 +1,14 @@
-"""The trainer's whole loop on a model of a given shape with random weights: where a step's time goes.
+"""Measure the phases of the built-in trainer's loop on a model with random weights.
 
-    python benchmarks/bench_job.py [--model 0.5b] [--num-rollout 6] [--paired] [--output DIR] [-- OPTIONS OF THE TRAINER]
+    python benchmarks/bench_job.py [--model 0.5b] [--num-rollout 6] [--paired] [--output DIR] [-- TRAINER OPTIONS]
 
-One colocated cell, or a trainer and a rollout cell (--paired; on one GPU they share it, and refit by way of the disk). The
-reward is the share of tokens with an even number in the response, which any model can learn. The last line is one JSON
-object, of the rollouts after the first two: `step_s`, `share` of each phase, `tokens_per_s` of the generation,
-`logprob_abs_diff` between training and rollout, `reward` of the first and of the last rollout. DIR keeps its files.
+The default is one colocated cell. --paired uses a trainer cell and a rollout cell; on one GPU they share it and refit
+through the disk. The reward is the fraction of even token ids in the response, which any model can learn. DIR keeps the
+run's files.
+
+The last output line is JSON with `step_s`, each phase's `share`, the generation's `tokens_per_s`, and
+`logprob_abs_diff` between training and rollout, all without the first two rollouts. `reward` is that of the first and
+the last rollout.
 """
 
 from __future__ import annotations
@@ -30,13 +33,13 @@ _LONG = (2, 8, 4096, 2048, 40960, 6400, 8)
 
 
 def reward(args: argparse.Namespace, sample: Any) -> float:
-    """Share of even tokens in the response."""
+    """Return the fraction of even token ids in the response."""
     response = sample.tokens[-sample.response_length :] if sample.response_length else []
     return sum(token % 2 == 0 for token in response) / max(1, len(response))
 
 
 def job_options(model: str, directory: Path, *, gpu: bool, long: bool = False) -> list[str]:
-    """Options of a run on a model of shape `model`, whose files go to `directory`."""
+    """Write a checkpoint of shape `model` and prompts to `directory`, and return the trainer's options."""
     from shapes import write_checkpoint
 
     prompts, samples, prompt, response, context, tokens, cache = _LONG if long else _GPU if gpu else _CPU
@@ -50,7 +53,7 @@ def job_options(model: str, directory: Path, *, gpu: bool, long: bool = False) -
 
 
 def figures(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """From the lines of metrics.jsonl, one a rollout."""
+    """Summarize the rows of metrics.jsonl, one per rollout."""
     warm = rows[2:] or rows
     total = sum(row["seconds/total"] for row in warm)
     return {

@@ -1,19 +1,21 @@
-"""What the loss of a trainer cell costs: the time to notice it, to redo the step, to heal, and to restart instead.
+"""Measure the cost of losing a trainer cell: detection, retry and heal, compared with a restart.
 
     python benchmarks/bench_recovery.py [--quick] [--output FILE]
 
-One run of the trainer with three cells loses one of them (SIGKILL while a step begins), later another one, and at last
-all. Beside the second replacement, at the same moment and under the same load, a bare actor of the same class is started
-with the same imports and model. --quick takes the built-in tiny model; without it the state is larger than 256 MB. On a GPU
-the cells are colocated ones and share it (--colocate; the default there).
+A run with three cells loses one (SIGKILL at the start of a step), later another, and finally all. As a baseline, a bare
+actor with the same class, imports and model starts at the same time as the second replacement. The training state
+exceeds 256 MB unless --quick selects the tiny model. On a GPU, the cells share it and --colocate is the default.
 
-The last line of stdout is one JSON object:
-- `detection_s`: from the kill until the cell was declared dead
-- `recovery_steps`: (commit of the interrupted step - detection) / median time of a training phase
-- `heal_ratio`: (start of the replacement + transfer of its state) / (start of the bare actor + bytes / bandwidth of
-  gloo); the wait for the next attempt is left out and reported as `wait_s`
-- `checkpoint_restart_steps`: as `recovery_steps`, where all cells died and the newest checkpoint was restored
-- and what they are made of: `state_bytes`, `train_s`, `heal_s`, `bare_start_s`, `gloo_bytes_per_s`, `audit_clean`
+The last line of stdout is JSON:
+
+    detection_s: The time from the kill until the cell is declared dead.
+    recovery_steps: The time from detection to the commit of the interrupted step, divided by the median time of a
+        training phase.
+    heal_ratio: (replacement startup + state transfer) / (bare actor startup + bytes / gloo bandwidth). The wait for the
+        next attempt is reported separately as `wait_s`.
+    checkpoint_restart_steps: Like `recovery_steps`, when all cells die and the latest checkpoint is restored.
+
+It also has `state_bytes`, `train_s`, `heal_s`, `bare_start_s`, `gloo_bytes_per_s` and `audit_clean`.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-# as in the run: without cached bytecode the bare actor starts three times slower
+# Cache bytecode as the run does. Otherwise the bare actor takes three times as long to start.
 os.environ["PYTHONDONTWRITEBYTECODE"] = ""
 
 from result_file import commit, machine  # noqa: E402
@@ -43,17 +45,17 @@ from trainer_hooks.chaos.trials import TrainerRun  # noqa: E402
 from trainer_hooks.log import Event, read_events  # noqa: E402
 
 CELLS = 3
-#: Rollouts in which one cell dies, another one, and all.
+# One cell dies in rollout REDONE, another in HEALED, and all in RESTARTED.
 REDONE, HEALED, RESTARTED, ROLLOUTS = 2, 4, 7, 8
-#: 12 bytes of state a parameter: weights and two moments in fp32
+# The state takes 12 bytes per parameter: the weight and two moments in fp32.
 LARGE: dict[str, Any] = dict(layers=6, hidden=512, heads=8, kv_heads=8, head_dim=64, ffn=2048)
 DEADLINE_S = 1500.0
-#: What a process takes of a GPU that all of them share, the bare actor included.
+# The cells and the bare actor each reserve this fraction of the shared GPU.
 GPU_SHARE = 1 / (CELLS + 1)
 
 
 class BareActor:
-    """An actor of the trainer's class in the Ray node that the run uses, too. checkpoint: of its model."""
+    """The startup baseline: a trainer actor for the model in `checkpoint`, on the same Ray node as the run."""
 
     def __init__(self, checkpoint: str) -> None:
         import ray
@@ -63,10 +65,10 @@ class BareActor:
         start_ray(num_cpus=CELLS + 2, object_store_memory=256 * 2**20)
         self.ray_address = ray.get_runtime_context().gcs_address
         self._checkpoint = checkpoint
-        self.start()  # as in the run, it is not the first process of its kind
+        self.start()  # Warm up, because a replacement is never the first actor either.
 
     def start(self) -> float:
-        """Seconds until its model is built."""
+        """Start the actor, and return the seconds until its model is built."""
         import ray
 
         from megatron_rollout.device import on_gpu
@@ -96,7 +98,7 @@ class BareActor:
 
 
 def run_trainer(output: Path, options: Sequence[str], bare: BareActor) -> float:
-    """Let a run lose its cells; returns the start of the bare actor beside the second replacement, in seconds."""
+    """Run the trainer with faults, and return the bare actor's startup seconds during the second replacement."""
     faults = [f"split:SIGKILL:trainer:0@{REDONE}", f"split:SIGKILL:trainer:1@{HEALED}"]
     faults += [f"split:SIGKILL:trainer:{cell}@{RESTARTED}" for cell in range(CELLS)]
     command = f"""--rollout-backend megatron --num-trainer-cells {CELLS} --num-rollout {ROLLOUTS}
@@ -117,7 +119,7 @@ def run_trainer(output: Path, options: Sequence[str], bare: BareActor) -> float:
 
 
 def gloo_bandwidth(nbytes: int = 64 << 20, rounds: int = 5) -> float:
-    """Bytes a second from one process to another; the best of `rounds`."""
+    """Return gloo's bandwidth between two processes in bytes per second, as the best of `rounds`."""
     import torch.distributed as dist
 
     context = multiprocessing.get_context("spawn")
@@ -157,7 +159,7 @@ def _bandwidth(rank: int, port: int, nbytes: int, rounds: int, pipe: Connection)
 
 
 def figures(events: Sequence[Event], metrics: Sequence[dict[str, Any]], bare_s: float, bandwidth: float) -> dict:
-    """The figures of the docstring from a run's log and metrics."""
+    """Compute the results listed in the module docstring from a run's events and metrics."""
     undisturbed = [m["seconds/train"] for m in metrics if m["rollout_id"] not in (REDONE, HEALED, RESTARTED)]
     train_s = median(undisturbed)
     killed = {r: next(e for e in events if e.kind == "fault_injected" and e["fault"].endswith(f"@{r}")) for r in _KILLS}
@@ -194,7 +196,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--colocate", action="store_true", default=on_gpu(), help="cells that train and generate")
     parser.add_argument("--output", type=Path, help="write the figures with the machine's facts here")
     options = parser.parse_args(argv)
-    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # the run finds the node of this process, on loopback
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Let the run reach our Ray node over loopback.
     with tempfile.TemporaryDirectory(prefix="bench-recovery-") as name:
         directory = Path(name)
         task = make_task(directory / "task", seed=1)

@@ -1,25 +1,28 @@
-"""What a refit costs beside a bare send of the same bytes, and whether pairs disturb each other.
+"""Compare a refit with a raw send of the same bytes, and check that concurrent refits overlap.
 
     python benchmarks/bench_refit.py [--quick] [--mib 512 | --model 1.5b] [--rounds 9] [--output FILE]
 
-Transfers: a trainer cell and rollout cells, each side in a world of its own, on one machine. One round is a whole refit
-(`ReshardTransfer.prepare` and `move`, as in a run), then the same ranks send as many bytes to each other, each pair
-as one contiguous buffer, over the same process group; the order changes from round to round. The model has --mib MiB of
-weights (--quick: 256 MiB and fewer rounds), or a shape of shapes.py (default on GPUs: 1.5b, in bfloat16). On GPUs each rank
-has one of its own, over NCCL: the layouts that there are enough GPUs for. Colocated: from one model to another in the same
-process; the bare send is one copy.
+The trainer cell and the rollout cells run on one machine in separate distributed worlds. Each round times a full refit
+(`ReshardTransfer.prepare` and `move`) and a raw send, in alternating order. The raw send uses the same process group
+and one contiguous buffer per pair of ranks. In the colocated case, both models are in one process and the raw send is
+one copy.
 
-Pairs: 4 trainer cells refit 4 rollout cells through the driver's `WeightSync`, as in a run, with a second of delay in each
-transport.
+The model has --mib MiB of weights (--quick: 256 MiB and fewer rounds) or a shape from shapes.py (default on GPUs: 1.5b
+in bfloat16). On GPUs, transfers use NCCL with one GPU per rank, and cases that need more GPUs are skipped.
 
-The last line of stdout is one JSON object:
-- `reshard_ratio`: time of the bare send / time of the refit, medians over the rounds; the worst of the layouts
-- `colocated_ratio`: the same inside one process
-- `bytes_ratio`: bytes handed to the backend / bytes of the destinations' weights; the worst of the layouts
-- `pairs_4_seconds`: the longest of 3 syncs of 4 pairs; `pairs_4_cpu_seconds`: processor time of all cells in it
-- `pairs_1_seconds`: the same with one pair
-- and the figures of each layout: `seconds`, `bare_seconds`, `gb_per_s`, `first_s` (with planning), `bytes`
-Without GPUs for them the pairs are left out.
+In the pairs case, 4 trainer cells refit 4 rollout cells through `WeightSync`, with a one-second delay injected into
+each transfer.
+
+The last line of stdout is JSON:
+
+    reshard_ratio: Median raw send time / median refit time, for the worst layout.
+    colocated_ratio: The same ratio within one process.
+    bytes_ratio: Bytes passed to the backend / bytes of the destinations' weights, for the worst layout.
+    pairs_4_seconds: The longest of 3 syncs of 4 pairs.
+    pairs_4_cpu_seconds: The CPU time of all cells in that sync.
+    pairs_1_seconds: The sync time of one pair.
+
+Each layout also reports `seconds`, `bare_seconds`, `gb_per_s`, `first_s` (including planning) and `bytes`.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ PAIRS = 4
 
 @dataclass(frozen=True)
 class Case:
-    """(TP, PP) of the trainer cell and of the rollout cells, of which there are `cells`. colocated: both in one rank."""
+    """The (TP, PP) sizes of a trainer cell and of `cells` rollout cells. If `colocated`, they share one rank."""
 
     source: tuple[int, int] = (1, 1)
     destination: tuple[int, int] = (1, 1)
@@ -84,7 +87,7 @@ CASES = [*QUICK, Case((1, 1), (2, 1)), Case((1, 2), (1, 1))]
 
 
 def write_model(directory: Path, mib: int) -> Path:
-    """A config of a Llama shape with about `mib` MiB of float32 weights, two thirds of them in its layers."""
+    """Write a Llama config with about `mib` MiB of float32 weights, two thirds of them in its layers."""
     hidden, layers = 1024, 2 * max(1, round(mib / 96))
     vocab = max(1024, round((mib - layers * 32) * 2**20 / 4 / hidden / 2) // 128 * 128)
     config = dict(
@@ -98,10 +101,10 @@ def write_model(directory: Path, mib: int) -> Path:
 
 
 def measure(case: Case, checkpoint: Path, rounds: int) -> dict[str, Any]:
-    """The figures of one layout. Raises RuntimeError with what a rank raised, or TimeoutError."""
+    """Measure one layout. Raise RuntimeError if a rank fails, or TimeoutError if one hangs."""
     from megatron_rollout.device import on_gpu
 
-    # a process that was forked cannot use CUDA if its parent has looked at it
+    # A forked process cannot use CUDA once its parent has initialized it.
     context: Any = multiprocessing.get_context("spawn" if on_gpu() else "forkserver")
     if not on_gpu():
         context.set_forkserver_preload(["megatron_rollout.rank.rollout_rank"])
@@ -153,13 +156,13 @@ def _answers(pipes: Sequence[Connection]) -> list[dict[str, Any]]:
 def _rank(case: Case, rank: int, checkpoint: str, meeting: str, rounds: int, pipe: Connection) -> None:
     try:
         pipe.send(_measure_on(case, rank, checkpoint, meeting, rounds))
-    except BaseException:  # whatever it is, the parent has to hear of it
+    except BaseException:  # Report every failure to the parent.
         pipe.send({"error": traceback.format_exc()})
-    pipe.recv()  # nobody leaves while others may still read from it; ended by the parent
+    pipe.recv()  # Stay alive until the parent ends this process, because peers may still be receiving.
 
 
 def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: int) -> dict[str, Any]:
-    """One rank's part: trainer ranks first, then the rollout cells', whose cells share one world here."""
+    """Measure on one rank. Trainer ranks come first, and all rollout cells share one world here."""
     import torch.distributed as dist
 
     from megatron_rollout import device
@@ -223,7 +226,7 @@ def _measure_on(case: Case, rank: int, checkpoint: str, meeting: str, rounds: in
 
 
 class _ModelPart:
-    """A model with random weights and nothing around it."""
+    """A model with random weights, without an engine or optimizer."""
 
     def __init__(self, checkpoint: str, tp: int, pp: int) -> None:
         import torch
@@ -243,10 +246,7 @@ class _ModelPart:
 
 
 class _Bare:
-    """As many bytes between the same ranks as a refit moved, each pair as one contiguous buffer that is there.
-
-    moved: {(sender, receiver): bytes}.
-    """
+    """The baseline: sends the bytes in `moved[sender, receiver]` as one preallocated buffer per pair."""
 
     def __init__(self, link: Any, moved: Mapping[tuple[int, int], int]) -> None:
         import torch
@@ -274,7 +274,7 @@ class _Bare:
 
 
 def pairs(count: int, syncs: int = 3) -> dict[str, float]:
-    """Wall clock and processor time of a sync of one and of `count` pairs, each transport delayed."""
+    """Measure the wall-clock and CPU time of syncing one pair and `count` pairs, with delayed transfers."""
     from trainer_hooks.trainer.options import parse_args
     from trainer_hooks.trainer.runtime import Runtime
     from trainer_hooks.trainer.setup import prepare
@@ -284,14 +284,14 @@ def pairs(count: int, syncs: int = 3) -> dict[str, float]:
         args = parse_args(options)
         with prepare(args).open as started:
             runtime = Runtime(args, started)
-            runtime.refit()  # forms the groups
+            runtime.refit()  # The first refit creates the process groups.
             one = max(_delayed_sync(runtime, [0])[0] for _ in range(syncs))
             wall, cpu = max(_delayed_sync(runtime, None) for _ in range(syncs))
             return {"pairs_1_seconds": one, f"pairs_{count}_seconds": wall, f"pairs_{count}_cpu_seconds": cpu}
 
 
 def _delayed_sync(runtime: Any, only: list[int] | None) -> tuple[float, float]:
-    """(seconds, processor seconds of all cells). Raises RuntimeError if a pair fails."""
+    """Return a sync's wall-clock seconds and all cells' CPU seconds. Raise RuntimeError if a pair fails."""
     from megatron_rollout.ray_utils import get
 
     trainers, rollouts = runtime.group.live, runtime.generation.cells

@@ -35,7 +35,7 @@ PARTITIONERS = {
 
 
 def draw(distribution: str, n: int, seed: int) -> list[int]:
-    """n lengths in tokens: lognormal(7, 1) + 50 up to 16,384; uniform 1 to 16,384; one of 32,768 among 50 to 512."""
+    """Draw `n` sequence lengths that are lognormal, uniform, or short with one long outlier."""
     rng = np.random.default_rng(seed)
     if distribution == "lognormal":
         return np.minimum(rng.lognormal(7, 1, n) + 50, 16_384).astype(int).tolist()
@@ -47,7 +47,7 @@ def draw(distribution: str, n: int, seed: int) -> list[int]:
 
 
 def measure(partitioner: str, costs: list[int], k: int) -> tuple[float, float]:
-    """(excess, ms)"""
+    """Return the largest partition's relative excess over the lower bound, and the best time in ms."""
     times = []
     for _ in range(3):
         start = time.process_time()

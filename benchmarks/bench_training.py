@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 PROMPT, LONGEST = 64, 2048
 PEAK_FLOPS = 790e12
-#: On the CPU: shapes of the same proportions.
+# On the CPU, these smaller shapes with the same proportions are used instead.
 STAND_INS = {"0.5b": "tiny-cpu", "1.5b": "small-cpu"}
 Batch = dict[str, Any]
 
@@ -72,7 +72,7 @@ def reset_peak() -> None:
 
 
 def peak_bytes() -> int:
-    """Most memory in use since `reset_peak`: of tensors on a GPU, of the process on a CPU."""
+    """Return the peak memory since `reset_peak`: allocated tensors on a GPU, or the process's RSS on a CPU."""
     if device.on_gpu():
         return torch.cuda.max_memory_allocated()
     status = Path("/proc/self/status").read_text()
@@ -88,7 +88,7 @@ def seconds(work: Any) -> float:
 
 
 def measure(trainer: TrainerRank, shape: dict[str, Any], batch: Batch, repeats: int) -> dict[str, Any]:
-    """Medians of `repeats` turns after a warm-up."""
+    """Measure packed and padded batches, taking the median time of `repeats` runs after a warm-up."""
     times: dict[str, list[float]] = {"thd": [], "bshd": []}
     peaks = dict.fromkeys(times, 0)
     spec = trainer.spec
@@ -176,7 +176,7 @@ def main() -> None:
         if args.profile:
             print_profile(trainer, batch)
         del trainer
-        gc.collect()  # the model's cycles hold its memory, which the next one needs
+        gc.collect()  # Reference cycles keep the model's memory, which the next model needs.
     result = {
         "utilisation": {name: found["packed"]["utilisation"] for name, found in shapes.items()},
         "shapes": shapes,

@@ -1,9 +1,9 @@
-"""How much there is to read: files and lines of the two packages, and the files that one step of the default job enters.
+"""Count the files and lines of both packages, and the files that one step of the default job executes.
 
     python benchmarks/code_size.py
 
-in the root of a checkout, with its interpreter; it may be of another commit than this script. `hosts/` is not counted. A
-step enters the files in which a function is called, in any process, from the third rollout's start to the fourth's.
+Run it in the root of a checkout of any commit, with that checkout's interpreter. `hosts/` is not counted. A file counts
+as executed if any process calls one of its functions between the starts of the third and fourth rollouts.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 PACKAGES = ("plugins", "trainer_hooks")
-#: What every process of the job runs first. The driver counts its rollouts in a byte that all of them share.
+# Every process of the job runs this at startup. The driver counts rollouts in one shared byte.
 SITECUSTOMIZE = """
 import mmap, sys
 

@@ -35,7 +35,7 @@ from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParam
 
 
 def copy_bandwidth() -> float:
-    """Bytes read and written a second by a large copy on this device."""
+    """Return the memory bandwidth of a large copy on this device, in bytes read and written per second."""
     size = (4 << 30) if device.on_gpu() else (64 << 20)
     source = torch.ones(size, dtype=torch.uint8, device=device.device())
     target = torch.empty_like(source)
@@ -50,8 +50,7 @@ def copy_bandwidth() -> float:
 
 
 class ExpertsRead:
-    """Notes where the routers of `model` send tokens while the context lasts. Steps replayed from CUDA graphs go unnoticed:
-    those are decode steps."""
+    """A context manager that records the MoE routing of `model`, except in steps replayed from CUDA graphs."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._routers = [m for m in model.modules() if isinstance(m, Router)]
@@ -69,7 +68,7 @@ class ExpertsRead:
             hook.remove()
 
     def share(self, batch: int) -> float:
-        """Of the experts that `batch` of the tokens, spread over all of them, go through; 1 for a dense model."""
+        """Return the fraction of experts used by `batch` evenly spaced recorded tokens, or 1 for a dense model."""
         shares = []
         for router, seen in zip(self._routers, self._chosen, strict=True):
             chosen = torch.cat(seen)
@@ -79,8 +78,11 @@ class ExpertsRead:
 
 
 def bytes_of_step(rank: RolloutRank, tokens_in_cache: float, experts_read: float = 1.0) -> float:
-    """Bytes a decode step must read: every weight once (tied embeddings too, as the output layer), but only the share
-    `experts_read` of the experts, and the KV cache."""
+    """Return the bytes that a decode step must read.
+
+    These are the KV cache, the fraction `experts_read` of the experts, and all other weights once. The embedding counts
+    only if it is tied to the output layer.
+    """
     a = rank.architecture
     weights = sum(p.numel() * p.element_size() for p in rank.model.parameters())
     experts = [w for m in rank.model.modules() if isinstance(m, SparseMLP) for w in (m.fc1, m.fc2)]
@@ -103,7 +105,7 @@ def start_rank(model: str, engine: EngineConfig) -> RolloutRank:
 
 
 class Decoding:
-    """A full batch of requests that never ends, refilled when asked."""
+    """Keeps the engine decoding a full batch, which `fill` renews."""
 
     def __init__(self, rank: RolloutRank, concurrency: int, prompt: int, output: int) -> None:
         self.engine = rank.engine

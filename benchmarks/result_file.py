@@ -1,4 +1,4 @@
-"""Results of a benchmark that runs in parts: a JSON file with the machine's facts, to which each part is added when done."""
+"""Store benchmark results in a JSON file that describes the machine and grows as each part finishes."""
 
 from __future__ import annotations
 
@@ -24,16 +24,17 @@ def machine() -> dict[str, Any]:
 
 
 def commit() -> str:
-    """The commit that runs, "" outside a repository."""
+    """Return the current commit, or "" outside a repository."""
     return subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, cwd=Path(__file__).parent
     ).stdout.strip()
 
 
 class Results:
-    """{part: figures}, kept in `path` (nowhere if None), each with the commit that it was measured at.
+    """The results and commit of each part of a benchmark, stored in `path` unless that is None.
 
-    Raises ValueError if the file has results of another machine.
+    Raises:
+        ValueError: The file has results from another machine.
     """
 
     def __init__(self, path: Path | None) -> None:

@@ -1,15 +1,16 @@
-"""Everything that has to be seen on a GPU, in the order of its worth: tests and measurements, one after the other.
+"""Run the GPU tests and benchmarks one after the other, the most important first.
 
     python benchmarks/run_gpu.py [--output runs/gpu] [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
-Each step has a time limit, and a log and a folder in the output folder. One that fails does not stop the others. Run it
-again and it goes on: what ended well is left out, the generation's grid goes on in its middle. With another commit, machine
-or command a step begins anew. --budget ends it in time on a machine that is lent for so long. --quick takes tiny settings,
-with which everything but the GPU tests also runs on the CPU.
+Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
+successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
+--budget limits the total time. --quick uses tiny settings, with which everything but the GPU tests also runs on the
+CPU.
 
-The last line is one JSON object, {step: {"status", "seconds", "result", "command", "commit", "machine"}}: status is
-"passed", "partly skipped", "skipped" (all tests), "failed", "out of time" or "not run", result the last JSON line of the
-step, or the last of its tests. Exit status 0: every step passed or was partly skipped (with --quick: or skipped).
+The last output line is JSON: {step: {"status", "seconds", "result", "command", "commit", "machine"}}. The status is
+"passed", "partly skipped", "skipped" (all tests), "failed", "out of time" or "not run". The result is the step's last
+JSON line or pytest's summary. The exit status is 0 if every step passed or was partly skipped; --quick also allows
+skipped steps.
 """
 
 from __future__ import annotations
@@ -34,14 +35,19 @@ from result_file import commit
 
 HERE = Path(__file__).parent
 _PR_SET_CHILD_SUBREAPER = 36
-#: Seconds in which an interrupted step ends what it started (a trainer its cells), and in which what was killed is gone.
+# These are the seconds allowed for an interrupted step to clean up, and for killed processes to exit.
 _ENDING_S, _KILLED_S = 45.0, 30.0
 
 
 @dataclass(frozen=True)
 class Step:
-    """command: after "python"; {out} is the step's own folder. limit_s: for this step alone. quick: what replaces the
-    command with --quick, "" if nothing of it runs then."""
+    """One test run or benchmark.
+
+    Attributes:
+        command: The arguments of `python`. {out} expands to the step's output folder.
+        limit_s: The time limit of this step.
+        quick: The command to use with --quick, or "" to skip the step then.
+    """
 
     name: str
     command: str
@@ -111,10 +117,13 @@ STEPS = (
 
 
 def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]:
-    """Run one step; its status, seconds and result. Kills every process that this one has started: let it have no other."""
+    """Run one step, and return its status, seconds and result.
+
+    This kills all descendants of the calling process afterwards, so the caller must have no other children.
+    """
     words = [sys.executable, *shlex.split(command.replace("{out}", str(output)))]
     environment = os.environ | {"PYTHONPATH": _import_path(), "PYTHONUNBUFFERED": "1"}
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # whoever loses its parent becomes a child of this process
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
     began = time.monotonic()
     with open(log, "w") as file:
         process = subprocess.Popen(
@@ -124,7 +133,7 @@ def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]
             cwd=HERE.parent,
             env=environment,
             start_new_session=True,
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # a shell's background jobs ignore it
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # A shell's background jobs ignore SIGINT.
         )
         try:
             code: int | None = process.wait(limit_s)
@@ -134,19 +143,20 @@ def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]
             _end(process)
     result = _result(log)
     status = {0: "passed", None: "out of time"}.get(code, "failed")
-    if status == "passed" and isinstance(result, str) and "skipped" in result:  # tests that need a GPU, or more of them
+    # Some tests need more GPUs than there are.
+    if status == "passed" and isinstance(result, str) and "skipped" in result:
         status = "partly skipped" if "passed" in result else "skipped"
     return {"status": status, "seconds": round(time.monotonic() - began, 1), "result": result}
 
 
 def _import_path() -> str:
-    """Of this checkout, whether it is installed or not."""
+    """Return a PYTHONPATH that puts this checkout first, whether or not it is installed."""
     ours = [str(HERE.parent / "plugins"), str(HERE.parent)]
     return os.pathsep.join([*ours, *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
 def _end(process: subprocess.Popen[Any]) -> None:
-    """Interrupt the step, which then ends what it started; kill what is left. Raises TimeoutError: that did not help."""
+    """Interrupt the step so that it cleans up, and kill what remains. Raise TimeoutError if a process survives."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -159,17 +169,17 @@ def _end(process: subprocess.Popen[Any]) -> None:
         try:
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-        except ChildProcessError:  # there is none any more
+        except ChildProcessError:  # No child is left.
             return
         time.sleep(0.1)
     raise TimeoutError(f"processes {_descendants()} are still there {_KILLED_S:g} s after SIGKILL")
 
 
 def _descendants() -> list[int]:
-    """Of this process, whatever sessions they are in."""
+    """Return the pids of all descendants of this process, in any session."""
     parents = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
+        with contextlib.suppress(OSError):  # The process may have exited.
             parents[int(stat.parent.name)] = int(stat.read_text().rsplit(")", 1)[1].split()[1])
     found = [os.getpid()]
     for pid in found:
@@ -180,7 +190,7 @@ def _descendants() -> list[int]:
 def _result(log: Path) -> Any:
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
     for line in reversed(lines[-20:]):
-        if re.match(r"\d+ (passed|failed|skipped|error)", line):  # NCCL may have said something after it
+        if re.match(r"\d+ (passed|failed|skipped|error)", line):  # NCCL may print after pytest's summary.
             return line.strip()
         if line.startswith("{"):
             try:
@@ -191,7 +201,7 @@ def _result(log: Path) -> Any:
 
 
 def _machine() -> dict[str, Any]:
-    """Asked in a process of its own, as asking takes memory of the GPU."""
+    """Describe the machine from a subprocess, because the query allocates GPU memory."""
     code = "import json, result_file; print(json.dumps(result_file.machine()))"
     found = subprocess.run([sys.executable, "-c", code], cwd=HERE, stdout=subprocess.PIPE, check=True, timeout=300)
     machine: dict[str, Any] = json.loads(found.stdout)
@@ -213,7 +223,7 @@ def main() -> int:
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a step is ended then, too
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
     output = args.output.resolve()
     output.mkdir(parents=True, exist_ok=True)
     summary = output / "summary.json"
@@ -240,7 +250,7 @@ def main() -> int:
         if not same:
             shutil.rmtree(files, ignore_errors=True)
         files.mkdir(exist_ok=True)
-        kept[step.name] = what | {"status": "interrupted"}  # stays if this process is killed
+        kept[step.name] = what | {"status": "interrupted"}  # This status remains if we are killed.
         _write(summary, kept)
         found = run(command, limit, files, output / f"{step.name}.log")
         asked[step.name] = kept[step.name] = what | found

@@ -1,4 +1,4 @@
-"""Model shapes by name, as Hugging Face configs; benchmarks draw the weights."""
+"""Named model shapes as Hugging Face configs. Benchmarks fill them with random weights."""
 
 from __future__ import annotations
 
@@ -89,20 +89,22 @@ SHAPES: dict[str, dict[str, Any]] = {
 
 
 def hold_all(name: str, engine: Any) -> Any:
-    """The `EngineConfig` with a KV cache for all requests that it decodes at once, each as long as it may be."""
+    """Return the `EngineConfig` with a KV cache that holds a full batch of maximum-length requests."""
     from megatron_rollout.model.hf_config import architecture_from_config
 
     a = architecture_from_config(_COMMON | SHAPES[name])
     values, block = 2 * a.num_layers * a.num_kv_heads * a.head_dim, engine.block_size_tokens
-    blocks = 2 + engine.max_requests * -(-(engine.max_sequence_length + 1) // block)  # one is no request's
+    # One block is reserved and belongs to no request.
+    blocks = 2 + engine.max_requests * -(-(engine.max_sequence_length + 1) // block)
     needed = blocks * block * values * (2 if engine.dtype == "bfloat16" else 4) / 2**30
     return replace(engine, buffer_size_gb=max(engine.buffer_size_gb, needed))
 
 
 def write_config(name: str, directory: Path, *, tokenizer: bool = False) -> Path:
-    """A checkpoint directory of shape `name` with a config.json, and a tokenizer of as many words if asked for.
+    """Write the config.json of shape `name`, and optionally a tokenizer, and return their directory.
 
-    Raises ValueError for an unknown name.
+    Raises:
+        ValueError: `name` is unknown.
     """
     if name not in SHAPES:
         raise ValueError(f"--model must be one of {', '.join(SHAPES)}, got {name!r}")
@@ -115,7 +117,7 @@ def write_config(name: str, directory: Path, *, tokenizer: bool = False) -> Path
 
 
 def write_checkpoint(name: str, directory: Path) -> Path:
-    """As `write_config` with a tokenizer, and with random weights (bfloat16, drawn on a GPU where there is one)."""
+    """Write a config, a tokenizer and random bfloat16 weights, which are drawn on a GPU if there is one."""
     import torch
     from safetensors.torch import save_file
 
@@ -147,7 +149,7 @@ def write_checkpoint(name: str, directory: Path) -> Path:
 
 
 def _write_tokenizer(vocab_size: int, path: Path) -> None:
-    """One token for each byte, and words: answers over HTTP have a text, which costs about what a real one does."""
+    """Write a byte-level tokenizer with synthetic words, so that detokenization has a realistic cost."""
     import transformers
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 

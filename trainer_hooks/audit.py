@@ -288,7 +288,7 @@ class StepRules(Rules):
             del self._promised[step]
 
     def _stands(self, step: Step) -> bool:
-        """Whether that step, or a later one, was committed."""
+        """Return whether `step` or a later step of its role was committed."""
         return step.position <= next(reversed(self._steps[step.role]), _START)
 
     def end(self, unfinished: bool) -> Problems:

@@ -29,7 +29,7 @@ ROLLOUT_MOMENTS = ("generate", "refit", "refit_stamp", "refit_colocated")
 DRIVER_MOMENTS = ("idle", "convert", "split")
 #: An exception at these points fails one refit, heal or checkpoint without killing the cell.
 _REPORTED = (*ROLLOUT_MOMENTS[1:], *_HEALS, "checkpoint")
-#: Seconds that arming a process may take.
+# The timeout in seconds for arming a fault in a process.
 _ARMED_S = 10.0
 _LINE = re.compile(r"(\w+):(\w+):(trainer|critic|rollout):(\d+)@(-?\d+)")
 
@@ -53,7 +53,7 @@ class Fault:
 
     @property
     def where(self) -> dict[str, Any]:
-        """The cell as the run's events name it."""
+        """The fields that identify the target cell in the event log."""
         if self.side == "rollout":
             return {"side": "rollout", "cell": self.cell}
         return {"side": "trainer", "cell": self.cell, "role": "critic" if self.side == "critic" else "actor"}
@@ -185,5 +185,5 @@ def sketch(tensors: Iterable[Any], size: int = 64) -> list[float]:
 
 
 def relative_distance(a: Sequence[float], b: Sequence[float]) -> float:
-    """|a - b| / |b|."""
+    """Return |a - b| / |b| in the Euclidean norm."""
     return math.dist(a, b) / math.hypot(*b)

@@ -299,7 +299,7 @@ def read_events(path: str | os.PathLike[str]) -> list[Event]:
 
 
 def check(kind: str, fields: Mapping[str, Any]) -> None:
-    """Raises EventError with every violation: unknown kind, missing or unknown field, wrong type or value."""
+    """Raise EventError for an unknown kind, or with every missing, unknown or invalid field."""
     spec = KINDS.get(kind)
     if spec is None:
         raise EventError(f"unknown kind of event {kind!r}; known are {', '.join(sorted(KINDS))}")
@@ -337,7 +337,7 @@ def _describe(expected: Any) -> str:
     return expected.__name__ if isinstance(expected, type) else repr(expected)
 
 
-#: The sum that the first line is chained to.
+# The first line is chained to this checksum.
 _FIRST = "0" * 32
 _LINE = re.compile(rb'\{"sum":"([0-9a-f]{32})",(.*)\n')
 
@@ -385,7 +385,7 @@ def _read(path: Path) -> Iterator[tuple[Event, str, int]]:
 
 
 def _sync_directory(directory: Path) -> None:
-    """A new file survives a power failure only when its directory entry was written too."""
+    """Fsync `directory`, so that a new file in it survives a power failure."""
     fd = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(fd)

@@ -1,8 +1,9 @@
-"""slime with trainer cells and Megatron rollouts. Tested against the commit `TESTED`; see docs/slime.md.
+"""Launch slime with trainer cells and Megatron rollouts.
 
     python -m trainer_hooks.slime train.py --rollout-backend megatron …
 
-slime itself does not know the option and ignores what it does not know, so without this launcher it would run SGLang.
+slime ignores unknown options, so without this launcher it would silently run SGLang. The launcher is tested against the
+commit `TESTED`; see docs/slime.md.
 """
 
 from __future__ import annotations

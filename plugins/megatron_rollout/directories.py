@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO
 
 _LOCK = ".lock"
-#: Names of the files in a directory that `publish` wrote.
+# This file lists the files that `publish` wrote into a directory.
 _RECORD = ".saved.json"
 #: The subdirectory in which files are collected before they are published.
 STAGING = ".saving"
@@ -22,9 +22,10 @@ _IGNORED = (_LOCK, "lost+found")
 
 
 def lock(directory: Path) -> IO[bytes]:
-    """Keep other runs out of `directory` until the file that is returned is closed, or this process ends.
+    """Lock `directory` against other runs until the returned file is closed or this process exits.
 
-    Raises BlockingIOError while another one holds it.
+    Raises:
+        BlockingIOError: Another run holds the lock.
     """
     file = open(directory / _LOCK, "ab")  # noqa: SIM115
     try:
@@ -76,10 +77,10 @@ def stage(directory: Path) -> None:
 
 
 def publish(directory: Path, *, last: str) -> None:
-    """Move what is staged into `directory`, `last` as the last file, and remove what was published before.
+    """Move the staged files into `directory`, and remove the previously published ones.
 
-    A reader that begins with `last` finds the files that belong to it, if their names are new ones. The user's own files
-    that are in the way are set aside.
+    The file named `last` moves last, so a reader that opens it first finds the files it refers to, provided that their
+    names are new. User files with conflicting names are set aside.
     """
     path = directory / STAGING
     names = sorted((staged.name for staged in path.iterdir()), key=lambda name: name == last)
@@ -101,7 +102,7 @@ def _note(directory: Path, files: Iterable[str]) -> None:
 
 #: Weight versions kept on disk. Readers may still be opening the one before the newest.
 _KEPT = 2
-#: The version in the name of a directory.
+# Matches the version number in a directory name.
 _NUMBER = re.compile(r"v0*(\d+)$")
 
 

@@ -18,7 +18,7 @@ from megatron_rollout.patches import patched
 
 logger = logging.getLogger(__name__)
 
-#: Ray gives its own node 30 s to come up, which a busy machine may miss.
+# Ray allows a local node only 30 s to start, which a busy machine can exceed.
 _ATTEMPTS = 4
 
 
@@ -29,7 +29,7 @@ def start_ray(**options: Any) -> None:
     Ray's own detection fails on some virtual machines.
     """
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # else every worker runs uv again
-    os.environ.setdefault("RAY_worker_niceness", "0")  # 15 by default: whatever else runs would starve the cells
+    os.environ.setdefault("RAY_worker_niceness", "0")  # At the default of 15, other processes would starve the cells.
     import ray
 
     from megatron_rollout.device import gpu_count  # loads torch
@@ -43,9 +43,9 @@ def start_ray(**options: Any) -> None:
             with _alone() if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
-                signal.signal(signal.SIGTERM, handler)  # the caller's own, which Ray has replaced
+                signal.signal(signal.SIGTERM, handler)  # Restore the caller's handler, which Ray replaced.
             return
-        except Exception as error:  # Ray raises a bare Exception here; anything but slowness is raised on
+        except Exception as error:  # Ray raises a bare Exception here. Only a slow start is retried.
             ray.shutdown()
             _kill_ray_children()
             if "timed out during startup" not in str(error) or attempt == _ATTEMPTS:
@@ -66,7 +66,7 @@ def _kill_ray_children() -> None:
     """Kill the processes that Ray leaves behind after a failed start."""
     for children in Path("/proc/self/task").glob("*/children"):
         for pid in children.read_text().split():
-            with contextlib.suppress(OSError):  # it has ended by itself
+            with contextlib.suppress(OSError):  # The process may have exited already.
                 if b"/ray/" in Path(f"/proc/{pid}/cmdline").read_bytes():
                     os.kill(int(pid), signal.SIGKILL)
 
@@ -105,7 +105,7 @@ def place_cells(roles: Mapping[str, Cells], *, gpus: float, timeout_s: float = 1
     places: dict[str, list[list[Any]]] = {role: [] for role in roles}
     ready: dict[Any, list[int]] = {}
     try:
-        # Ray takes the emptiest node: after the small cells no node would be whole for a large one.
+        # Place large cells first. Ray picks the emptiest node, so small cells would leave no node entirely free.
         for role, cells in sorted(roles.items(), key=lambda item: -item[1].ranks):
             pieces = cells.pieces(node_ranks or cells.ranks)
             for _ in range(cells.count):
@@ -148,7 +148,7 @@ def _shortage(waiting: Sequence[int], total: int, needs: Mapping[str, float], ti
 
 
 def give_back(groups: Iterable[Any], timeout_s: float = 30.0) -> None:
-    """Remove placement groups and wait until they are; Ray kills what runs in them. Raises TimeoutError."""
+    """Remove placement groups, which kills their actors. Raise TimeoutError if that exceeds `timeout_s`."""
     from ray.util import placement_group_table, remove_placement_group
 
     groups = list(groups)
@@ -182,9 +182,9 @@ class Cluster:
         return self._places
 
     def shutdown(self) -> None:
-        """Give the bundles back; Ray kills what runs in them. Idempotent."""
+        """Release the placement groups, which kills their actors. The call is idempotent."""
         import ray
 
         places, self._places = self._places, []
-        if ray.is_initialized():  # else Ray has removed them already, and asking would start a new cluster
+        if ray.is_initialized():  # Otherwise the groups are gone, and any Ray call would start a new cluster.
             give_back(cell[0].placement_group for cell in places)

@@ -310,5 +310,5 @@ def check_version(version: object, newest: int) -> None:
         raise ValueError(f"weight version {version} is below the newest one, {newest}: versions only grow")
 
 
-#: What a cell has for its driver.
+# A message from a cell to its driver.
 Item = GenerationOutput | TokenDelta | CellFailed

@@ -40,12 +40,15 @@ class State(Enum):
 
 @dataclass(frozen=True)
 class RestartPolicy:
-    """How often and how fast a cell is restarted.
+    """Limits how often and how quickly a cell is restarted.
 
-    max_restarts: restarts allowed within the last `window_steps` rollout steps (`--max-cell-restarts`); one more
-        failure and the cell is given up. 0 never restarts.
-    backoff_s, backoff_max_s: the first restart after useful work is immediate, the second waits `backoff_s` seconds,
-        each further one twice as long, `backoff_max_s` at most.
+    Attributes:
+        max_restarts: The restarts allowed within the window (`--max-cell-restarts`). After one more failure, the cell
+            is given up. 0 disables restarts.
+        window_steps: The length of that window in rollouts.
+        backoff_s: The delay of the second restart without useful work. The first is immediate, and each later one waits
+            twice as long as the previous one.
+        backoff_max_s: The longest delay.
     """
 
     max_restarts: int = 5
@@ -95,12 +98,12 @@ class Cell:
 
     @property
     def alive(self) -> bool:
-        """Whether it is up and was not declared dead."""
+        """Whether the cell has started and has not been declared dead."""
         return self.state in (State.EMPTY, State.READY)
 
     @property
     def out(self) -> bool:
-        """Whether it will not come back by itself."""
+        """Whether the cell is suspended or given up, and so will not restart automatically."""
         return self.state in (State.SUSPENDED, State.GIVEN_UP)
 
     @property
@@ -177,7 +180,7 @@ class Fleet:
         """Hook: a replacement has started and is empty."""
 
     def those(self, *states: State) -> list[Cell]:
-        """Cells in one of `states`, by index."""
+        """Return the cells that are in one of `states`, sorted by index."""
         with self.changed:
             return [cell for _, cell in sorted(self.cells.items()) if cell.state in states]
 

@@ -152,8 +152,11 @@ class Arbiter:
                 self.quorum_ids[event["role"]] = event["quorum_id"]
 
     def begin(self, step: Step, quorum_id: int, cells: Sequence[int]) -> Attempt:
-        """Open the next attempt of `step` to the cells of a quorum. Raises StepAlreadyApplied: this step, or a later one,
-        was committed."""
+        """Log and return the next attempt at `step` by the `cells` of a quorum.
+
+        Raises:
+            StepAlreadyApplied: This step or a later one was already committed.
+        """
         committed = self.committed.get(step.role)
         if committed is not None and step.position <= committed:
             raise StepAlreadyApplied(f"{step}: step {committed[0]}.{committed[1]} of this role was committed already")

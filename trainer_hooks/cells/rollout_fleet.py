@@ -12,7 +12,7 @@ from trainer_hooks.cells.fleet import Cell, Fleet, State
 from trainer_hooks.cells.health import DeathCause, DeathKind, Heartbeat
 from trainer_hooks.cells.train_group import TrainGroup
 
-#: Refits in a row that a cell may miss while others work, before it is replaced.
+# A cell is replaced after failing this many consecutive refits while other cells succeed.
 _REFITS = 3
 
 

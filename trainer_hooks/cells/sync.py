@@ -18,7 +18,7 @@ from trainer_hooks.cells.health import DeathKind, answers_of, death_of, first_li
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.train_group import TrainGroup
 
-#: How long ranks may take to come back after their transfer's deadline, or after it was aborted.
+# Ranks have this many seconds to return after their transfer times out or is aborted.
 GRACE_S = 3.0
 #: A member of a refit's process group.
 Member = Cell | RolloutCell

@@ -47,9 +47,10 @@ from trainer_hooks.log import Event, read_events
 KILLS = 20
 #: Their injection points.
 _MOMENTS = {"trainer": (*DRIVER_MOMENTS, *STEP_MOMENTS, "refit"), "rollout": ("generate", "refit")}
-#: Difference of rewards, with and without failures, that chance explains: held out at the end, and on average over the run.
+# Rewards with and without failures may differ by this much by chance. The tolerance applies to the final held-out
+# reward and to the mean over the run.
 REWARD_BAND = 0.1
-#: Four times the samples that the task needs: the rewards that are compared are less noisy.
+# The run uses four times the samples that the task needs, to reduce noise in the compared rewards.
 _RUN = """--rollout-backend megatron --num-trainer-cells 2 --num-rollout-cells 2 --use-fault-tolerance
     --max-cell-restarts 1000 --heartbeat-misses 60 --check-weights --save-interval 20 --rollout-batch-size 128"""
 
@@ -103,7 +104,7 @@ class BuiltIn(Chaos):
 
 
 def heals(events: Iterable[Event]) -> list[float]:
-    """Seconds from each death of a trainer cell until its replacement held the run's state."""
+    """Return the seconds from each trainer cell's death until its replacement was healed."""
     died: dict[int, float] = {}
     seconds = []
     for event in events:
@@ -115,7 +116,7 @@ def heals(events: Iterable[Event]) -> list[float]:
 
 
 def curve_distance(one: Sequence[float], other: Sequence[float], windows: int = 20) -> float:
-    """Mean difference of two curves of equal length, each smoothed over `windows` equal parts."""
+    """Return the mean absolute difference of two curves, each averaged over `windows` equal parts."""
     size = max(1, len(one) // windows)
     pairs = [(mean(one[i : i + size]), mean(other[i : i + size])) for i in range(0, min(len(one), len(other)), size)]
     return mean(abs(a - b) for a, b in pairs)
@@ -130,7 +131,7 @@ def _rewards(output: Path, name: str) -> list[float]:
     return [found[rollout] for rollout in sorted(found)]
 
 
-#: Seconds that one run of the trainer may take: of a session, and of each rollout of a soak.
+# These are the time limits in seconds for one session, and for each rollout of a soak test.
 _SESSION_S, _ROLLOUT_S = 1200.0, 15.0
 
 

@@ -126,7 +126,7 @@ class SlimeChaos(Chaos):
 
     def judge(self, trial: Trial, rollout: int, events: Sequence[Event], reference: Sequence[Event]) -> Verdict:
         verdict = survived(trial, rollout, events)
-        if not verdict.held or self._undisturbed is None:  # without a reference the whole session has failed
+        if not verdict.held or self._undisturbed is None:  # Without a fault-free baseline, the whole session fails.
             return verdict
         saved = self._output / f"weights-{rollout}"
         if not saved.exists():
@@ -149,7 +149,7 @@ class SlimeChaos(Chaos):
         ]
         output, began = self.directory / "soak", time.monotonic()
         log = output / "events.jsonl"
-        memory: list[dict[int, int]] = [{}] * rollouts  # MB of each process, when so many rollouts had been trained
+        memory: list[dict[int, int]] = [{}] * rollouts  # Entry i holds the MB per process after i rollouts.
         with self.slime.start(self.directory / "job", output, options) as run:
             while run.process.poll() is None and time.monotonic() < began + self.deadline_s:
                 time.sleep(2.0)
@@ -170,7 +170,7 @@ class SlimeChaos(Chaos):
         return problems, dict(rollouts=trained, kills=len(kills), memory_mb=[before, after], seconds=seconds)
 
 
-#: A cell that pushes weights dies, and one that trains.
+# These trials kill a cell during a weight update and during training.
 SERVER_TRIALS = [
     Trial(Setup(2, "continue", "servers"), (Fault(moment, "SIGKILL", "trainer", 0),))
     for moment in ("refit", "before_vote")

@@ -116,19 +116,19 @@ def all_trials() -> list[Trial]:
                 if how == first or how == "exception":
                     killed = Fault(moment, first, "trainer", cell)
                     trials.append(Trial(setup, (killed, Fault("heal_destination", how, "trainer", cell))))
-                    if setup.cells > 2 or how == "exception":  # of two, the source is the last that holds the state
+                    if setup.cells > 2 or how == "exception":  # With two cells, only the heal's source holds the state.
                         trials.append(Trial(setup, (killed, Fault("heal_source", how, "trainer", cell))))
         if setup.cells > 2:  # two trainer cells in one step
             for first, second, how in itertools.product((*DRIVER_MOMENTS, *STEP_MOMENTS), STEP_MOMENTS, HOWS[:2]):
                 both = (Fault(first, how, "trainer", 0), Fault(second, "exception", "trainer", last))
                 trials.append(Trial(setup, both))
         for how in HOWS:
-            # the first live cell writes, and refits the only rollout cell
+            # The first live cell writes the checkpoint and refits the only rollout cell.
             trials += [Trial(setup, (Fault(moment, how, "trainer", 0),)) for moment in ("refit", "checkpoint")]
             for moment, (other, at) in itertools.product(("generate", "refit"), itertools.product(HOWS, (0, last))):
                 rollout = Fault(moment, how, "rollout", 0)
                 trials.append(Trial(setup, (rollout,)))
-                # both sides in one iteration
+                # A trainer cell and a rollout cell fail in the same iteration.
                 late = ("backward", "before_vote", "after_step") if other == "exception" else ("idle", "before_step")
                 trials += [Trial(setup, (rollout, Fault(m, other, "trainer", at))) for m in late]
     for policy, how, cell in itertools.product(_POLICIES, HOWS[:2], (0, 1)):
@@ -222,16 +222,16 @@ def survived(trial: Trial, rollout: int, events: Sequence[Event]) -> Verdict:
 
 
 def _commits(events: Iterable[Event], rollout: int) -> list[Event]:
-    """The policy's steps in that rollout."""
+    """Return the actor's `committed` events of one rollout."""
     return [e for e in events if e.kind == "committed" and (e["role"], e["rollout_id"]) == ("actor", rollout)]
 
 
 def weights_by_version(events: Iterable[Event]) -> dict[int, str]:
-    """Checksum of each version, the last one reported (a version after a restore counts)."""
+    """Return the actor's last reported checksum for each version, since a restore can repeat a version."""
     return {e["version"]: e["checksum"] for e in events if e.kind == "weights" and e["model"] == "actor"}
 
 
-#: Seconds in which Ray's own processes end after the run.
+# Ray's own processes have this many seconds to exit after the run.
 _GONE_S = 20.0
 _SHARED = "/dev/shm"
 
@@ -261,19 +261,19 @@ class TrainerRun:
         output.mkdir(parents=True, exist_ok=True)
         self.output = output
         self._not_ours = set(os.listdir(_SHARED))
-        # a replacement imports for 5 s with cached bytecode, three times as long without
+        # A replacement's imports take 5 s with cached bytecode, and three times as long without it.
         variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""} | dict(environment)
         with open(output / "output.txt", "wb") as file:
             self.process = subprocess.Popen(
                 [*program, "--output-dir", str(output), *options],
                 stdout=file,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # which every process of the run belongs to
-                preexec_fn=partial(end_with_parent, signal.SIGTERM),  # which ends its cells
+                start_new_session=True,  # The session id identifies all processes of the run.
+                preexec_fn=partial(end_with_parent, signal.SIGTERM),  # On SIGTERM, the driver stops its cells.
                 env=variables,
             )
         self.shared_memory: set[str] = set()
-        self._all_pids = {self.process.pid}  # also of those that have ended
+        self._all_pids = {self.process.pid}  # This includes processes that have exited.
         threading.Thread(target=self._watch_shared_memory, daemon=True).start()
 
     def _watch_shared_memory(self) -> None:
@@ -311,7 +311,7 @@ class TrainerRun:
         return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
 
     def left_behind(self) -> list[str]:
-        """Processes and shared memory of the run that are still there. (A port is free when its process is gone.)"""
+        """List the run's leaked processes and shared memory files. Ports are freed with their processes."""
         processes = [f"process {pid} ({_name(pid)})" for pid in self.pids]
         self._note_shared_memory()
         files = self.shared_memory.intersection(os.listdir(_SHARED))
@@ -321,7 +321,7 @@ class TrainerRun:
         return self
 
     def __exit__(self, *error: object) -> None:
-        if self.process.poll() is None:  # it ends its cells itself when it is asked to
+        if self.process.poll() is None:  # Let the driver stop its own cells first.
             self.process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.process.wait(20.0)
@@ -331,8 +331,8 @@ class TrainerRun:
         self.process.wait(20.0)
 
 
-#: A small run of the built-in task with everything that a failure could break: two steps a rollout, a reference model,
-#: checkpoints. The entropy bonus makes sure that every step changes the weights, whatever the rewards.
+# This small run of the built-in task has everything that a failure could break: two steps per rollout, a reference
+# model and checkpoints. The entropy bonus makes every step change the weights, whatever the rewards.
 RUN = """--rollout-backend megatron --rollout-batch-size 8 --n-samples-per-prompt 4 --global-batch-size 16
     --kl-loss-coef 0.05 --entropy-coef 0.05 --lr-warmup-iters 0 --warmup-steps 0 --rollout-max-requests 32 --save-interval 1
     --deterministic --check-weights --use-fault-tolerance --enable-fault-injection --max-cell-restarts 20
@@ -415,7 +415,7 @@ def _name(pid: int) -> str:
 
 
 def _owned_by(pid: int, names: set[str]) -> set[str]:
-    """Those files of shared memory that the process has mapped, or that torch has named after it."""
+    """Return the shared memory files in `names` that `pid` has mapped or that torch named after it."""
     mapped = ""
     with contextlib.suppress(OSError):
         mapped = Path(f"/proc/{pid}/maps").read_text()

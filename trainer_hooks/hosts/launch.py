@@ -85,7 +85,8 @@ def launch(host: Host, argv: Sequence[str]) -> None:
         with _explained(host):
             host.submit(shlex.join(sys.argv[end + 1 :]))
         del sys.argv[end:]
-    elif "--" in argv or ("ray job submit" in source and host.arguments not in source):  # it would run SGLang
+    # The script would bypass the launcher and run SGLang.
+    elif "--" in argv or ("ray job submit" in source and host.arguments not in source):
         hint = f"where it starts train.py, write -m trainer_hooks.{host.name} train.py and our options"
         raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
     else:
@@ -115,7 +116,7 @@ def install(host: Host) -> None:
 
         with _explained(host):
             args, parsed = host.read(lambda: original(add, **more))
-        if isinstance(args, tuple):  # slime 0.4.0 adds where a run is restored from
+        if isinstance(args, tuple):  # slime 0.4.0 also returns the restore location.
             args = args[0]
         if host.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
@@ -165,7 +166,7 @@ def _explained(host: Host) -> Iterator[None]:
     try:
         yield
     except (AttributeError, ImportError, PatchError) as error:
-        if host.name not in str(error):  # a module that is not installed
+        if host.name not in str(error):  # The error is about another package.
             raise
         raise ConfigError(
             [f"this {framework_version(host)} is not the tested commit {host.tested}: {error}"]

@@ -114,7 +114,7 @@ class MilesCells(ManagedCells):
         return CellData(boxes, counts, fillers, micro_batches=micro_batches)
 
     def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
-        """The samples of each micro-batch, by --max-tokens-per-gpu or --micro-batch-size."""
+        """Split `rows` into micro-batches by --max-tokens-per-gpu or --micro-batch-size."""
         if not self.args.use_dynamic_batch_size:
             size = self.args.micro_batch_size
             return [list(rows[at : at + size]) for at in range(0, len(rows), size)]

@@ -19,7 +19,7 @@ class CheckingController(InferenceController):
     _known_as_ours = False
 
     async def start_update_weights(self, *given: Any, **named: Any) -> Any:
-        """Raises RuntimeError if the servers are not ours."""
+        """Start a weight update. Raise RuntimeError if the engines are not Megatron rollout servers."""
         engines = await super().start_update_weights(*given, **named)
         try:
             for client in () if self._known_as_ours else engines.rollout_engines:
@@ -38,7 +38,7 @@ class Controller(CheckingController):
     """Also removes dead servers. Miles polls only every ten seconds, and its trainer fails on an unresponsive one."""
 
     async def start_update_weights(self, model_id: str | None = None) -> Any:
-        """Raises RuntimeError also if all servers have died and Miles starts no new ones."""
+        """Drop dead servers and start a weight update. Raise RuntimeError if none is left or will restart."""
         await self._remove_dead()
         return await super().start_update_weights(model_id)
 

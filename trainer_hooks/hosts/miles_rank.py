@@ -62,7 +62,7 @@ def install(rank: HostRank) -> None:
 
 
 def _pair(value: Any, cells: int) -> tuple[float, float]:
-    """(sum, count) of one cell, to be summed over `cells`."""
+    """Return one cell's (sum, count) of a metric, for an all-reduce over `cells` cells."""
     total, count = value if isinstance(value, tuple) else (value / cells, 1 / cells)
     # An int counts this cell's samples. A float is the rank's share of all rollouts, which is equal in every cell.
     return total, count / cells if isinstance(value, tuple) and isinstance(count, float) else count

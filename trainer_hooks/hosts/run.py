@@ -64,7 +64,7 @@ class Run:
 
     def steer(self, args: Any) -> None:
         """Start the control server."""
-        from trainer_hooks.control import ControlServer  # it needs httptools
+        from trainer_hooks.control import ControlServer  # Imported late because it needs httptools.
 
         def owner(side: str) -> TrainGroup:
             if side == "rollout":

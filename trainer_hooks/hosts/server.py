@@ -148,7 +148,8 @@ class Server:
 def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
     """Start a server from SGLang's `ServerArgs` and further `flags`. On its first node, wait until it generates."""
     defaults = type(options)(model_path="")
-    names = getattr(options, "__struct_fields__", None) or vars(options)  # SGLang 0.5.21 has no dataclass
+    # In SGLang 0.5.21, the options are not a dataclass.
+    names = getattr(options, "__struct_fields__", None) or vars(options)
     asked = {
         name: value
         for name in names

@@ -76,7 +76,7 @@ class SlimeRank(HostRank):
     def init(self, args: Any, role: str, **options: Any) -> Any:
         vars(args).setdefault("keep_old_actor", False)  # see `compute_log_prob`
         start = super().init(args, role, **options)
-        if role == "critic":  # slime makes backups for policies only
+        if role == "critic":  # slime backs up only the actor's weights.
             from slime.backends.megatron_utils.update_weight.common import named_params_and_buffers
 
             weights = functools.partial(named_params_and_buffers, self.args, self.model)

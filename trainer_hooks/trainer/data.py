@@ -23,7 +23,7 @@ from typing import Any
 from trainer_hooks.trainer.prompt_files import read_records
 from trainer_hooks.trainer.prompt_files import split_slice as split_slice
 
-#: How chat templates ask for the date: a function that transformers gives them.
+# Matches calls of `strftime_now`, through which chat templates get the current date.
 _TODAY = re.compile(r"""strftime_now\(\s*(?P<quote>["'])(?P<form>.*?)(?P=quote)\s*\)""")
 
 

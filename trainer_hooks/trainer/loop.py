@@ -38,7 +38,7 @@ def run(job: Job) -> int:
                 train(job, Runtime(args, started), report)
         except Exception as error:  # Print one line and keep the traceback in a file.
             log = Path(args.output_dir) / "error.log"
-            with suppress(OSError):  # the disk may be what is full
+            with suppress(OSError):  # The original error may be a full disk.
                 log.write_text("".join(traceback.format_exception(error)))
             first = next(iter(str(error).strip().splitlines()), "")
             print(f"error: {type(error).__name__}: {first} (details: {log})", file=sys.stderr)
@@ -147,7 +147,7 @@ def warm_up(job: Job, runtime: Runtime, report: Report) -> None:
                 "response_lengths": [len(answer) for _, answer in chosen],
                 "loss_masks": [[1] * len(answer) for _, answer in chosen],
             }
-            at = Step("actor", -1, step)  # negative rollout ids: before the first rollout
+            at = Step("actor", -1, step)  # Negative rollout ids sort before the first rollout.
             metrics = runtime.group.train_step(at, as_step(data, per_token=True), objective="supervised")
     report.note(f"supervised warm-up done: cross entropy {metrics['loss']:.3f}")
     runtime.group.use_optimizer(rl)

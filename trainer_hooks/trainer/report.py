@@ -70,7 +70,7 @@ class Report:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Time a phase into `seconds/<name>` and show it in the bar."""
+        """Record a phase's duration as `seconds/<name>`, and show its name in the progress bar."""
         self.bar.update(self._task, description=name)
         start = time.monotonic()
         with span("loop", name):

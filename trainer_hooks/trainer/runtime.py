@@ -80,7 +80,7 @@ class Runtime:
 
     def __init__(self, args: argparse.Namespace, started: ExitStack) -> None:
         self.args = args
-        #: trainer cells by role: "actor" (which is `group`) and, where there is one, "critic"
+        # Maps "actor" (the same object as `group`) and, if there is one, "critic" to their trainer cells.
         self.groups: dict[str, ModelGroup] = {}
         self.tokens_per_s: float | None = None
         self.rollout_id = 0
@@ -155,7 +155,7 @@ class Runtime:
             report_memory(spec.role, group.on_all(lambda actor: actor.memory_use.remote(), timeouts.progress_s))
             return group
 
-        with Threads(2) as pool:  # everything starts side by side
+        with Threads(2) as pool:  # Start the cells concurrently.
             generation = None if args.colocate else pool.submit(self._start_generation, make_rollouts, started)
             critic = pool.submit(start_trainers, critic_spec(args)) if args.use_critic else None
             self.group = start_trainers(train_spec(args))
@@ -289,7 +289,7 @@ class Runtime:
             self.generation.finish_generation()
 
     def refit(self) -> list[PairResult]:
-        """Bring the trainer's weights into the rollout cells as a new version."""
+        """Send the trainer's weights to the rollout cells as a new version."""
         self.group.version += 1
         return self._refit(None)
 

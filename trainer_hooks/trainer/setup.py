@@ -227,7 +227,7 @@ def read_tokenizer(args: argparse.Namespace) -> Any:
 
     try:
         tokenizer = AutoTokenizer.from_pretrained(args.hf_checkpoint, trust_remote_code=args.trust_remote_code)
-    except Exception as error:  # a damaged file can make it raise anything
+    except Exception as error:  # A damaged file can cause any type of exception.
         raise ValueError(f"--hf-checkpoint {args.hf_checkpoint}: tokenizer: {type(error).__name__}: {error}") from error
     if isinstance(tokenizer.chat_template, str):
         tokenizer.chat_template = on_day(tokenizer.chat_template, first_day(args))

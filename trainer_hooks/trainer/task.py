@@ -17,7 +17,7 @@ _LETTERS = "abcdefghijkl"
 _LENGTH = 3
 _HELD_OUT = 256
 _WARM_UP = 512
-#: First letters whose strings the warm-up always answers backwards, and how often it does so for the others.
+# The warm-up reverses all strings that start with these letters, and the fraction _SOMETIMES of the others.
 _BACKWARDS = "ab"
 _SOMETIMES = 0.4
 

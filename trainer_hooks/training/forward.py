@@ -39,7 +39,7 @@ def _run_schedule(
         data_iterator=iter(batches),
         model=[model],
         num_microbatches=len(batches),
-        # Stages exchange shapes (`variable_seq_lengths`), so these two are not relied upon.
+        # Pipeline stages exchange shapes (`variable_seq_lengths`), so these two sizes are only nominal.
         seq_length=max(batch.input_ids.shape[1] for batch in batches),
         micro_batch_size=max(batch.input_ids.shape[0] for batch in batches),
         forward_only=not train,

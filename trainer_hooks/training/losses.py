@@ -83,9 +83,16 @@ def loss_weights(
 
 
 def approx_kl(logprobs: Tensor, base_logprobs: Tensor, kl_loss_type: str) -> Tensor:
-    """Per-token estimate of KL(policy ‖ base) from tokens of the policy (Schulman, "Approximating KL divergence").
+    """Estimate KL(policy ‖ base) per token (Schulman, "Approximating KL divergence").
 
-    With d = logprobs - base: k1 = d; k2 = d²/2; k3 = exp(-d) - 1 + d; low_var_kl = k3, at most 10 per token.
+    Args:
+        logprobs: The policy's logprobs of tokens that it sampled.
+        base_logprobs: The base model's logprobs of the same tokens, with the same shape.
+        kl_loss_type: With d = logprobs - base_logprobs, "k1" is d, "k2" is d²/2, "k3" is exp(-d) - 1 + d, and
+            "low_var_kl" is k3 capped at 10.
+
+    Returns:
+        A tensor with the shape of `logprobs`.
     """
     d = logprobs - base_logprobs
     if kl_loss_type == "k1":

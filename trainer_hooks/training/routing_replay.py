@@ -27,7 +27,7 @@ class Replay:
     """
 
     def __init__(self, pack: PackedBatch, shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> None:
-        experts = shard["rollout_routed_experts"]  # [tokens - 1, layers, k] of each row
+        experts = shard["rollout_routed_experts"]  # Each sample has [tokens - 1, layers, k].
 
         def seen(packed: torch.Tensor) -> torch.Tensor:
             own = pack.local(packed, spec.cp, groups.cp.rank())

@@ -47,7 +47,7 @@ def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollectio
     """Translate an `EngineConfig` to megatron-core's options. `graphs` enables CUDA graphs."""
     asynchronous = on_gpu() and not config.return_routed_experts
     return InferenceConfig(
-        # one more than asked for: a prompt as long as the context still gets its one token
+        # The extra position lets a prompt that fills the context still generate one token.
         max_sequence_length=config.max_sequence_length + 1,
         buffer_size_gb=config.buffer_size_gb,
         block_size_tokens=config.block_size_tokens,
@@ -74,13 +74,13 @@ class Context(DynamicInferenceContext):
     def __init__(
         self, architecture: Architecture, model_config: TransformerConfig, inference_config: InferenceConfig
     ) -> None:
-        self.num_layers = architecture.num_layers  # of all pipeline stages
+        self.num_layers = architecture.num_layers  # This counts all pipeline stages.
         self.released: dict[int, np.ndarray | None] = {}  # The recorded routing of requests that released their blocks.
         if (experts := architecture.experts) is not None:
             # The model's own config omits these fields, because training would then expect megatron-core's MoE layers.
             model_config = copy.copy(model_config)
             model_config.num_moe_experts, model_config.moe_router_topk = experts.num_experts, experts.top_k
-            model_config.inference_grouped_gemm_backend = None  # no buffers for kernels of those layers
+            model_config.inference_grouped_gemm_backend = None  # Do not allocate grouped GEMM buffers.
         if architecture.delta is not None:
             states = _delta_states(architecture.delta, model_config, inference_config)
             inference_config = copy.copy(inference_config)
@@ -98,7 +98,7 @@ class Context(DynamicInferenceContext):
         if device().type != "cuda" or self.kv_cache_management_mode == KVCacheManagementMode.PERSIST:
             super()._allocate_memory_buffer()
             if device().type == "cpu":
-                self.memory_buffer.zero_()  # torch attends to whole blocks under a mask, which NaN would pass
+                self.memory_buffer.zero_()  # The torch backend reads whole blocks, and masking does not remove NaN.
             return
         shape = (
             2,
@@ -137,7 +137,7 @@ class Context(DynamicInferenceContext):
             used, contents = self._backup
             for layer, saved in zip(self.memory_buffer.flatten(0, 1), contents, strict=True):
                 layer[used] = saved.to(layer.device, non_blocking=True)
-            torch.cuda.synchronize()  # the host copy is freed
+            torch.cuda.synchronize()  # The transfer must finish before the CPU copy is freed.
             self._backup = None
 
     @contextlib.contextmanager
@@ -198,7 +198,7 @@ class Context(DynamicInferenceContext):
         return self.kv_block_allocator.reconstruct_routing_from_blocks(blocks.tolist(), tokens)
 
     def routed_experts(self, request_id: int, tokens: int, *, cached: bool) -> bytes:
-        """See `GenerationOutput`. Collective over the pipeline stages, each of which knows its layers."""
+        """Return a request's routed experts (see `GenerationOutput`). Collective over the pipeline stages."""
         recorded = self.released.pop(request_id, None)
         if cached:
             [row] = (self.request_ids[: self.total_request_count] == request_id).nonzero()[:, 0]
@@ -222,7 +222,7 @@ class Context(DynamicInferenceContext):
         from megatron_rollout.kernels.rope import RotaryTable
 
         angles = rotary_embedding(self.max_sequence_length)
-        if angles.shape[-1] == self.hidden_size_per_attention_head:  # else a part of each head is not rotated
+        if angles.shape[-1] == self.hidden_size_per_attention_head:  # Partial RoPE is not fused.
             self.rotary_table = RotaryTable(angles, dtype)
 
     def apply_rotary_emb_query(self, query: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
@@ -315,13 +315,13 @@ class Controller(TextGenerationController):
         if transfer is None or accepted_counts_cpu is not None or transfer.top_n_log_probs_cpu_view is not None:
             return TextGenerationController._materialize_async_sched_log_probs(transfer, accepted_counts_cpu)
         selected = transfer.selected_log_probs_cpu_view
-        if len(transfer.row_counts) != selected.numel():  # more than one row of some request
+        if len(transfer.row_counts) != selected.numel():  # Some request has more than one row.
             return TextGenerationController._materialize_async_sched_log_probs(transfer, accepted_counts_cpu)
         return [[p] for p in selected.tolist()], None
 
 
 class BatchEngine(DynamicInferenceEngine):
-    """The engine. Its requests ask for logprobs of generated tokens only, and bring no stop words."""
+    """An inference engine for requests without prompt logprobs or stop words."""
 
     def __init__(self, controller: TextGenerationController, context: Any) -> None:
         super().__init__(controller, context)
@@ -409,11 +409,11 @@ class _Graphs(cuda_graphs.CudaGraphManager):
 
 
 def enable_cuda_graphs(model: torch.nn.Module, groups: ProcessGroupCollection) -> None:
-    """Let an engine capture CUDA graphs of `model`, each of the whole decoder.
+    """Let an engine capture CUDA graphs of the whole decoder of `model`.
 
-    megatron-core decides this when it builds the layers; here it is decided when an engine is built, so that a model
-    which trains can also generate with graphs. Its training never enters them. Idempotent. Needs random states that can be
-    captured (`init_megatron`).
+    megatron-core normally enables graphs when it builds the layers. Enabling them later lets a training model generate
+    with graphs, while training never uses them. The call is idempotent and needs the graph-safe RNG states from
+    `init_megatron`.
     """
     _accept_derived_contexts()
     config: Any = model.config

@@ -52,7 +52,7 @@ class FrontendSettings:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach a server bound to `host` (a name other than localhost counts as wider)."""
+    """Return whether `host` is a loopback address or "localhost". Other names are not resolved."""
     name = host.strip("[]").lower()
     try:
         address = ip_address(name)
@@ -62,7 +62,7 @@ def is_loopback(host: str) -> bool:
 
 
 def base_url(host: str, port: int, path: str = "") -> str:
-    """`http://host:port/path`, IPv6 bracketed."""
+    """Return `http://host:port/path`, with brackets around an IPv6 address."""
     bare = host.strip("[]")
     return f"http://[{bare}]:{port}{path}" if ":" in bare else f"http://{bare}:{port}{path}"
 
@@ -94,8 +94,9 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
         try:
             sock.bind(address)
         except OSError:
-            # A restarted server must get its port back while old connections are in TIME_WAIT. Only then: two sockets with
-            # this flag may share a port as long as neither listens, and some kernels remember that the first one had it.
+            # A restarted server must rebind its port while old connections are in TIME_WAIT. The flag is set only for
+            # that case, because two sockets with it can share a port as long as neither listens, and some kernels
+            # remember that the first socket had it.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(address)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
@@ -122,7 +123,8 @@ class HeldPort:
         self._sock = bind_socket(host, port)
         self.port: int = self._sock.getsockname()[1]
         self.url = base_url(host, self.port)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # after the bind: nobody else holds it
+        # Setting this after the bind ensures that the port was free.
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
     def close(self) -> None:
         """Release the port. Idempotent."""

@@ -155,7 +155,7 @@ class ExternalEngine:
         self._directory = group["directory"]
 
     def _refit(self, version: int, within_s: float = _CONTROL_S) -> None:
-        """Wait for this version of the trainer's weights and let the server read them."""
+        """Wait until this weight version is on disk, and then make the server load it."""
         path = directory_of(self._directory, version)
         began = time.monotonic()
         while not path.is_dir():

@@ -88,11 +88,11 @@ class StaticMemory:
             try:
                 self.release()
                 self._driver.cuMemAddressFree(self._address, self.size)
-            except (RuntimeError, TypeError, AttributeError):  # the interpreter or the context is going away
+            except (RuntimeError, TypeError, AttributeError):  # The interpreter or the CUDA context is shutting down.
                 return
 
 
-_ALIGNMENT = 256  # bytes; what CUDA's allocator guarantees too
+_ALIGNMENT = 256  # The CUDA allocator guarantees the same alignment in bytes.
 _PIECE = 1 << 28  # Bytes per CPU buffer. torch rounds pinned allocations up to a power of two.
 
 
@@ -143,7 +143,7 @@ def _moved(parameters: list[torch.nn.Parameter]) -> StaticMemory:
     for parameter in parameters:
         starts.append(end)
         end += -(-parameter.nbytes // _ALIGNMENT) * _ALIGNMENT
-        parameter.data = parameter.data.cpu()  # the device may have no room for them twice
+        parameter.data = parameter.data.cpu()  # The device may have no room for a second copy.
     release_cached_memory()
     static = StaticMemory(end, device())
     memory = static.tensor((end,), torch.uint8)

@@ -109,7 +109,7 @@ def varlen(
     softmax_scale: float | None = None,
     **_: Any,
 ) -> torch.Tensor:
-    """Prefill: packed queries [tokens, heads, d] over paged keys. Plain torch."""
+    """Compute prefill attention of packed queries [tokens, heads, d] over the paged KV cache in plain torch."""
     keys, values, q_lens, k_lens = [], [], [], []
     for q_len, k_len, blocks in zip(cu_q.diff().tolist(), cu_k.diff().tolist(), block_table, strict=False):
         if q_len:
@@ -135,10 +135,10 @@ def kvcache(
     softmax_scale: float | None = None,
     **_: Any,
 ) -> torch.Tensor:
-    """Decode: q [requests, 1, heads, d] over paged keys. Plain torch, all requests in one call.
+    """Compute decode attention of q [requests, 1, heads, d] over the paged KV cache in plain torch.
 
-    Keys are gathered into [requests, longest, ...] and masked by length: one matrix product instead of a Python loop
-    over requests, which is what decoding on a CPU is limited by.
+    Keys are gathered into [requests, longest, ...] and masked by length. One batched product replaces a Python loop
+    over requests, which would be the bottleneck on a CPU.
     """
     out = torch.zeros_like(q)
     live = (cache_seqlens > 0).nonzero(as_tuple=True)[0]

@@ -53,7 +53,7 @@ class Penalties:
             return False
         self._counts = torch.stack([self._counted(sample) for sample in found.values()])
         for sample, counts in zip(found.values(), self._counts, strict=True):
-            sample.counts = counts  # a view, which is kept up to date with the batch
+            sample.counts = counts  # This view follows updates of the batch's counts.
         self._at = to_device(torch.tensor(list(found)), self._device)
         all_params = [sample.params for sample in found.values()]
         strengths = [(p.repetition_penalty, p.frequency_penalty, p.presence_penalty) for p in all_params]

@@ -134,7 +134,7 @@ class RequestSampler(Sampling):
         self._logprobs: torch.Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
-        """Set the parameters of a slot; `drawn` tokens of the sample exist already."""
+        """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
         self._parameters[slot] = _Parameters(
             temperature=1.0 if params.greedy else params.temperature,
             top_p=params.top_p,

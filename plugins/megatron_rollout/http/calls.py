@@ -120,10 +120,10 @@ class Frontend:
     max_body_bytes = 64 << 20
     body_timeout_s = 60.0
     max_samples_per_call = 1024
-    max_samples_in_flight = 16384  # of all calls
+    max_samples_in_flight = 16384  # This limit is shared by all calls.
     max_prompt_logprobs_per_call = 1 << 25  # About 1 GB of JSON.
     request_timeout_s = 3600.0
-    control_timeout_s = 600.0  # of a command, weight updates included
+    control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # for /health_generate
 
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
@@ -163,7 +163,7 @@ class Frontend:
         return spans[-1][1] if spans else self.client.status().weight_version
 
     async def json(self, request: Request) -> dict[str, Any]:
-        """The request's body. RequestError 400, 408 or 413."""
+        """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
         return await wire.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
 
     async def body[M: wire.WireModel](self, request: Request, model: type[M]) -> M:
@@ -173,7 +173,7 @@ class Frontend:
         """Run a command in the step loop. After the timeout it raises RequestError 504, but the command may still run."""
         limit = timeout_s or self.control_timeout_s
         result = asyncio.wrap_future(self.client.call(name, **arguments))
-        done, _ = await asyncio.wait([result], timeout=limit)  # cancels nothing
+        done, _ = await asyncio.wait([result], timeout=limit)  # A timeout does not cancel `result`.
         if not done:
             raise RequestError(504, f"{name}: the engine did not answer within {limit:g} s")
         return result.result()

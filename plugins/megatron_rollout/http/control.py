@@ -20,7 +20,7 @@ from megatron_rollout.http.sglang import version_name
 from megatron_rollout.http.wire import JSONReply, WireModel
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
-#: (methods, paths, what answers them)
+# (HTTP methods, paths, handler)
 Endpoint = tuple[str, str, Handler]
 
 #: The polling interval of a flush with a timeout.
@@ -45,7 +45,7 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
 
 async def facts(frontend: Frontend, request: Request) -> Response:
     """Describe the model and the server with SGLang's field names."""
-    from megatron_rollout.device import nccl_version  # this module loads without torch
+    from megatron_rollout.device import nccl_version  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
     known = {

@@ -40,7 +40,7 @@ def as_answer(error: Exception) -> HTTPException:
 
 
 def error_body(error: HTTPException) -> dict[str, Any]:
-    """`{"error": {...}}` as OpenAI clients read it; `message` is also at the top, where SGLang's clients look."""
+    """Return an OpenAI error body, with `message` repeated at the top level for SGLang clients."""
     kind = "invalid_request_error" if error.status_code < 500 else "api_error"
     about = {"message": error.detail, "type": kind, "param": getattr(error, "param", None), "code": error.status_code}
     return {"error": about, "message": error.detail}

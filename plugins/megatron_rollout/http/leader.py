@@ -46,7 +46,7 @@ class EngineStatus:
 
     @property
     def kv_usage(self) -> float:
-        """Share of the KV cache in use, in [0, 1]."""
+        """The fraction of the KV cache in use, in [0, 1]."""
         return self.used_tokens / self.kv_capacity_tokens if self.kv_capacity_tokens else 0.0
 
 
@@ -110,9 +110,11 @@ class LeaderClient:
         self._loop.abort(None if request_id is None else [request_id])
 
     def call(self, name: str, **arguments: Any) -> Future[Any]:
-        """Queue a command (`RolloutRank.do_…`) for every rank of the cell, to be executed between two steps.
+        """Queue the command `RolloutRank.do_<name>` to run on every rank between two engine steps.
 
-        The future has ValueError if the caller got something wrong, EngineFailed after a failure.
+        Returns:
+            A future of the result. It raises ValueError for invalid arguments, and EngineFailed after an engine
+                failure.
         """
         answer = self._loop.call(name, **arguments)
         if name == "pause" and arguments.get("mode") == "abort":

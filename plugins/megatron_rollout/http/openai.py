@@ -283,7 +283,7 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
         return choice
     ids, logprobs = sample.ids[start:], sample.logprobs[start:]
     tops: list[Any] = sample.tops[start:]
-    if body.echo and sample.output is not None:  # not streamed: one table for both
+    if body.echo and sample.output is not None:  # Without streaming, prompt and response share one logprobs table.
         ids = [*prompt_ids, *ids]
         logprobs = [*map(finite, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
         tops = [(), *top_rows(sample.output, body.logprobs), *tops] if body.logprobs else []
@@ -302,7 +302,7 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
 
 
 def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
-    """Token counts of a call; a prompt sampled n times counts once."""
+    """Return the token usage of a call. A prompt that is sampled `n` times counts once."""
     firsts = samples[::n]
     prompt_tokens = sum(len(sample.request.prompt_ids) for sample in firsts)
     completion_tokens = sum(len(sample.ids) for sample in samples)
@@ -327,7 +327,8 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         raise bad_field("messages", "is required")
     if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
-    if body.tools and "tools" not in str(template or tokenizer.chat_template):  # the prompt itself may describe them
+    # The prompt itself may describe the tools.
+    if body.tools and "tools" not in str(template or tokenizer.chat_template):
         warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
     # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
@@ -339,7 +340,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         raise RequestError(400, str(error), str(error).partition(":")[0]) from None
 
     variables: dict[str, Any] = {"reasoning_effort": body.reasoning_effort} if body.reasoning_effort else {}
-    if body.reasoning_effort == "none":  # templates have two names for it
+    if body.reasoning_effort == "none":  # Chat templates use two names for the thinking switch.
         variables.update(enable_thinking=False, thinking=False)
 
     def render() -> str:

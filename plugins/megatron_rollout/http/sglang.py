@@ -90,7 +90,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
     samples: list[Sample] = []
-    asked: list[Asked] = []  # of each sample
+    asked: list[Asked] = []  # There is one entry per sample.
     for i, fields in enumerate(_per_prompt(body, len(prompts))):
         where = f"{param}[{i}]" if listed else param
         one = parse(Asked, fields, where if listed else "")
@@ -263,7 +263,7 @@ def version_name(version: int | None) -> str:
 
 
 def _finish_reason(output: GenerationOutput) -> dict[str, Any]:
-    """{"type": "stop", "matched": ...}, {"type": "length", "length": n} or {"type": "abort", "message": ...}."""
+    """Return SGLang's `finish_reason` object, whose type is "stop", "length" or "abort"."""
     if output.finish_reason == "stop":
         return {"type": "stop", "matched": output.matched_stop}
     if output.finish_reason == "length":

@@ -60,7 +60,7 @@ class TokenText:
 
 
 def _raw_bytes(piece: str) -> bytes | None:
-    """Bytes of a vocabulary entry that is part of a character: `<0xNN>` (byte fallback) or GPT-2's printable bytes."""
+    """Return the bytes of a token in `<0xNN>` or GPT-2 byte encoding, or None for any other token."""
     if len(piece) == 6 and piece.startswith("<0x"):
         return bytes.fromhex(piece[3:5])
     table = _byte_of_character()
@@ -138,7 +138,7 @@ class TextStream:
 
 
 def is_token_ids(value: Any) -> bool:
-    """A non-empty list of ints (bool is not one)."""
+    """Return whether `value` is a non-empty list of ints. Booleans do not count."""
     return isinstance(value, list) and bool(value) and set(map(type, value)) == {int}
 
 
@@ -173,7 +173,7 @@ async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_
         return ids_of(text)
     size = max(LONG_TEXT, _CHARACTERS_A_TOKEN * limit)
     while size < len(text):
-        # The end of a part may be cut inside a word, which then has more tokens than in the whole.
+        # A prefix may end inside a word, which then takes more tokens than it does in the full text.
         if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_A_TOKEN:
             raise bad_field(where, f"the prompt of {len(text)} characters has more than {limit} tokens")
         size *= 4

@@ -29,7 +29,11 @@ def _attend(
     GROUP: tl.constexpr, GROUP_PAD: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, BLOCK: tl.constexpr,
     TILE: tl.constexpr, SPLITS: tl.constexpr,
 ):  # fmt: skip
-    """OUT: [requests, heads, dim], or [splits, requests, heads, dim] in float32 beside LSE, to base 2."""
+    """Compute decode attention for one request, KV head and split.
+
+    OUT is [requests, heads, dim]. With split-KV, it is [splits, requests, heads, dim] in float32, and LSE receives the
+    base-2 log-sum-exp.
+    """
     request = tl.program_id(0).to(tl.int64)
     kv_head = tl.program_id(1)
     split = tl.program_id(2)
@@ -247,7 +251,7 @@ def varlen(
     rows: int | None = None,
     **_: Any,
 ) -> torch.Tensor:
-    """Prefill: packed queries [tokens, heads, d] over paged keys (see `paged_attention.varlen`)."""
+    """Compute prefill attention of packed queries [tokens, heads, d], like `paged_attention.varlen`."""
     rows = rows or (16 if max_q <= 16 else 64)
     return _run(q, k, v, cu_q, (cu_k[1:] - cu_k[:-1]).contiguous(), block_table, int(max_q), softmax_scale, rows)
 
@@ -263,7 +267,7 @@ def kvcache(
     invariant: bool = False,
     **_: Any,
 ) -> torch.Tensor:
-    """Decode: q [requests, 1, heads, d] over paged keys (see `paged_attention.kvcache`)."""
+    """Compute decode attention of q [requests, 1, heads, d], like `paged_attention.kvcache`."""
     if not invariant:
         return decode(q[:, 0], k_cache, v_cache, cache_seqlens, block_table, softmax_scale)[:, None]
     cu_q = torch.arange(len(q) + 1, dtype=torch.int32, device=q.device)

@@ -36,7 +36,7 @@ def _count(
 
 @triton.jit
 def _place(CHOSEN, NEXT, PAIR, pairs, first, EXPERTS: tl.constexpr, PAIRS: tl.constexpr):
-    """Sort the pairs by expert. Their order within one does not matter: no row's result depends on another."""
+    """Sort the (token, expert) pairs by expert. Rows are independent, so the sort need not be stable."""
     pair = tl.program_id(0) * PAIRS + tl.arange(0, PAIRS)
     expert = tl.load(CHOSEN + pair, mask=pair < pairs, other=-1).to(tl.int32) - first
     ours = (expert >= 0) & (expert < EXPERTS)
@@ -60,7 +60,7 @@ def _multiply(
     experts = tl.arange(0, PAD)
     before = tl.load(TILES + experts) <= tile
     expert = tl.sum(before.to(tl.int32), 0)
-    if expert == PAD:  # beyond the last one
+    if expert == PAD:  # This tile lies beyond the last expert's rows.
         return
     tiles, rows = (
         tl.load(TILES + expert - 1, mask=expert > 0, other=0),

@@ -22,7 +22,7 @@ def _rms_norm(X, WEIGHT, OUT, rows, row_stride, eps, N: tl.constexpr, N_PAD: tl.
 
 
 def rms_norm(x: torch.Tensor, weight: torch.Tensor, eps: float) -> torch.Tensor:
-    """x / sqrt(mean(x²) + eps) · weight over the last dimension, in float32 and then in x's dtype."""
+    """Return x / sqrt(mean(x²) + eps) · weight over the last dimension, computed in float32, in x's dtype."""
     n = x.shape[-1]
     rows = x.reshape(-1, n)
     rows = rows if rows.stride(-1) == 1 else rows.contiguous()

@@ -12,9 +12,9 @@ import triton.language as tl
 
 @triton.jit
 def _rotated(x1, x2, cos, sin, TYPE: tl.constexpr):
-    """Both halves of a rotated vector: (x1·cos − x2·sin, x2·cos + x1·sin), every operation rounded to TYPE.
+    """Return the two halves after RoPE: (x1·cos − x2·sin, x2·cos + x1·sin).
 
-    The compiler may fuse none of them: launched with enable_fp_fusion=False.
+    Every operation is rounded to TYPE, so callers must be launched with enable_fp_fusion=False.
     """
     a = (x1.to(tl.float32) * cos).to(TYPE).to(tl.float32) + (-x2.to(tl.float32) * sin).to(TYPE).to(tl.float32)
     b = (x2.to(tl.float32) * cos).to(TYPE).to(tl.float32) + (x1.to(tl.float32) * sin).to(TYPE).to(tl.float32)
@@ -68,9 +68,11 @@ def _append(
 
 
 class RotaryTable:
-    """Cosine and sine of every position, each [positions, dim / 2] in the activations' type.
+    """The RoPE cosine and sine tables, each [positions, dim / 2].
 
-    frequencies: [positions, 1, 1, dim], as megatron-core's `RotaryEmbedding` gives them (both halves alike).
+    Args:
+        frequencies: [positions, 1, 1, dim] from megatron-core's `RotaryEmbedding`. Its two halves are equal.
+        dtype: The dtype of the activations.
     """
 
     def __init__(self, frequencies: torch.Tensor, dtype: torch.dtype) -> None:
@@ -80,7 +82,7 @@ class RotaryTable:
         self.sin = half.sin().to(dtype).contiguous()
 
     def rotate_(self, x: torch.Tensor, positions: torch.Tensor) -> None:
-        """Rotate x [n, heads, dim] in place; positions: [n], integers below the table's length."""
+        """Apply RoPE to x [n, heads, dim] in place. `positions` [n] must be below the table's length."""
         n, heads, dim = x.shape
         self._check(dim, x)
         if n:

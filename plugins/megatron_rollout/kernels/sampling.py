@@ -67,7 +67,8 @@ def _draw(
     noise = _mix(tl.load(SEED + slot).to(tl.uint64) + drawn.to(tl.uint64) * tl.full([], 0x9E3779B97F4A7C15, tl.uint64))
     uniform = tl.minimum((noise >> 40).to(tl.int32).to(tl.float32) + 0.5, 16777215.0) / 16777216.0
     target = uniform * whole
-    # the first chunk with weight whose cumulative sum passes the target; the last with weight if rounding hides it
+    # Pick the first chunk with nonzero weight whose cumulative sum exceeds the target. If rounding leaves no such
+    # chunk, pick the last one with nonzero weight.
     last = tl.max(tl.where(weight > 0, chunks, 0), 0)
     chosen = tl.min(tl.where((weight > 0) & (cumulative > target), chunks, last), 0)
     rest = target - tl.sum(tl.where(chunks < chosen, weight, 0.0), 0)

@@ -21,7 +21,7 @@ def make_invariant(model: torch.nn.Module) -> None:
     import triton
     from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 
-    triton.knobs.language.fp32_default = "ieee"  # megatron-core's kernel leaves it to the default, which is TF32
+    triton.knobs.language.fp32_default = "ieee"  # megatron-core's kernel would otherwise default to TF32.
     config: Any = model.config
     config.bias_activation_fusion = False  # The fused kernel is recompiled for each shape.
     for module in model.modules():

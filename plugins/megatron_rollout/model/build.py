@@ -80,7 +80,7 @@ def transformer_config(
         pipeline_dtype=dtype,
         bf16=dtype == torch.bfloat16,
         variable_seq_lengths=pp > 1,
-        moe_token_dispatcher_type="alltoall",  # asked for by variable_seq_lengths, for dense models too
+        moe_token_dispatcher_type="alltoall",  # variable_seq_lengths requires this, even for dense models.
         use_cpu_initialization=not on_gpu(),
         perform_initialization=False,  # every weight is loaded
         bias_dropout_fusion=False,
@@ -153,7 +153,7 @@ def build_model(
         )
     for module in model.modules():
         if isinstance(module, Attention):
-            module.softmax_scale = config.softmax_scale  # generation looks for it here
+            module.softmax_scale = config.softmax_scale  # The inference path reads the scale from here.
     if invariant:
         make_invariant(model)
     return model.to(device())

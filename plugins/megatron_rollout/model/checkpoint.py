@@ -96,7 +96,8 @@ class HFReader:
         self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
         self._check_quantization()
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
-        self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}  # {weight: the tensor that it is in, and where}
+        # Maps a weight's name to its fused tensor and its index in that tensor.
+        self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}
         self._transposed = self._find_transposed()
         for stored in [name for name in self.files if name.endswith(_FUSED)]:
             file = self.files.pop(stored)

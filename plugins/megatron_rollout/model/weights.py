@@ -93,7 +93,7 @@ def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
 
 def _attention(a: Architecture, at: str) -> dict[str, Mapping]:
     hidden, size = a.hidden_size, a.head_dim
-    queries = a.num_heads * size * (1 if a.delta is None else 2)  # with their gates
+    queries = a.num_heads * size * (1 if a.delta is None else 2)  # Gated attention stores a gate with each query.
     heads = {"q": queries, "k": a.num_kv_heads * size, "v": a.num_kv_heads * size}
     groups = (queries // (a.num_kv_heads * a.kv_copies), size, size)
 
@@ -145,7 +145,7 @@ def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int
     """Return the mappings of a Gated DeltaNet layer whose input projections are called `names`."""
     sizes = [rows * delta.key_heads for rows in delta.rows]
     convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
-    if len(names) == 2:  # head by head
+    if len(names) == 2:  # The two tensors are interleaved by head.
         inputs = Mapping(
             {f"{at}{names[0]}.weight": (sum(sizes[:4]), hidden), f"{at}{names[1]}.weight": (sum(sizes[4:]), hidden)},
             0,
@@ -252,9 +252,13 @@ class WeightMap:
         return cls(architecture, groups.tp.size(), groups.tp.rank(), offset, value_head)
 
     def mapping(self, name: str) -> Mapping:
-        """Mapping of the megatron-core parameter `name` (as `named_parameters` of the bare model says it).
+        """Return how a megatron-core parameter maps to Hugging Face tensors.
 
-        Raises KeyError for a name that no Hugging Face tensor belongs to.
+        Args:
+            name: The name in `named_parameters` of the unwrapped model.
+
+        Raises:
+            KeyError: No Hugging Face tensor corresponds to `name`.
         """
         table = _outside(self.architecture, self.value_head)
         rest = name
@@ -266,7 +270,7 @@ class WeightMap:
         return table[rest]
 
     def slices(self, name: str, local: torch.Tensor) -> list[Slice]:
-        """This rank's slices of the Hugging Face tensors behind parameter `name`, whose shard is `local`, in order."""
+        """Return, in order, the Hugging Face slices that make up this rank's shard `local` of parameter `name`."""
         mapping = self.mapping(name)
         tensors = list(mapping.tensors.items())
         if mapping.whole:
@@ -323,7 +327,7 @@ def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
-    """The whole Hugging Face tensors behind parameter `name`, whose shard is `local`. Collective as `whole_tensors`."""
+    """Gather the full Hugging Face tensors of parameter `name` from its shard `local`. Collective over TP."""
     rank, group = part.weight_map.tp_rank, part.groups.tp
     places = part.weight_map.slices_of_all(name, local)
     for names, of_tensor in itertools.groupby(places, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
@@ -333,7 +337,8 @@ def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[
             pieces.append(mine.view.reshape(mine.own_shape).contiguous())
             if len(names) > 1 or mine.own_shape != mine.shape:
                 everyone = zip(ranks, _from_all(pieces[-1], group), strict=True)
-                pieces[-1:] = {(place.name, place.start): piece for place, piece in everyone}.values()  # copies once
+                # Keep one copy of each replicated slice.
+                pieces[-1:] = {(place.name, place.start): piece for place, piece in everyone}.values()
         if len(names) > 1:
             yield from zip(names, pieces, strict=True)
         else:
@@ -395,7 +400,7 @@ def _layer_key(hf_name: str) -> str:
 
 
 def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict[str, str]:
-    """Write the tensors of `source` that are not `known` into the file `path`; {tensor: file}."""
+    """Copy the tensors of `source` that are not in `known` to `path`, and return {tensor name: file name}."""
     read = HFReader(source)
     others = {name: read(name, 0, 0, read.shape(name)[0]) for name in read.files if name not in known}
     save_file(others, path, metadata={"format": "pt"})
@@ -419,7 +424,7 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
     """
     directory = Path(directory)
     staged = directory / STAGING
-    save = uuid.uuid4().hex[:8]  # files of two saves lie side by side until the index is switched
+    save = uuid.uuid4().hex[:8]  # Old and new files coexist until the index is replaced.
     tp, pp = part.groups.tp, part.groups.pp
     leads = writes and tp.rank() == 0
     with together(pp, tp):
@@ -449,7 +454,7 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
             (staged / INDEX).write_text(json.dumps(index, indent=1, sort_keys=True))
             for file in Path(source).iterdir():
                 if file.is_file() and _describes(file.name):
-                    shutil.copyfile(file, staged / file.name)  # writable, which the source may not be
+                    shutil.copyfile(file, staged / file.name)  # The copy is writable even if the source is not.
             config = json.loads((staged / "config.json").read_text())
             for level in (config, config.get("text_config", {})):
                 level.pop("quantization_config", None)  # The saved weights are dequantized.

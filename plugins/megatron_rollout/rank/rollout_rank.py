@@ -58,7 +58,8 @@ class RolloutRank(WireUpdates):
         self.cell_rank = self.cell_group.rank()
         self.architecture: Architecture = read_architecture(spec.hf_checkpoint).over(spec.tp)
         tokenizer = _tokenizer(spec)
-        if (eos := getattr(tokenizer, "eos_token_id", None)) is not None:  # a chat model's configs may lack it
+        # A chat model's config may not list the tokenizer's EOS token.
+        if (eos := getattr(tokenizer, "eos_token_id", None)) is not None:
             ends = tuple(dict.fromkeys((*self.architecture.eos_token_ids, eos)))
             self.architecture = replace(self.architecture, eos_token_ids=ends)
         self.paused = False

@@ -68,13 +68,13 @@ class StepLoop(threading.Thread):
         self.store = store
         self.is_leader = self.group.rank() == 0
         self._alone = self.group.size() == 1
-        self._device = device()  # of the thread that built the engine
+        self._device = device()  # This is the device of the thread that built the engine.
         self.turns = 0
         #: The current busy period: (start time, end of the last step, number of steps).
         self._busy: tuple[float, float, int] | None = None
         self.error: EngineFailed | None = None
         self._commands: SimpleQueue[_Command] = SimpleQueue()
-        self._taken: deque[_Command] = deque()  # from the queue, not executed yet
+        self._taken: deque[_Command] = deque()  # These commands are dequeued but have not run yet.
         #: On the leader, the future and the streaming callback of each pending request.
         self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
         self._lock = threading.Lock()
@@ -138,7 +138,7 @@ class StepLoop(threading.Thread):
                 while self._taken:
                     self._execute(self._taken[0])
                     self._taken.popleft()
-                # commands may have paused or emptied the engine; all ranks come to the same conclusion
+                # Commands may have paused or emptied the engine. All ranks get the same answer here.
                 if self._has_step():
                     self._step()
                 self.turns += 1
@@ -194,7 +194,7 @@ class StepLoop(threading.Thread):
                 if (method := getattr(self.rank, f"do_{command.name}", None)) is None:
                     raise ValueError(f"unknown command {command.name!r}")
                 result = method(**command.arguments)
-        except Exception as caught:  # the caller of this command gets it, and so do the other ranks
+        except Exception as caught:  # The error is reported to the command's caller and to the other ranks.
             error = caught
         if not self._alone:
             error = self._cause(command.name, error)
@@ -231,7 +231,7 @@ class StepLoop(threading.Thread):
     def _resolve(self, output: GenerationOutput) -> None:
         with self._lock:
             future, _ = self._samples.pop(output.request_id, (None, None))
-        if future is not None:  # on the leader
+        if future is not None:  # Only the leader has a future.
             future.set_result(output)
 
     def _resolve_all(self, error: EngineFailed) -> None:
@@ -251,8 +251,8 @@ class StepLoop(threading.Thread):
         if not self.is_leader:
             try:
                 self.store.set("engine-error", f"rank {self.group.rank()}: {cause}")
-                time.sleep(0.1)  # let the store's message out before the connection closes
-            finally:  # also where the store died with the leader
+                time.sleep(0.1)  # Let the message reach the store before the connection closes.
+            finally:  # This must run even if the store died with the leader.
                 os._exit(1)
         self._resolve_all(EngineFailed(self._first_cause(cause)))
 
@@ -263,7 +263,7 @@ class StepLoop(threading.Thread):
         try:
             self.store.wait(["engine-error"], timedelta(seconds=1))
             return f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
-        except RuntimeError:  # no follower has left one
+        except RuntimeError:  # No follower has reported an error.
             return cause
 
 

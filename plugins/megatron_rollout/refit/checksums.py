@@ -12,7 +12,7 @@ from megatron_rollout.model.weights import ModelPart, whole_tensors
 
 
 def tensor_checksum(tensor: torch.Tensor) -> str:
-    """SHA-256 (first 16 hex digits) of dtype, shape and bytes."""
+    """Return the first 16 hex digits of the SHA-256 of the tensor's dtype, shape and bytes."""
     flat = tensor.detach().contiguous().cpu()
     digest = hashlib.sha256(f"{flat.dtype}{tuple(flat.shape)}".encode())
     # Avoids numpy, which would make the tensor's storage permanently non-resizable.

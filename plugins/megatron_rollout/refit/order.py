@@ -27,7 +27,7 @@ from megatron_rollout.types import check_version
 
 
 def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
-    """Whether `flag` is set on a rank of `group`. Collective; CPU tensors must work on the group."""
+    """Return whether any rank set `flag`. Collective over `group`, which must support CPU tensors."""
     found = torch.tensor([flag], dtype=torch.int32)
     if group.size() > 1:
         dist.all_reduce(found, dist.ReduceOp.MAX, group=group)
@@ -183,7 +183,11 @@ class WeightUpdates:
             self.complete(version)
 
     def end(self) -> None:
-        """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
+        """Finish the weight update and serve the new weights.
+
+        Raises:
+            ValueError: No update was begun, or tensors are missing. With missing tensors, the cell does not serve.
+        """
         if self.missing is None or not self.has_end:
             raise ValueError("end of a weight update that was not begun")
         self.has_end = False

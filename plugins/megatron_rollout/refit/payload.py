@@ -18,7 +18,7 @@ import torch
 from megatron_rollout.refit.buckets import take
 from megatron_rollout.refit.tensors import BadWeights, Entry, Named
 
-#: Everything that a payload may name: what torch and multiprocessing use to rebuild tensors, and plain containers.
+# A pickled payload may refer only to these globals: tensor rebuild functions and plain containers.
 _ALLOWED = {
     "collections": {"OrderedDict"},
     "torch": {"Size", "device", "Tensor", "UntypedStorage", "FloatStorage", "HalfStorage", "BFloat16Storage"},
@@ -46,13 +46,13 @@ class _PerRank(SimpleNamespace):
 
 
 def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
-    """SGLang's senders name the device by its UUID, since its number may differ between processes."""
+    """Rebuild a CUDA IPC tensor. SGLang's senders give the device's UUID, as its index varies by process."""
     from torch.multiprocessing.reductions import rebuild_cuda_tensor
 
     arguments = list(given)
     device, handle = given[_CUDA_DEVICE], given[_CUDA_HANDLE] or b""
-    # a handle begins with its version and kind. torch 2.13 raised the version, but changed only expandable segments
-    # (NVIDIA-NeMo/RL #4080)
+    # An IPC handle begins with its version and kind. torch 2.13 increased the version, but changed the format only for
+    # expandable segments (NVIDIA-NeMo/RL #4080).
     if handle.startswith(b"\x03") and torch.__version__ < "2.13":
         if handle[1:2] == b"e":
             raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
@@ -77,7 +77,7 @@ _OURS = {
     "_rebuild_cuda_tensor_modified": _rebuild_cuda_tensor,
     "rebuild_cuda_tensor": _rebuild_cuda_tensor,
     "_load_from_bytes": _load_storage,
-    "safe_load_from_bytes": _load_storage,  # what megatron-core puts in its place where a trainer has imported it
+    "safe_load_from_bytes": _load_storage,  # Importing megatron-core replaces torch's storage loader with this name.
 }
 
 
@@ -143,7 +143,7 @@ def _unwrapped(name: str, tensor: Any, rank: int) -> torch.Tensor:
 
 
 def dtype_of(name: str) -> torch.dtype:
-    """A dtype by its name, with or without "torch.". Raises BadWeights."""
+    """Return the dtype called `name`, with or without "torch.". Raise BadWeights if it is unknown."""
     if (known := _DTYPES.get(str(name).removeprefix("torch."))) is None:
         raise BadWeights(f"unknown dtype {name!r}")
     return known

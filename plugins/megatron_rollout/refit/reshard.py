@@ -26,7 +26,7 @@ from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
 
 #: The size of a window. Two are in flight, which bounds the staging memory.
 WINDOW_BYTES = 64 << 20
-#: Slices below this share one message with the others between the same two ranks.
+# Slices smaller than this many bytes are packed into one message per pair of ranks.
 PACK_BELOW = 256 << 10
 
 _OUTPUT, _EMBEDDING = "output_layer.weight", "embedding.word_embeddings.weight"
@@ -61,15 +61,15 @@ class ReshardTransfer:
     ) -> None:
         # With NCCL, metadata still travels over gloo.
         self.link = CrossWorldGroup(backend="gloo" if backend == "gloo" else None, **group)
-        #: {(sender, receiver): bytes} of the last transfer, as far as this rank took part
+        # The bytes that this rank sent or received in the last transfer, by (sender, receiver).
         self.moved: Counter[tuple[int, int]] = Counter()
-        # in shared processes every rank is a source: what it has already does not travel
+        # When colocated, every rank is a source, so data that it already holds is not sent.
         sends = source is not None and (destination is not None or source.groups.dp_cp.rank() == 0)
         self._source = source.model if source is not None and sends else None
         self._destination = destination.model if destination is not None else None
         self._window_bytes = window_bytes
         self._plan: ReshardPlan | None = None
-        self._dtypes: dict[str, torch.dtype] = {}  # {tensor of the source on this rank: what it is sent as}
+        self._dtypes: dict[str, torch.dtype] = {}  # Maps each local source tensor to its transfer dtype.
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """Plan on first use, and agree on the version with all peers. Raises BadWeights if the models differ."""
@@ -90,7 +90,8 @@ class ReshardTransfer:
         buffers = set().union(*(said[2] for said in everyone))
         _check_match(sources, destinations)
         plan = build_plan_from_rosters(destinations, sources, rank, execution_batch_bytes=self._window_bytes)
-        # a parameter travels in the rollout model's dtype, a buffer in the trainer's: training may have raised it
+        # Parameters are sent in the rollout model's dtype. Buffers keep the trainer's dtype, because training may have
+        # increased their precision.
         if self._destination is not None:
             dtypes = {m.name: sources[name][0].dtype for name, m in destinations[rank].items() if name in buffers}
             for full_name, owner, name, buffer in list(named_persistent_buffers(self._destination)):
@@ -100,7 +101,7 @@ class ReshardTransfer:
         return plan
 
     def move(self) -> None:
-        synchronize()  # whoever wrote the source's weights may have done so on another stream
+        synchronize()  # The source weights may have been written on another CUDA stream.
         self.moved.clear()
         models = (self._source, self._destination)
         source, destination = ({} if model is None else dict(named_refit_tensors(model)) for model in models)
@@ -111,7 +112,7 @@ class ReshardTransfer:
                 theirs = {op.task_id: destination[op.param_name][op.my_slice] for op in receives}
                 finish.append(self._post(sends, ours, receives, theirs))
                 fault_point("refit_middle" if number else "refit_first_window")
-                if len(finish) > 1:  # one window is emptied while the next one moves
+                if len(finish) > 1:  # Unpack one window while the next one is in flight.
                     finish.pop(0)()
             finish.pop()()
         self.link.settle()
@@ -178,7 +179,7 @@ def _whole_shape(metadata: ParameterMetadata) -> tuple[int, ...]:
 
 
 def _check_match(sources: Sources, destinations: Destinations) -> None:
-    """Raises BadWeights with every tensor that one side lacks or has in another shape."""
+    """Raise BadWeights listing every tensor that is missing on one side or differs in shape."""
     problems = []
     wanted = {name: m for tensors in destinations.values() for name, m in tensors.items()}
     # A tied output layer duplicates the embedding on the last pipeline stage, so either side may lack it.

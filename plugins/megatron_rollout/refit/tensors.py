@@ -43,7 +43,7 @@ class Entry:
 
 
 def entries(part: ModelPart) -> list[Entry]:
-    """The tensors of this rank's pipeline stage, in the order in which `whole_tensors` makes them."""
+    """List the tensors of this rank's pipeline stage in the order in which `whole_tensors` yields them."""
     found = []
     for name, parameter in own_parameters(part):
         places = part.weight_map.slices_of_all(name, parameter)
@@ -102,7 +102,11 @@ def unfused(tensors: Iterable[Named], hidden_size: int = 0) -> Iterator[Named]:
 
 
 class HFLoader:
-    """Writes Hugging Face tensors into one rank's part of a model. expected: {name: shape} of the whole model."""
+    """Loads Hugging Face tensors into one rank's shard of a model.
+
+    Attributes:
+        expected: The shape of every tensor of the full model, by name.
+    """
 
     def __init__(self, part: ModelPart) -> None:
         self.model, self.weight_map = part.model, part.weight_map
@@ -140,7 +144,7 @@ class HFLoader:
             raise BadWeights("; ".join(problems))
 
     def check_files(self, read: HFReader) -> None:
-        """Raises BadWeights unless every tensor of the model is there, in its shape."""
+        """Raise BadWeights unless the checkpoint has every tensor of the model with the right shape."""
         try:
             self.check([(name, read.shape(name)) for name in read.files if name in self.expected], whole=True)
         except BadWeights as error:

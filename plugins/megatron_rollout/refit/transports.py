@@ -29,7 +29,7 @@ _POLL_S = 0.01
 
 
 class Destination(ModelPart, Protocol):
-    """A `RolloutRank`."""
+    """The part of `RolloutRank` that a transport needs to write weights."""
 
     @property
     def loader(self) -> HFLoader: ...

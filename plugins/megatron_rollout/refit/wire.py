@@ -62,7 +62,7 @@ class WireUpdates:
     cell_rank: int
 
     def _start_wire(self) -> None:
-        #: {name: (a group in which a trainer broadcasts, its forming)}
+        # Maps a name to a trainer's broadcast group and the future of its rendezvous.
         self._joined: dict[str, tuple[CrossWorldGroup, Future[None]]] = {}
         self._broken: set[str] = set()  # Groups left after a failure that their trainer may not know about.
         self._incomplete: list[Named] = []
@@ -86,7 +86,7 @@ class WireUpdates:
 
         Raises ValueError for invalid arguments. The future fails with TransferFailed if the rendezvous times out.
         """
-        if group_name in self._joined:  # its trainer may have died
+        if group_name in self._joined:  # The trainer that created the old group may have died.
             self.do_destroy_weights_update_group(group_name)
         if backend == "nccl" and not on_gpu():  # Trainers ask for NCCL even without GPUs.
             backend = "gloo"
@@ -98,7 +98,7 @@ class WireUpdates:
         def join() -> None:
             try:
                 socket.getaddrinfo(master_address, master_port)
-            except OSError as error:  # torch's store would ask for it again and again until the deadline
+            except OSError as error:  # Fail now, because torch's store would retry until the deadline.
                 raise ValueError(f"master_address {master_address!r}: {error.strerror}") from error
             link.join()
 
@@ -123,7 +123,11 @@ class WireUpdates:
         self._incomplete, self._matrices, self._bad_format = [], [], ""
 
     def do_end_weight_update(self) -> None:
-        """Serve the new weights. Raises ValueError with the names that are missing: the cell serves nothing then."""
+        """Finish the weight update and serve the new weights.
+
+        Raises:
+            ValueError: Tensors are missing. The message names them, and the cell does not serve.
+        """
         with together(self.cell_group):
             if self.updates.has_end and self._bad_format:
                 raise BadWeights(self._bad_format)
@@ -159,7 +163,7 @@ class WireUpdates:
         load_format: str | None = None,
         weight_version: int | None = None,
     ) -> None:
-        """Take tensors from a payload for each rank (see `payload.py`)."""
+        """Load weights from one serialized payload per rank (see `payload.py`)."""
         self._update(self._payload(serialized_named_tensors, load_format), weight_version)
 
     def do_update_weights_from_disk(
@@ -168,9 +172,11 @@ class WireUpdates:
         load_format: str | None = None,
         weight_version: int | None = None,
     ) -> None:
-        """Take all weights from a Hugging Face checkpoint directory; every rank reads its own slices, of one version.
+        """Load all weights from a Hugging Face checkpoint directory. Every rank reads its own slices of the same
+        version.
 
-        Raises ValueError for a directory that cannot be read or has other weights; nothing is written then.
+        Raises:
+            ValueError: The directory is unreadable or does not match the model. No weight has changed.
         """
         if load_format not in (None, "auto", "safetensors"):
             raise ValueError(f"load_format {load_format!r} is not supported from a directory; known is 'safetensors'")
@@ -179,7 +185,7 @@ class WireUpdates:
             try:
                 reader = open_version(Path(model_path))
             except VersionGone as error:
-                raise ValueError(str(error)) from None  # the caller named this directory
+                raise ValueError(str(error)) from None  # The caller chose the path, so this is a bad request.
         opened: list[Any] = [None] * self.cell_group.size()
         dist.all_gather_object(opened, reader.identity, group=self.cell_group)
         if len(set(opened)) > 1:
@@ -304,7 +310,7 @@ class WireUpdates:
 
     def _without_matrices(self, tensors: list[Named]) -> list[Named]:
         """Set aside copies of the registered adapter's matrices and return the other tensors."""
-        if self.updates.missing is None:  # no end will come
+        if self.updates.missing is None:  # No update is open, so no end call will follow.
             return tensors
         mark = f"{self._registered[0]}:"
         self._matrices += [(n.removeprefix(mark), t.to("cpu", copy=True)) for n, t in tensors if n.startswith(mark)]
@@ -338,7 +344,7 @@ class WireUpdates:
             self.updates.missing.clear()
 
     def do_checksum(self) -> dict[str, str]:
-        """Checksum of every Hugging Face tensor, from all ranks of the cell."""
+        """Return the checksum of every Hugging Face tensor. Collective over the cell."""
         self.updates.check_memory()
         return hf_checksums(self)
 

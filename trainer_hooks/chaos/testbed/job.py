@@ -15,8 +15,8 @@ from trainer_hooks.chaos.testbed.no_gpu import HOST
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
-#: Runs are compared weight by weight. With Adam's usual 1e-8 a weight whose gradient is nothing but rounding moves by a
-#: good part of the learning rate, in a direction that depends on how the batch was split.
+# Runs are compared weight by weight. With Adam's usual 1e-8, a gradient of pure rounding noise moves a weight by a
+# large fraction of the learning rate, in a direction that depends on how the batch was split.
 ADAM_EPS = 1e-6
 
 
@@ -26,7 +26,7 @@ def make_job(directory: Path, *, experts: int = 0, rollouts: int = ROLLOUTS, **s
     make_checkpoint(directory / "hf", **shape)
     if experts:
         _replace_by_experts(directory / "hf", experts)
-    # named like a checkpoint of Megatron, with none in it: Miles then starts from the seed's weights
+    # An empty directory named like a Megatron checkpoint makes Miles start from the seeded weights.
     (directory / "iter_0000000").mkdir()
     (directory / "iter_0000000" / "none").touch()
     rng = random.Random(1)
@@ -37,7 +37,7 @@ def make_job(directory: Path, *, experts: int = 0, rollouts: int = ROLLOUTS, **s
 
 
 def _sample(rng: random.Random, index: int) -> dict[str, object]:
-    """In the format of --load-debug-rollout-data."""
+    """Return a random sample in the format of --load-debug-rollout-data."""
     prompt, response = rng.randint(3, 9), rng.randint(4, 40)
     return {
         "group_index": index // ANSWERS,
@@ -79,7 +79,7 @@ def _replace_by_experts(directory: Path, experts: int) -> None:
             for i, down in enumerate(tensor):
                 tensors[name.replace("down_proj", f"{i}.down_proj.weight")] = down.contiguous()
         elif name.endswith("mlp.gate.weight"):
-            tensors[name] = tensor * 20  # decided routers: no ties that rounding could turn
+            tensors[name] = tensor * 20  # Large router weights avoid near-ties that rounding could flip.
             tensors[name.replace("weight", "e_score_correction_bias")] = torch.zeros(experts)
         else:
             tensors[name] = tensor.contiguous()

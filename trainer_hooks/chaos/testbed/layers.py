@@ -34,7 +34,7 @@ patch(
 
 
 class NormedLinear(ColumnParallelLinear):
-    """TELayerNormColumnParallelLinear."""
+    """A plain torch replacement for TELayerNormColumnParallelLinear."""
 
     def __init__(self, input_size: int, output_size: int, *, config: Any, **options: Any) -> None:
         super().__init__(input_size, output_size, config=config, **options)
@@ -53,7 +53,8 @@ class GroupedLinear(torch.nn.Module):
         super().__init__()
         for i in range(count):
             weight: Any = torch.nn.Parameter(torch.empty(rows, columns, dtype=config.params_dtype).normal_(0, 0.02))
-            weight.allreduce = config.expert_model_parallel_size == 1  # False: reduced over the experts' own groups
+            # If False, the gradient is reduced over the expert data-parallel group.
+            weight.allreduce = config.expert_model_parallel_size == 1
             weight.tensor_model_parallel = False
             self.register_parameter(f"weight{i}", weight)
 
@@ -62,7 +63,7 @@ class GroupedLinear(torch.nn.Module):
 
 
 class Experts(MegatronModule):
-    """TEGroupedMLP with SwiGLU, without biases and tensor parallelism."""
+    """A plain torch replacement for TEGroupedMLP with SwiGLU, without biases or tensor parallelism."""
 
     def __init__(self, num_local_experts: int, config: Any, **_: Any) -> None:
         super().__init__(config)
@@ -73,7 +74,7 @@ class Experts(MegatronModule):
     def forward(
         self, rows: torch.Tensor, tokens_per_expert: torch.Tensor, probs: torch.Tensor
     ) -> tuple[torch.Tensor, None]:
-        """rows: [tokens, hidden], sorted by expert. probs: [tokens]."""
+        """Apply the experts to `rows` [tokens, hidden], sorted by expert, weighted by `probs` [tokens]."""
         counts = [int(n) for n in tokens_per_expert]
         out = []
         for x, p, up, down in zip(
@@ -87,7 +88,7 @@ class Experts(MegatronModule):
 
 
 def _submodules(mlp: Any) -> Any:
-    """Of a spec, or of the partial call that megatron-core 0.19 has in its place."""
+    """Return the submodules of a ModuleSpec, or of the partial that replaces it in megatron-core 0.19."""
     return mlp.submodules if isinstance(mlp, ModuleSpec) else mlp.keywords["submodules"]
 
 

@@ -171,7 +171,7 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
 
 @wrapt.when_imported("torch_memory_saver")
 def stand_in_for_memory_saver(module: Any) -> None:
-    if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # how the real one starts
+    if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # The real package requires this too.
         _stand_in(module, "torch_memory_saver", Memory())
 
 
@@ -310,7 +310,7 @@ def add_launch_gate(server_args: Any) -> None:
             released.add_cli_args(parser)
             parser.add_argument("--gated-launch-port", type=int)
             parser.add_argument("--cuda-graph-backend-prefill")
-            for action in parser._actions:  # later releases name options as fields
+            for action in parser._actions:  # Later releases name their options after the fields.
                 action.dest = later.get(action.dest, action.dest)
             known = {action.dest for action in parser._actions}  # Miles has options of the same names
             fields = [f for f in dataclasses.fields(released) if f.name not in known]
@@ -325,7 +325,7 @@ def add_launch_gate(server_args: Any) -> None:
 
 @wrapt.when_imported("sglang.srt.entrypoints.openai")
 def add_encoding(openai: Any) -> None:
-    """Another module that only Miles' SGLang has."""
+    """Stub `encoding_dsv4`, which exists only in Miles' fork of SGLang."""
     name = f"{openai.__name__}.encoding_dsv4"
     if importlib.util.find_spec(name) is None:
         sys.modules[name] = openai.encoding_dsv4 = types.ModuleType(name)

@@ -52,7 +52,7 @@ def main() -> None:
         on_ray.main(str(gpus), f"trainer_hooks.{HOST}", script, *options(job, *more, gpus=gpus))
         return
     with contextlib.ExitStack() as stack:
-        if HOST == "slime" or PACKAGED:  # gives its own less time to start than it needs on a busy machine
+        if HOST == "slime" or PACKAGED:  # These give their own router too little time to start on a busy machine.
             port = stack.enter_context(router(args.rollout_python))
             more += ["--sglang-router-ip", "127.0.0.1", "--sglang-router-port", str(port)]
         if args.servers:

@@ -59,7 +59,7 @@ def _varlen_flash(
     return out[0] if isinstance(out, tuple) else out
 
 
-@functools.lru_cache(maxsize=16)  # the same in every layer
+@functools.lru_cache(maxsize=16)  # All layers reuse the result.
 def _bounds(lens: tuple[int, ...], device: torch.device) -> torch.Tensor:
     with torch.inference_mode(False):  # A tensor cached during generation may later be saved for backward.
         return torch.tensor([0, *lens]).cumsum(0, dtype=torch.int32).to(device)
@@ -116,7 +116,7 @@ def _varlen_padded(
     return torch.cat(outputs)[torch.cat(rows).argsort()]
 
 
-@functools.lru_cache(maxsize=256)  # the same in every layer, forward and backward
+@functools.lru_cache(maxsize=256)  # All layers reuse the result, in forward and backward.
 def _zigzag_pieces(
     lens: tuple[int, ...], cp: int, rank: int, device: torch.device
 ) -> tuple[list[int], list[int], torch.Tensor]:
@@ -124,7 +124,8 @@ def _zigzag_pieces(
 
     `lens` are the full padded lengths. The indices refer to the keys after an all-gather in rank order.
     """
-    gathered = torch.cat([zigzag_indices(lens, cp, other) for other in range(cp)])  # positions, in that order
+    # These are the token positions in the order in which the CP ranks hold them.
+    gathered = torch.cat([zigzag_indices(lens, cp, other) for other in range(cp)])
     row_of = gathered.argsort()
     q_lens, k_lens, rows = [], [], []
     start = 0
@@ -147,9 +148,10 @@ def padded_lengths(params: Any) -> list[int]:
 
 
 class CoreAttention(MegatronModule):
-    """Causal core attention: q [s, b, heads, d] or packed [t, heads, d] → [s, b, heads·d] or [t, heads·d].
+    """Causal core attention for padded or packed sequences.
 
-    invariant: see `make_invariant`; without context parallelism.
+    It maps q [s, b, heads, d] to [s, b, heads·d], and packed q [t, heads, d] to [t, heads·d]. `make_invariant` sets
+    `invariant` for batch invariance, which excludes context parallelism.
     """
 
     invariant = False
@@ -268,7 +270,7 @@ def _paged_attention(
     )
 
 
-@functools.lru_cache(maxsize=8)  # the same in every layer
+@functools.lru_cache(maxsize=8)  # All layers reuse the result.
 def _blocks(lens: tuple[int, ...], device: torch.device) -> tuple[int, torch.Tensor, torch.Tensor, torch.Tensor]:
     """Return the block count, each token's cache slot, the block table and the cumulative lengths."""
     counts = [-(-n // TILE) for n in lens]

@@ -57,7 +57,7 @@ class GatedDelta(MegatronModule):
     ) -> tuple[Tensor, Tensor | None]:
         projected = self.in_proj(hidden_states)[0]
         s, b = projected.shape[:2]
-        tokens = projected.transpose(0, 1).flatten(0, 1)  # sequence after sequence
+        tokens = projected.transpose(0, 1).flatten(0, 1)  # Concatenate the sequences.
         if inference_context is not None:
             out = self._generate(tokens, inference_context)
         else:
@@ -203,7 +203,7 @@ def delta_rule(
     rows, place, widths, order = _chunks(tuple(lens), query.device)
 
     def chunked(x: Tensor) -> Tensor:
-        """[T, heads, …] → [chunks, heads, tokens, …]; padding is 0, which changes no state."""
+        """Reshape [T, heads, …] to [chunks, heads, tokens, …]. Zero padding leaves the state unchanged."""
         return F.pad(x, (0, 0) * (x.ndim - 1) + (0, 1))[rows].transpose(1, 2)
 
     query, key, value, decay, beta = map(chunked, (query, key, value, decay, beta))

@@ -178,10 +178,10 @@ class SparseMLP(MegatronModule):
         """Sort the tokens by expert, and run all experts as grouped matmuls."""
         count, k = len(self.fc1), chosen.shape[1]
         expert = chosen.flatten() - self.first
-        expert = expert.where((expert >= 0) & (expert < count), count)  # another rank's
+        expert = expert.where((expert >= 0) & (expert < count), count)  # `count` marks another rank's expert.
         ends = expert.bincount(minlength=count + 1)[:count].cumsum(0, dtype=torch.int32)
         rows = expert.argsort(stable=True)
-        if self.tp.size() > 1:  # rows behind the last end would stay unwritten
+        if self.tp.size() > 1:  # Rows after the last local expert's would stay uninitialized.
             rows = rows[: int(ends[-1])]
         gate, up = _grouped_linear(tokens[rows // k], self.fc1, ends, adapter_of(self, "fc1")).chunk(2, -1)
         weighted = F.silu(gate) * up * scores.flatten()[rows, None]

@@ -27,7 +27,8 @@ class RMSNorm(torch.nn.Module):
         self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        if self.invariant or (on_gpu() and InferenceMode.is_active()):  # torch's takes twice as long for a few rows
+        # torch's RMSNorm takes twice as long for a few rows.
+        if self.invariant or (on_gpu() and InferenceMode.is_active()):
             return ExactForward.apply(self._norm_rows, self._norm, x, self.weight)
         return self._norm(x, self.weight)
 
