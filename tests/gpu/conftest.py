@@ -44,7 +44,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="session")
 def world() -> Iterator[None]:
-    """This process as a cell of one rank."""
+    """Initialize this process as a one-rank cell."""
     from megatron_rollout import device
     from megatron_rollout.distributed import parallel
 

@@ -1,4 +1,4 @@
-"""Driving one engine to its end, and the plain forward pass that its tokens and logprobs are compared with."""
+"""Helpers that run an engine to completion and compute reference logits with a plain forward pass."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def prompts(n: int, vocab: int, *, shortest: int = 4, longest: int = 100, seed: 
 
 
 def add_all(engine: Any, texts: list[tuple[int, ...]], sampling: Any, prefix: str = "r") -> list[str]:
-    """sampling(i) → SamplingParams of the i-th prompt."""
+    """Add all prompts to the engine. `sampling(i)` returns the SamplingParams of prompt i."""
     ids = []
     for i, text in enumerate(texts):
         ids.append(f"{prefix}{i}")
@@ -68,7 +68,7 @@ def _logits(model: torch.nn.Module, output: GenerationOutput, vocab: int) -> tor
 
 @torch.no_grad()
 def full_precision_logits(rank: Any, outputs: list[GenerationOutput]) -> list[torch.Tensor]:
-    """As `plain_logits`, of the same weights in float32."""
+    """Compute `plain_logits` with the same weights in float32."""
     from megatron_rollout.model.build import build_model, transformer_config
 
     config = transformer_config(rank.architecture, dtype=torch.float32)

@@ -13,8 +13,8 @@ from megatron_rollout.types import GenerationOutput, SamplingParams
 
 Make = Callable[..., Any]
 
-#: How far two logits of a random 0.5 B model may be apart in bf16 when both are right: its plain forward in bf16 and in
-#: float32 differ by 0.008 on average and by 0.04 at most. Between 4 and 8, two neighbours in bf16 are 0.03 apart.
+# Logits this close count as tied. For a random 0.5B model, bf16 and float32 logits differ by 0.008 on average and 0.04
+# at most, and adjacent bf16 values between 4 and 8 are 0.03 apart.
 TIE = 0.1
 
 
@@ -53,7 +53,7 @@ def test_greedy_tokens_are_those_of_the_plain_forward(make_rank: Make, model: st
 
 
 def test_logprobs_differ_from_training_by_less_than_rounding(make_rank: Make) -> None:
-    """Beside the plain forward in the same type, and beside what rounding alone does to that."""
+    """Compare the difference from a plain forward in the same dtype with that forward's own rounding error."""
     rank = make_rank("0.5b")
     temperatures = (1.0, 0.7, 1.2)
     outputs = generate(
@@ -147,7 +147,7 @@ def test_abort_gives_the_blocks_back(make_rank: Make) -> None:
 
 
 def test_top_k_and_top_logprobs_in_a_mixed_batch(make_rank: Make) -> None:
-    """One batch of the kernel's rows and of rows that it does not serve."""
+    """The batch mixes rows that the sampling kernel handles with rows that it does not."""
     rank = make_rank("0.5b")
     sampling = [
         SamplingParams(max_new_tokens=12, ignore_eos=True, seed=1),
@@ -161,7 +161,7 @@ def test_top_k_and_top_logprobs_in_a_mixed_batch(make_rank: Make) -> None:
 
 
 def test_penalties_beside_plain_requests(make_rank: Make) -> None:
-    """Penalised rows choose by their own logits, and the others of the batch by the model's."""
+    """Penalties affect only their own rows of the batch."""
     rank = make_rank("0.5b")
 
     def sampling(i: int) -> SamplingParams:

@@ -150,7 +150,7 @@ def test_an_moe_model_equals_torch(tokens: int) -> None:
 
 
 def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: float) -> None:
-    """Of 24 experts, this rank has those from 8 on."""
+    """Compare the MoE kernels with torch on a rank whose share of the 24 experts starts at 8."""
     from megatron_rollout.kernels.moe import choose, experts
 
     torch.manual_seed(0)

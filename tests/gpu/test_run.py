@@ -54,7 +54,7 @@ def test_a_killed_cell_gives_its_memory_back_and_returns(tmp_path: Path) -> None
     metrics = run(tmp_path / "run", *SHORT, *options)
     assert [m["cells/trainer"] for m in metrics if "rollout/reward" in m][-1] == 2
     check_audit(tmp_path / "run")
-    until = time.monotonic() + 20  # the driver takes a moment to clear up behind a killed process
+    until = time.monotonic() + 20  # The CUDA driver frees a killed process's memory with a delay.
     while torch.cuda.mem_get_info()[0] < before - 2e8 and time.monotonic() < until:
         time.sleep(0.2)
     assert torch.cuda.mem_get_info()[0] >= before - 2e8

@@ -47,7 +47,7 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def pools() -> Iterator[dict[int, RankPool]]:
-    """Cells by their number of ranks, started when first asked for."""
+    """Provide rank pools by size, started on first use."""
     found: dict[int, RankPool] = {}
     yield found
     for pool in found.values():

@@ -27,7 +27,7 @@ from trainer_hooks.log import read_events
 
 @dataclass
 class Run:
-    """What a run in cells ended with. weights: by cell. metrics: what each rank has logged."""
+    """The result of a run with trainer cells: each cell's final weights and each rank's logged metrics."""
 
     weights: list[Weights] = field(default_factory=list)
     metrics: list[list[dict[str, Any]]] = field(default_factory=list)
@@ -36,7 +36,7 @@ class Run:
 
 
 class Engine:
-    """The handle of an engine that keeps the weights it got in `path`, for whoever has the handle."""
+    """A fake engine handle that stores the received weights in `path`, where any process can read them."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -48,7 +48,7 @@ class Engine:
         return SimpleNamespace(remote=self._update if name == "update_weights_from_tensor" else lambda *_, **__: None)
 
     def _update(self, serialized_named_tensors: list[str], weight_version: str, **_: Any) -> None:
-        """One rank's part is the whole, where a cell has no tensor parallelism."""
+        """Receive a bucket. Without tensor parallelism, the first rank's payload holds all of it."""
         sglang = host_module("backends.megatron_utils.sglang")
         bucket = sglang.MultiprocessingSerializer.deserialize(serialized_named_tensors[0])
         found = sglang.FlattenedTensorBucket(**bucket).reconstruct_tensors()
@@ -59,7 +59,7 @@ class Engine:
 
 @dataclass
 class Manager:
-    """slime's rollout manager, as far as weight updates ask it. engines: (handle, GPUs, first GPU) each."""
+    """A fake slime rollout manager for weight updates. Each engine is (handle, GPU count, first GPU)."""
 
     engines: list[tuple[Engine, int, int]]
 
@@ -81,8 +81,7 @@ def train_in_cells(
     manager: Manager | None = None,
     **options: Any,
 ) -> Run:
-    """Rollouts of the job in `directory`, in cells as `cells_of` makes them. manager: of engines that get the weights after
-    each rollout."""
+    """Train the job in `directory` with `cells_of`, updating the engines of `manager` after each rollout."""
     run = Run()
     with cells_of(directory, output, *more, rollouts=rollouts, manager=manager, **options) as groups:
         group, *critics = groups
@@ -94,7 +93,7 @@ def train_in_cells(
             if manager:
                 group.update_weights()
             for one in groups:
-                one.cells.gather(wait=True)  # the run is shorter than the start of a cell
+                one.cells.gather(wait=True)  # The run would otherwise end before a replacement has started.
         if group.args.save:
             group.save_model(rollouts - 1, force_sync=True)
         found = group.cells.on_all(lambda a: a.weights.remote(), 60.0)
@@ -119,11 +118,15 @@ def cells_of(
     manager: Manager | None = None,
     actor: type | None = None,
 ) -> Iterator[list[Any]]:
-    """The host's train groups for the job in `directory`, the policy's first: `cells` cells of `size` data-parallel ranks
-    each.
+    """Provide the framework's train groups for the job in `directory`, with the actor's first.
 
-    output: of the run's log. faults: as --inject-fault takes them. without: a hook that is taken out (see `_without`). wait:
-    for dead cells before the work goes on.
+    Args:
+        output: The directory of the event log.
+        cells: The number of cells.
+        size: The data-parallel ranks per cell.
+        faults: Faults in the format of --inject-fault.
+        without: A hook to disable (see `_without`).
+        wait: Whether training waits for dead cells to be replaced.
     """
     host = Host(directory, *more, "--actor-num-gpus-per-node", str(cells * size))
     args = host.args
@@ -158,7 +161,7 @@ def cells_of(
 
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
-    """What the framework's rollout manager makes of a rollout, before it is split. host: whoever has its `args`."""
+    """Return the unsplit batch that the rollout manager builds for a rollout, using `host.args`."""
     manager = bare_manager(host_module("ray.rollout").RolloutManager.__ray_actor_class__, host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)
@@ -168,14 +171,14 @@ def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
 
 
 def _without(hook: str, actor: Any) -> type:
-    """The actor of a cell that lacks a hook: what it is worth shows in the weights."""
+    """Return an actor class with one hook disabled, to show that the weights depend on that hook."""
 
     class Incomplete(actor):
         def init(self, *arguments: Any, **options: Any) -> Any:
             start = super().init(*arguments, **options)
             if hook == "whitening":
                 host_module("utils.distributed_utils").dist = torch.distributed
-            if hook == "bias":  # by each cell's own counts
+            if hook == "bias":  # Update router biases from each cell's own token counts.
                 finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
                 finalizing.get_updated_expert_bias = moe_utils.get_updated_expert_bias
             return start

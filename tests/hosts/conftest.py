@@ -1,4 +1,4 @@
-"""These tests run in an environment of a host, which `make_env.sh` makes: DIR/bin/python -m pytest tests/hosts"""
+"""These tests run in a framework environment from `make_env.sh`: DIR/bin/python -m pytest tests/hosts"""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import pytest  # noqa: E402
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
 from trainer_hooks.hosts.miles_version import has_rollout_manager  # noqa: E402
 
-#: What this environment is for, by the names in the mark `only`.
+# The framework of this environment, as the `only` marker names it.
 HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.HOST
 if HERE_IS == "miles" and has_rollout_manager():
     HERE_IS = "miles-0.1"
@@ -45,7 +45,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport() -> Generator[None, Any, None]:
-    """A skipped test proves nothing: it has failed."""
+    """Report a skipped test as failed."""
     report = (yield).get_result()
     if report.skipped:
         report.outcome = "failed"

@@ -24,7 +24,7 @@ from ray import cloudpickle
 
 from trainer_hooks.chaos.testbed.no_gpu import HOST
 
-#: What a process of the host imports is imported once, by the server that all actors are forked from.
+# The fork server imports the framework's modules once for all actors.
 _PRELOAD = [
     "trainer_hooks.chaos.testbed.no_gpu",
     f"{HOST}.backends.megatron_utils.actor",
@@ -39,7 +39,8 @@ class Actor:
         context: Any = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(_PRELOAD)
         self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_serve, args=(theirs, make, log))  # who saves a checkpoint has children
+        # It is no daemon, because saving a checkpoint starts child processes.
+        self._process = context.Process(target=_serve, args=(theirs, make, log))
         self._process.start()
         theirs.close()
         self._lock = threading.Lock()
@@ -60,7 +61,7 @@ class Actor:
                 return future
             number = len(self._calls)
             self._calls[number] = future
-            with contextlib.suppress(BrokenPipeError):  # `_listen` hears of it
+            with contextlib.suppress(BrokenPipeError):  # `_listen` detects the dead process.
                 self._pipe.send_bytes(cloudpickle.dumps((number, name, arguments, options)))
         return future
 
@@ -99,7 +100,7 @@ def _serve(pipe: Any, make: bytes, log: str) -> None:
         result, failure = None, None
         try:
             result = getattr(served, name)(*given, **options)
-        except Exception as error:  # the caller's, as Ray does it
+        except Exception as error:  # Pass the error to the caller, as Ray does.
             traceback.print_exc()
             failure = error
         with sending:
@@ -123,7 +124,7 @@ def _serve(pipe: Any, make: bytes, log: str) -> None:
 
 @contextlib.contextmanager
 def cluster(log: str) -> Iterator[None]:
-    """log: file that takes the actors' output."""
+    """Replace Ray's actors with forked processes, whose output goes to the file `log`."""
     actors: list[Actor] = []
 
     def remote(**options: Any) -> Any:

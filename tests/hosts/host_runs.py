@@ -20,9 +20,11 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 @contextlib.contextmanager
 def running(job: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """`train_host.py` on `job`, with its output in `log`. Whatever it leaves behind ends with the block: Miles' router
-    outlives a run that fails."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # whoever loses its parent becomes a child of this process
+    """Run `train_host.py` on `job`, with its output in `log`.
+
+    Leftover processes are killed on exit, because Miles' router outlives a failed run.
+    """
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
     this = psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(HOST).__path__))).parent

@@ -13,10 +13,10 @@ import sys
 from pathlib import Path
 
 TABLE = Path(__file__).with_suffix(".json")
-#: {file: what of it}. Class.* stands for all of a class's public methods: those that speak to a server, or that a class of
-#: ours has to have, too.
+# The upstream names that we rely on, by file. Class.* means all public methods, for classes that call a server or whose
+# interface we must implement.
 RELIED_ON = {
-    "slime": {  # with those that only 0.4.0 has, which the table therefore lacks
+    "slime": {  # This includes names that exist only in 0.4.0, which the table lacks.
         "slime/backends/megatron_utils/actor.py": "forward_only MegatronTrainRayActor.init MegatronTrainRayActor.sleep "
         "MegatronTrainRayActor._switch_model MegatronTrainRayActor.compute_log_prob "
         "MegatronTrainRayActor.train MegatronTrainRayActor.update_weights MegatronTrainRayActor.wake_up",
@@ -97,7 +97,7 @@ RELIED_ON = {
 
 
 def signatures(source: str, wanted: str) -> list[str]:
-    """`name(arguments)`, or the name alone of what is no function there. What is missing is left out."""
+    """Return `name(arguments)` for functions and the bare name for other objects. Missing names are omitted."""
     names = wanted.split()
     classes = tuple(name[:-1] for name in names if name.endswith(".*"))
     found = set()
@@ -130,7 +130,7 @@ def _arguments(given: ast.arguments) -> str:
 
 
 def read(host: str, checkout: Path) -> dict[str, list[str]]:
-    """{file: its signatures}; a file that is not there has none."""
+    """Return the signatures by file. A missing file has none."""
     files = {file: checkout / file for file in RELIED_ON[host]}
     return {
         file: signatures(path.read_text(), RELIED_ON[host][file]) if path.exists() else []
@@ -139,7 +139,7 @@ def read(host: str, checkout: Path) -> dict[str, list[str]]:
 
 
 def differences(host: str, checkout: Path) -> list[str]:
-    """What `checkout` has otherwise than the table: a line for each that is gone (-) or new (+)."""
+    """Return one line per signature that `checkout` has removed (-) or added (+) relative to the table."""
     table, there = json.loads(TABLE.read_text())[host]["names"], read(host, checkout)
     gone = [f"- {file}: {name}" for file in table for name in table[file] if name not in there.get(file, ())]
     return gone + [f"+ {file}: {name}" for file in there for name in there[file] if name not in table.get(file, ())]

@@ -27,7 +27,7 @@ from pathlib import Path  # noqa: E402
 
 import torch  # noqa: E402
 
-if GPU and RANK:  # SGLang wants its kernels where it sees CUDA; it looks once
+if GPU and RANK:  # SGLang checks for CUDA once, and requires its kernels if it finds it.
     available, torch.cuda.is_available = torch.cuda.is_available, lambda: False
     import ray  # noqa: F401  (brings psutil)
     import sglang.srt.layers.quantization
@@ -75,7 +75,8 @@ class Actor(worlds.TrainActor):
 def main() -> None:
     harness.TrainActor = Actor
     place = host_group.CellPlace
-    host_group.CellPlace = lambda index, timeouts, over_nccl: place(index, timeouts, False)  # NCCL: one rank a GPU
+    # NCCL needs one GPU per rank.
+    host_group.CellPlace = lambda index, timeouts, over_nccl: place(index, timeouts, False)
     out = Path(sys.argv[1])
     job = make_job(out / "job")
     began = time.monotonic()

@@ -97,7 +97,7 @@ NEWER = {
     "--beta-slow": 1,
     "--save-retain-interval": 1,
 }
-#: What the SGLang in Miles' image knows besides.
+# The SGLang in Miles' Docker image has these extra options.
 SGLANG = dict(sglang_cuda_graph_backend_prefill=None, sglang_experts_shared_outer_loras=False)
 #: As the frameworks' tools write it, and as it is in Kimi-K2-Thinking, with groups of 32.
 INT4 = {
@@ -290,7 +290,7 @@ def _raise_error(_: argparse.ArgumentParser, message: str) -> None:
 
 
 def _describe(error: BaseException) -> str:
-    if isinstance(error, FileNotFoundError) and error.filename:  # wherever its author keeps it
+    if isinstance(error, FileNotFoundError) and error.filename:  # The path exists only on the script author's machine.
         return f"FileNotFoundError: {'/'.join(Path(error.filename).parts[-2:])}"
     return f"{type(error).__name__}: {error}"
 
@@ -299,7 +299,7 @@ def examples(checkout: Path) -> Iterator[Example]:
     host_module("utils.arguments")
     host_module("backends.megatron_utils.arguments")
     host_module("utils.external_utils.command_utils")
-    gc.freeze()  # so that a process of its own costs little
+    gc.freeze()  # This makes forking cheap.
     for path, words in starts(checkout):
         yield alone(examine, path, words, checkout)
 

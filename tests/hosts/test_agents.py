@@ -57,7 +57,7 @@ TEMPLATE = """
 
 
 async def agent(base_url: str, prompt: str, request_kwargs: dict[str, Any], **_: Any) -> dict[str, Any]:
-    """As --custom-agent-function-path wants it."""
+    """Run the agent, with the signature that --custom-agent-function-path requires."""
     messages: list[dict[str, Any]] = [{"role": "user", "content": prompt}]
     async with httpx.AsyncClient(base_url=base_url, timeout=120) as client:
         while messages[-1]["role"] != "assistant" or messages[-1].get("tool_calls"):
@@ -76,7 +76,7 @@ async def reward(args: Any, sample: Any, **_: Any) -> float:
 
 
 def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
-    """Let the model learn the conversation by heart; returns its tokens, and the logprob of each but the first."""
+    """Overfit the model to the conversation, and return its tokens and their logprobs from the second on."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint)
     tokens = tokenizer.encode(tokenizer.apply_chat_template(CONVERSATION, tokenize=False), add_special_tokens=False)
     model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
@@ -111,7 +111,7 @@ def serving(module: str, make_config: Callable[..., Any], args: Any, **settings:
 
 @contextlib.contextmanager
 def session_server(args: Any, engines: Sequence[str]) -> Iterator[str]:
-    """Behind it Miles' own router: the released one of SGLang's drops `input_ids` from a chat."""
+    """Start the session server with Miles' router, because sglang-router drops a chat's `input_ids`."""
     router, session = host_module("router.config"), host_module("rollout.session.config")
     with serving("miles.router.router", router.compute_miles_router_config, args) as url:
         for engine in engines:

@@ -23,9 +23,9 @@ slime = pytest.mark.only("slime")
 
 WHITENED = ("--normalize-advantages", "--use-dynamic-batch-size", "--max-tokens-per-gpu", "128")
 PER_TOKEN = ("--calculate-per-token-loss",)
-#: Adam divides by |gradient| + epsilon: with 1e-8 rounding alone turns the first steps of the smallest gradients.
+# Adam divides by |gradient| + epsilon. With 1e-8, rounding alone can flip the first steps of tiny gradients.
 THREE = ("--adam-eps", "1e-6")
-#: Without the shorter padding so few samples route like their padding, and no run notices what a hook is worth.
+# With longer padding, pad tokens would dominate the routing of so few samples and hide a missing hook.
 BIASES = (
     *("--moe-router-score-function", "sigmoid", "--moe-router-enable-expert-bias"),
     *("--moe-router-bias-update-rate", "0.01", "--data-pad-size-multiplier", "8"),
@@ -42,7 +42,7 @@ def one_rank(directory: Path, more: tuple[str, ...], rollouts: int) -> tuple[Wei
 
 
 def off(run: Run, directory: Path, more: tuple[str, ...], rollouts: int = ROLLOUTS) -> float:
-    """How far the cells' weights are from those of one rank, at worst."""
+    """Return the largest distance between the cells' weights and the single-rank baseline."""
     start, one = one_rank(directory, more, rollouts)
     assert distance(start, one) > 2e-3, "the run trains"
     return max(distance(one, found) for found in run.weights)
@@ -68,7 +68,8 @@ def check(run: Run, cells: int, *, dead: int = 0) -> None:
 def test_cells_take_the_steps_of_one_rank(
     dense: Path, tmp_path: Path, more: tuple[str, ...], cells: int, size: int
 ) -> None:
-    run = train_in_cells(dense, tmp_path, *more, cells=cells, size=size, rollouts=1)  # more of them amplify rounding
+    # More rollouts would amplify rounding.
+    run = train_in_cells(dense, tmp_path, *more, cells=cells, size=size, rollouts=1)
     check(run, cells)
     assert off(run, dense, more, 1) < 1e-5
 
@@ -78,7 +79,7 @@ def test_cells_take_the_steps_of_one_rank(
     [
         ("before_vote", ()),
         pytest.param("before_reduce", WHITENED, marks=slime),
-        pytest.param("after_step", (), marks=slime),  # a step of the rollout counts, the others do not
+        pytest.param("after_step", (), marks=slime),  # One step of the rollout is committed, and the rest are not.
     ],
 )
 def test_a_cell_dies_and_comes_back(dense: Path, tmp_path: Path, moment: str, more: tuple[str, ...]) -> None:
@@ -91,7 +92,7 @@ def test_a_cell_dies_and_comes_back(dense: Path, tmp_path: Path, moment: str, mo
 @pytest.mark.parametrize(
     ("moment", "wait"),
     [
-        ("before_vote", False),  # the replacement takes the weights of a cell that sleeps
+        ("before_vote", False),  # The replacement heals from an offloaded cell.
         ("after_step", True),  # and in the middle of a rollout
     ],
 )
@@ -183,7 +184,7 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
     ],
 )
 def test_options_of_the_host(dense: Path, reference: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
-    """A step of the second rollout counts, then a cell dies."""
+    """A cell dies after one step of the second rollout is committed."""
     if "--use-kl-loss" in more:
         # Resetting Adam amplifies rounding. With the distinct reference, even plain slime with DP 2 is 1.2e-5 off.
         more = (*more, "--ref-load", str(dense / "hf" if "--reset-optimizer-states" in more else reference))

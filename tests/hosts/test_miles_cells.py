@@ -1,4 +1,4 @@
-"""Trainer cells in the own `train.py` of Miles' repository, on a real Ray."""
+"""Test trainer cells in Miles' own `train.py` on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from trainer_hooks.log import read_events
 
 
 def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
-    """Miles' script with the samples that were made by hand; returns the weights after each rollout."""
+    """Run Miles' script on synthetic samples, and return the weights after each rollout."""
     saves = ["--save", f"{output}/saved", "--save-interval", "1", "--save-hf", f"{output}/{{rollout_id}}"]
     output.mkdir()
     given = ["--num-rollout", str(ROLLOUTS), "--disable-rollout-global-dataset", *saves, *more]
@@ -60,7 +60,7 @@ def test_cells_match_a_single_rank_despite_a_death(
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize(("killed", "more"), [(0, ""), (1, "--colocate")], ids=["apart", "colocated"])
 def test_a_cell_and_a_server_die_in_weight_updates(killed: int, more: str, tmp_path: Path) -> None:
-    """After the first rollout the trainer cell `killed`, after the second a server."""
+    """Trainer cell `killed` dies after the first rollout, and a server dies after the second."""
     saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
     options = f"""--num-rollout {ROLLOUTS} --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 2
         --inject-fault refit:SIGKILL:trainer:{killed}@0 --output-dir {tmp_path}/events

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.only("miles")
 
 @pytest.fixture
 def server() -> Iterator[Any]:
-    """Says that it is `backend`."""
+    """Provide a fake server that reports `backend` as its backend."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -38,7 +38,7 @@ def server() -> Iterator[Any]:
 
 
 class Servers:
-    """Of Miles, at `urls`, and the controller that looks after them. happened: to the servers."""
+    """Fake Miles servers at `urls`, with their controller. `happened` records what was done to them."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, urls: list[str], *ft_components: str) -> None:
         from miles.ray.rollout.inference_controller import InferenceController
@@ -89,7 +89,7 @@ class Servers:
         del self.cells[cell]
 
     def start(self) -> list[str]:
-        """Start a weight update: the URLs that it gets."""
+        """Start a weight update, and return the URLs of its servers."""
         engines = asyncio.run(self.controller.start_update_weights())
         return [engine.server_url for engine in engines.rollout_engines]
 
@@ -139,7 +139,7 @@ def test_a_retried_update_keeps_the_old_actor(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_without_a_model_there_is_nothing_to_send() -> None:
-    """With --debug-rollout-only Miles builds none, but updates the servers' weights as ever."""
+    """With --debug-rollout-only, Miles builds no model but still calls the weight update."""
     from trainer_hooks.hosts.miles_weights import Actor
 
     actor = Actor.__new__(Actor)
@@ -154,7 +154,7 @@ def test_colocated_servers_that_live_give_their_memory_back(lives: str, monkeypa
 
 
 def test_a_server_that_is_about_to_end_does_not_end_the_run(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A rank of it has died: it still listens when it answers that it cannot."""
+    """After one of its ranks has died, a server briefly keeps listening and returns errors."""
     from miles.ray.rollout.inference_controller import InferenceController
 
     ending = socket.create_server(("127.0.0.1", 0))
@@ -173,7 +173,7 @@ def test_a_server_that_is_about_to_end_does_not_end_the_run(lives: str, monkeypa
 
 
 def test_an_adapter_is_not_sent_without_a_group(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where a server has died, torch would broadcast it to the other ranks of the trainer, which do not wait for it."""
+    """Without the group, torch would broadcast the adapter to other trainer ranks, which do not expect it."""
     from trainer_hooks.hosts import miles_weights as weights
 
     for module, name in (
@@ -182,7 +182,7 @@ def test_an_adapter_is_not_sent_without_a_group(lives: str, monkeypatch: pytest.
         (weights.broadcast, "update_weights_from_distributed"),
         (weights.update_weight_from_tensor, "update_weights_from_distributed"),
     ):
-        monkeypatch.setattr(module, name, getattr(module, name))  # it comes back after the test
+        monkeypatch.setattr(module, name, getattr(module, name))  # Restore it after the test.
     sent: list[str] = []
     updater = SimpleNamespace(
         connect_rollout_engines=None, _model_update_groups=None, _update_lora_weight_implementation=sent.append

@@ -1,4 +1,4 @@
-"""From Miles' command line to that of a server. Each case has a process of its own: the launcher changes Miles' modules."""
+"""Test how Miles' options become a server's. Each case has its own process, as the launcher patches Miles."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def parsed(job: Path, more: str) -> Any:
 
 
 def understood(spec: Any) -> Namespace:
-    """By a server that is started from this specification."""
+    """Return the parsed options of a server that is started from `spec`."""
     addresses = defaultdict(lambda: SimpleNamespace(host="127.0.0.1", port=9))
     words = shlex.split(spec.launch_command(SimpleNamespace(self_addrs=addresses, worker_in_cell_index=0, gpu_ids=[0])))
     return serve_args.parse(words[words.index("megatron_rollout.serve") + 1 :])
@@ -157,7 +157,7 @@ class Config(pydantic.BaseModel, frozen=True):
 
 
 def typed(job: Path, more: str, sglang: str = "--no-enable-decoder-swa-bounded-replay") -> tuple[Namespace, str]:
-    """(what a server understands, the class of the controller). sglang: what Miles says to it by itself."""
+    """Return the server's parsed options and the controller class. `sglang` holds the flags that Miles adds."""
     arguments, inference = host_module("utils.arguments"), host_module("ray.specs.inference")
     sys.argv = ["train.py", *options(job)]
     flat = arguments.parse_args

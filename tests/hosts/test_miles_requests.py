@@ -1,4 +1,4 @@
-"""What Miles asks of a server: each call of its client, and all that a run makes."""
+"""Test every call of Miles' engine client, and the requests of a whole run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from trainer_hooks.chaos.testbed.train_host import servers
 
 pytestmark = pytest.mark.only("miles")
 
-#: What a server says to the calls below that it does not do. The first two it never does; the others lack a sender.
+# The expected errors of rejected calls. The first two are unsupported, and the others have no sender here.
 REFUSED = {
     "pull_weights": "not supported",
     "get_remote_instance_transfer_engine_info": "not supported",
@@ -65,7 +65,7 @@ def test_each_call_of_miles_client_is_answered_or_refused(dense: Path) -> None:
 
 @pytest.mark.timeout(600)
 def test_an_adapter_from_miles_own_sender_is_merged(dense: Path) -> None:
-    """Twice, so that the second takes the place of the first; against transformers with the same sum."""
+    """The second adapter must replace the first, and each must match transformers with merged weights."""
     sender = host_module("backends.megatron_utils.update_weight.update_weight_from_tensor")
     model, name = (
         AutoModelForCausalLM.from_pretrained(dense / "hf", dtype=torch.float32),
@@ -115,13 +115,13 @@ UPDATE = (
     "pause_generation flush_cache begin_weight_update (update_weights_from_distributed )+"
     "update_weight_version end_weight_update continue_generation "
 )
-#: They change nothing, and come when they are due.
+# These routes are read-only, and their timing varies.
 LOOKS = ("health_generate", "server_info", "model_info")
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With Miles' own assertions (--ci-test) on experts, logprobs and versions, and with its requests in their order."""
+    """Enable Miles' --ci-test assertions on experts, logprobs and versions, and check the request order."""
     monkeypatch.setenv("REQUEST_LOG", str(requests := tmp_path / "requests"))
     monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # share of tokens that may have other experts
     # the trainer starts from other weights than the servers do

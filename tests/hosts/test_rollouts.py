@@ -36,7 +36,7 @@ PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[2] / ".venv
 
 
 def servers(run: subprocess.Popen[str]) -> list[psutil.Process]:
-    """Those that `run` has started, the oldest first."""
+    """Return the server processes that `run` has started, oldest first."""
     found = []
     for process in psutil.process_iter(["cmdline", "create_time"]):
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -47,14 +47,14 @@ def servers(run: subprocess.Popen[str]) -> list[psutil.Process]:
 
 
 def versions(sample: dict[str, Any]) -> set[str]:
-    """Of the weights that generated it."""
+    """Return the weight versions that generated `sample`."""
     if HOST == "slime":
         return set(sample["weight_versions"])
     return {span["version"] for call in sample["weight_versions"] for span in call}
 
 
 async def reward(args: Any, sample: Any) -> int:
-    """None before Miles has started a new server in the place of one that was killed."""
+    """Return a reward, but only once Miles has replaced the killed server."""
     while _waiting(Path(args.save_debug_rollout_data).parent).exists():
         await asyncio.sleep(0.1)
     return random.randint(0, 1)
@@ -65,7 +65,7 @@ def _waiting(saved: Path) -> Path:
 
 
 def _version(server: psutil.Process) -> int | None:
-    """Of its weights; None if it does not answer or has none of the run's."""
+    """Return the server's weight version, or None if it is unreachable or has had no update."""
     with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
         words = server.cmdline()
         url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/get_weight_version"
@@ -75,7 +75,7 @@ def _version(server: psutil.Process) -> int | None:
 
 
 def breakable(directory: Path) -> Path:
-    """The servers' interpreter. `break_in_update` breaks one of them."""
+    """Write an interpreter wrapper for the servers, through which `break_in_update` injects a fault."""
     os.mkfifo(directory / "fault")
     python = directory / "python"
     python.write_text(f'#!/bin/sh\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
@@ -84,7 +84,7 @@ def breakable(directory: Path) -> Path:
 
 
 def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
-    """A server dies in the middle of Miles' next weight update, which notices."""
+    """Kill a server during Miles' next weight update, and wait until the update reports it."""
     (log.parent / "fault").write_text("refit SIGKILL\n")
     wait_until(lambda: "died while the servers got weights" in log.read_text(), run, log, deadline)
 
@@ -96,16 +96,16 @@ def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path,
 
 
 def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: float, moment: str) -> None:
-    """After a rollout; until the host has started another, which gets the run's weights, and the run has ended."""
+    """Kill a server after a rollout, and wait until its replacement has the weights and the run has ended."""
     wait_until((saved / f"{KILLED_AFTER}.pt").exists, run, log, deadline)
     killed, *_ = first = servers(run)
     if moment == "update":
         break_in_update(run, log, deadline)
-    if HOST == "miles":  # slime starts it before the next update, Miles when it comes to it
+    if HOST == "miles":  # slime replaces the server before the next update, while Miles may do so later.
         _waiting(saved).touch()
     if moment == "rollout":
         killed.kill()
-    newest = 0  # of the weights that a new server has had
+    newest = 0  # This is the highest weight version seen on a replacement.
     while run.poll() is None:
         assert time.monotonic() < deadline, log.read_text()[-4000:]
         for version in map(_version, set(servers(run)) - set(first)):
@@ -123,7 +123,7 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
 def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
     own = {
         "slime": "--check-weight-update-equal",
-        # its job starts from other weights than its servers do: nothing to compare
+        # In Miles, the trainer and the servers start from different weights, so they cannot be compared.
         "miles": f"--custom-rm-path {__name__}.reward "
         "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1",
     }[HOST]
@@ -149,8 +149,10 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("way", ["--colocate", "--update-weight-transport disk --update-weight-disk-dir {}"])
 def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Colocated, trainer and server take turns on one GPU, and the weights go from one to the other by CUDA IPC. Without a
-    GPU, through shared memory, and the trainer keeps its own."""
+    """With --colocate, the trainer and the server share a GPU and pass weights by CUDA IPC.
+
+    Without a GPU they use shared memory, and the trainer keeps its weights.
+    """
     saved, log, memory = tmp_path / "trained", tmp_path / "log", tmp_path / "memory"
     options = f"""{way.format(tmp_path / "weights")} --num-rollout 2 --rollout-python {PYTHON} --check-weight-update-equal
         --save-debug-train-data {saved}/{{rollout_id}}.pt --distributed-backend nccl"""
@@ -183,10 +185,10 @@ def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.Mo
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_colocated_moe_with_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
-    """As slime's scripts for large models have it."""
+    """slime's scripts for large models use this layout."""
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --colocate --no-offload-train --trainer-cell-size 2
         --expert-model-parallel-size 2 --rollout-num-gpus-per-engine 2 --sglang-ep-size 2 --check-weight-update-equal"""
-    options += " --update-weight-buffer-size 1000000"  # slime deals out only experts that fit into it
+    options += " --update-weight-buffer-size 1000000"  # slime shards only experts that fit in this buffer.
     with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
 
@@ -206,8 +208,10 @@ def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by
 
 
 async def reward_of_experts(args: Any, sample: Any) -> int:
-    """From the third rollout on none before the trainer cell that died holds the run's state again. Every second sample is
-    to be trained with other experts than those that generated it."""
+    """Return a reward, and change the routed experts of every second sample.
+
+    From the third rollout on, this first waits until the killed trainer cell has healed.
+    """
     log = Path(args.output_dir) / "events.jsonl"
     while sample.index >= 32 and not any(event.get("source") is not None for event in read_events(log)):
         await asyncio.sleep(0.1)
@@ -239,7 +243,8 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
     for rollout in range(ROLLOUTS):
         samples = torch.load(tmp_path / "generated" / f"{rollout}.pt", weights_only=False)["samples"]
         assert set.union(*map(versions, samples)) == {str(max(rollout, 1))}, "weights from before the last rollout"
-    apart: list[list[torch.Tensor]] = [[], []]  # logprobs of the first rollout, by whether the experts are others
+    # The first rollout's logprobs are grouped by whether the experts were changed.
+    apart: list[list[torch.Tensor]] = [[], []]
     for cell in range(2):
         for sample in torch.load(tmp_path / "trained" / f"0-cell{cell}.pt", weights_only=False)["samples"]:
             difference = (sample["log_probs"] - sample["rollout_log_probs"]).abs()
@@ -251,7 +256,7 @@ def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None
 
 
 async def reward_of_reference(args: Any, sample: Any) -> int:
-    """Whether the model that is not trained has the weights that it began with."""
+    """Reward a sample by whether the frozen model still has its initial weights."""
     from slime.rollout.sglang_rollout import get_model_url
     from slime.utils.http_utils import post
 
@@ -301,7 +306,7 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
 
 @pytest.mark.only("slime")
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
-    """Of two engines of a trainer cell one has died: the other would wait for its bucket as long as it may take."""
+    """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
     from trainer_hooks.hosts.slime_actor import SlimeRank
     from trainer_hooks.hosts.slime_weights import EngineGuard
 

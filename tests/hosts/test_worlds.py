@@ -12,7 +12,7 @@ from trainer_hooks.chaos.testbed.job import ROLLOUTS
 
 
 def train(host: Host, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
-    """The weights before and after the rollouts, in one world of `size` ranks; with a critic, that of one rank as well."""
+    """Return the weights before and after training in one world of `size` ranks. A critic uses one rank."""
     world = host.start(size=size)
     critic = host.start(role="critic") if getattr(host.args, "use_critic", False) else []
     start = weights(world)

@@ -1,8 +1,8 @@
-"""Megatron worlds of the host's own train actors, as forked processes driven over pipes: the calls that Ray would carry, in
-seconds.
+"""Run the framework's own train actors as forked processes, with pipes in place of Ray.
 
+Example:
     with Host(directory, "--normalize-advantages") as host:
-        world, = host.start(1, size=2)                      # one world of two ranks
+        world, = host.start(1, size=2)  # one world of two ranks
         call([world], "train", 0, host.batch(0, dp_size=2))
 """
 
@@ -33,7 +33,8 @@ from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 
 TIMEOUT_S = 120.0
 Weights = dict[str, torch.Tensor]
-#: From what every rank has asked, by (world, rank), and the ranks that have died since the last answer: one for all.
+# Computes one answer for all ranks from their questions, by (world, rank), and the ranks that died since the last
+# answer.
 Decide = Callable[[dict[tuple[int, int], Any], set[tuple[int, int]]], Any]
 _PR_SET_PDEATHSIG = 1
 _fork: Any = multiprocessing.get_context("fork")
@@ -42,7 +43,7 @@ _fork: Any = multiprocessing.get_context("fork")
 class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]
     """The framework's own train actor, and what tests want to know of it."""
 
-    _get_parallel_config = None  # abstract and defined nowhere; Ray's actors do not mind
+    _get_parallel_config = None  # Upstream never defines this abstract method, which Ray's actors tolerate.
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -56,12 +57,12 @@ class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayAc
         return super().init(args, role, *arguments, **options)
 
     def ask_driver(self, question: Any) -> Any:
-        """Waits until every rank that works has asked or died. See `answers`."""
+        """Return the driver's answer once every busy rank has asked or died. See `answers`."""
         self.pipe.send(("question", question))
         return self.pipe.recv()
 
     def sleep(self) -> None:
-        """The hosts keep no second copy of weights and gradients, because they have the weights in their own backups."""
+        """Sleep, and fill weights and gradients with NaN, because a real offload keeps only the weight backups."""
         super().sleep()
         if self.role == "actor":
             with torch.no_grad():
@@ -87,7 +88,7 @@ class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayAc
 
 
 class World:
-    """One Megatron world. alive: until a rank of it has died, which ends them all."""
+    """One Megatron world. If any rank dies, all ranks are ended and `alive` becomes false."""
 
     def __init__(self, actor: type[TrainActor], args: Any, size: int, log: Path, role: str) -> None:
         self.alive, self.pipes, self.processes = True, [], []
@@ -115,7 +116,7 @@ class World:
 
 
 def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Connection, log: Path) -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # whatever ends the tests ends their ranks
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # Ranks die with the test process.
     with log.open("a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
@@ -127,17 +128,17 @@ def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Conne
         name, arguments = pipe.recv()
         try:
             answer = getattr(served, name)(*arguments)
-        except Exception as error:  # the driver's to judge
+        except Exception as error:  # Send the error to the driver.
             traceback.print_exc()
             answer = RuntimeError(f"{type(error).__name__}: {error}")
         pipe.send(("answer", answer))
 
 
 def answers(worlds: list[World], decide: Decide | None = None) -> list[list[Any]]:
-    """Of the calls that were posted to these worlds, by world and rank: the result, RuntimeError where the call failed,
-    ConnectionError where the rank has died.
+    """Wait for the posted calls, and return their results by world and rank.
 
-    decide: gives the answer to `TrainActor.ask_driver`, for all ranks that wait for one.
+    A failed call gives a RuntimeError, and a dead rank a ConnectionError. `decide` computes the answer for all ranks
+    that wait in `TrainActor.ask_driver`.
     """
     busy = {pipe: (w, r) for w, world in enumerate(worlds) for r, pipe in enumerate(world.pipes)}
     found: list[list[Any]] = [[None] * len(world.pipes) for world in worlds]
@@ -165,7 +166,8 @@ def answers(worlds: list[World], decide: Decide | None = None) -> list[list[Any]
             assert decide, f"unexpected question: {asked}"
             answer = decide(asked, died)
             for pipe in busy:
-                with contextlib.suppress(BrokenPipeError):  # it has died while it waited: seen in the next round
+                # A rank that died while waiting is detected in the next round.
+                with contextlib.suppress(BrokenPipeError):
                     pipe.send(answer)
             asked, died = {}, set()
     return found
@@ -179,14 +181,14 @@ def call(worlds: list[World], name: str, *arguments: Any, decide: Decide | None 
 
 
 def without_failures(found: list[list[Any]]) -> list[list[Any]]:
-    """The answers as they are. Raises the first one that is a failure."""
+    """Return `found` unchanged, or raise the first exception in it."""
     for failure in (answer for ranks in found for answer in ranks if isinstance(answer, Exception)):
         raise failure
     return found
 
 
 def weights(worlds: list[World]) -> list[Weights]:
-    """Of each world, the experts of all its ranks together."""
+    """Return each world's weights, with the experts of all its ranks merged."""
     return [{name: t for rank in ranks for name, t in rank.items()} for ranks in call(worlds, "weights")]
 
 
@@ -197,7 +199,7 @@ def manager_class() -> Any:
 
 
 def bare_manager(kind: Any, args: Any) -> Any:
-    """A rollout manager of the host's that only makes batches."""
+    """Create a framework rollout manager that only builds batches."""
     manager = object.__new__(kind)
     manager.args = args
     manager.custom_reward_post_process_func = manager.custom_convert_samples_to_train_data_func = None
@@ -209,9 +211,9 @@ def bare_manager(kind: Any, args: Any) -> Any:
 
 
 class Host:
-    """The host with the job in `directory` (see `job.py`) and further options. Ends its worlds when it is left.
+    """The RL framework, configured with the job in `directory` (see `job.py`) and extra options.
 
-    The ranks' output is in `directory/ranks.log`.
+    Leaving the context ends its worlds. The ranks' output goes to `directory/ranks.log`.
     """
 
     def __init__(self, directory: Path, *more: str) -> None:
@@ -228,7 +230,7 @@ class Host:
             world.end()
 
     def args_of(self, role: str) -> Any:
-        """A critic starts from the seed's weights: slime loads one from checkpoints of Megatron only."""
+        """Return a role's options. A critic starts from seeded weights, as slime needs a Megatron checkpoint for it."""
         args = copy.deepcopy(self.args)
         if role == "critic":
             args.load = str(self.log.parent / "iter_0000000")

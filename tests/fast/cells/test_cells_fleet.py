@@ -46,7 +46,8 @@ class Bench:
             clock=lambda: self.now,
         )
         self.fleet.gone = self.gone.append  # type: ignore[method-assign]
-        self.fleet.launch_due()  # the heartbeats' thread may ask before the first start: that replaces nobody
+        # The heartbeat thread may call this before the first start, which must replace no cell.
+        self.fleet.launch_due()
         self.fleet.start_all()
         for cell in self.fleet.those(State.EMPTY):
             assert self.fleet.set_ready(cell)
@@ -190,7 +191,7 @@ class Refits(RuleBasedStateMachine):
 
     @rule(cell=st.integers(0, 2), late=st.booleans())
     def died(self, cell: int, late: bool) -> None:
-        """late: the news is of an earlier incarnation."""
+        """Report a cell's death. With `late`, the report concerns its previous incarnation."""
         before = [one for one in self.seen if one.index == cell and one is not self.fleet.cells[cell]]
         if before or not late:
             self.fleet.mark_dead(before[-1] if late else self.fleet.cells[cell], KILLED)

@@ -19,7 +19,7 @@ from trainer_hooks.cells.health import CellTimeouts
 
 pytestmark = pytest.mark.timeout(600)
 
-#: Long enough that a test which waits for it has failed.
+# These timeouts are so long that reaching one means that the test has failed.
 TIMES = CellTimeouts(collective_s=45, configure_s=20, transfer_stall_s=20)
 LARGE = 1 << 20  # float32 elements: 4 MiB, 16 pieces
 
@@ -33,7 +33,7 @@ def four() -> Iterator[Members]:
 
 @pytest.fixture
 def members(four: Members) -> Members:
-    """Four live members in a fresh quorum, whoever the test before has killed."""
+    """Provide four live members in a new quorum, replacing any that the previous test killed."""
     alive = {member.index for member in four.live}
     for index in range(4):
         if index not in alive:
@@ -49,7 +49,7 @@ def each(members: list[Member], what: str, **kwargs: Any) -> list[Any]:
 
 
 def failures(members: list[Member], timeout: float = 60.0) -> list[MemberError]:
-    """Every member must fail; returns how."""
+    """Assert that every member fails, and return the failures."""
     found = []
     for member in members:
         with pytest.raises(MemberError) as error:

@@ -19,7 +19,7 @@ TIMES = CellTimeouts(heartbeat_s=1, heartbeat_misses=3, progress_s=10, checkpoin
 
 
 def deaths(pulse: Pulse, turns: int, beat: Beat | None = None) -> list[tuple[int, DeathCause]]:
-    """What a pulse is judged to be in so many turns of a second, with the same beat in each: (turn, cause)."""
+    """Repeat one heartbeat for `turns` seconds, and return (turn, cause) for each verdict of death."""
     judged = [(turn, pulse.judge(beat, 1.0)) for turn in range(1, turns + 1)]
     return [(turn, cause) for turn, cause in judged if cause is not None]
 
@@ -53,7 +53,7 @@ def test_progress_idleness_and_a_change_of_phase_reset_the_progress_deadline() -
     assert deaths(pulse, 30, (4, "idle", "")) == []
     assert deaths(pulse, 9, (4, "working", "forward")) == []
     assert deaths(pulse, 9, (4, "working", "backward")) == []
-    # Waiting long and then working: the wait is not counted against it.
+    # Time spent waiting does not count toward the progress timeout.
     assert deaths(pulse, 30, (4, "waiting", "backward")) == []
     assert deaths(pulse, 9, (4, "working", "backward")) == []
 
@@ -107,7 +107,7 @@ def test_the_ranks_of_a_cell_are_asked_in_turn_and_a_silent_one_until_it_is_dead
 
 @pytest.mark.parametrize("with_metrics", [False, True])
 def test_forward_and_backward_of_a_micro_batch_are_progress(with_metrics):
-    """Hosts' models return their output, the built-in trainer's the loss and its metrics."""
+    """The frameworks' models return their output, while the built-in trainer's returns the loss and metrics."""
 
     class Model(torch.nn.Linear):
         def forward(self, x):

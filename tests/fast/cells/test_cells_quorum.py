@@ -195,7 +195,7 @@ class ArbiterMachine(RuleBasedStateMachine):
         self.directory = tempfile.TemporaryDirectory()
         self.court = Court(Path(self.directory.name) / "log")
         self.used: set[Attempt] = set()
-        self.committed: list[int] = []  # rollouts whose step counts
+        self.committed: list[int] = []  # These rollouts have a committed step.
         self.attempt: Attempt | None = None
 
     @rule(rollout_id=st.integers(0, 4))

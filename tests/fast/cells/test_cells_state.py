@@ -15,7 +15,7 @@ from training_support import _batch, _trainer, _whole_gradient
 def _healed_goes_on_as_its_source(
     rank: int, world: int, checkpoint: str, dtype: str, distributed: bool, steps: int
 ) -> list[list[str]]:
-    """Checksums of source and healed rank after one more step each; the state travels as a heal sends it."""
+    """Heal a rank, step it and its source once more, and return both checksums."""
     from megatron_rollout.refit.checksums import combined
     from trainer_hooks.training.group import OptimizerSpec
 
@@ -30,13 +30,13 @@ def _healed_goes_on_as_its_source(
     source = build()
     for group in source.optimizer.param_groups:
         for parameter in group["params"]:
-            parameter.partition_dim = -1  # megatron-core marks parameters so
+            parameter.partition_dim = -1  # megatron-core sets this attribute on parameters.
     for _ in range(steps):
         step(source)
     state = sent(source.state())
     healed = build()
     if steps == 0:
-        step(healed)  # it may have been anywhere before
+        step(healed)  # The heal must overwrite any earlier state.
     healed.load_state(state)
     sums = [[combined(source.checksums()), combined(healed.checksums())]]
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_a_restored_rank_continues_bitwise(
 def _step_of_the_live_cells(
     rank: int, world: int, checkpoint: str, cases: list[tuple[int, int, str]]
 ) -> list[tuple[list[int], float]]:
-    """For (samples, live cells, sizes): the shards' sizes, and how far their summed gradient is from one cell's."""
+    """Return each case's shard sizes, and the error of their summed gradient against a single cell's."""
     from argparse import Namespace
 
     from megatron_rollout.sharding import split_train_data_by_dp
@@ -129,7 +129,7 @@ def test_a_cpu_offloaded_optimizer_is_restored(one_rank: RankPool, steps: int, m
 
 
 def _offloaded_state(rank: int, world: int, steps: int) -> tuple[list[float], list[float] | None]:
-    """Parameter and first moment of a rank that takes over [1.5, 1.5] and, after some steps, [0.25, 0.25]."""
+    """Return the parameter and first moment after loading [1.5, 1.5] and, if `steps`, [0.25, 0.25]."""
     from megatron.core.optimizer.cpu_offloading import HybridDeviceOptimizer
     from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
@@ -143,7 +143,7 @@ def _offloaded_state(rank: int, world: int, steps: int) -> tuple[list[float], li
         return part, parameter
 
     (source, given), (healed, taken) = build(1.5), build(0.0)
-    if steps:  # what steps on a GPU leave: it takes none on the CPU
+    if steps:  # Fake the state that GPU steps leave, because this optimizer cannot step on the CPU.
         moments = {"exp_avg": torch.full((2,), 0.25), "exp_avg_sq": torch.ones(2), "step": torch.tensor(float(steps))}
         source.optimizer.state[given] = {**moments, "master_param": given.detach().float()}
     load_optimizer_state(healed, sent(optimizer_state(source)))

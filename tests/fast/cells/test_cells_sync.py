@@ -77,13 +77,13 @@ class Generation:
         self.dispatcher.attach(self.cells[index])
 
     def outputs(self, count: int) -> list[GenerationOutput]:
-        """Of `count` requests."""
+        """Submit `count` requests and return their outputs."""
         outputs = self.dispatcher.submit([GenerationRequest(f"{uuid4()}-{i}", (1,)) for i in range(count)])
         return [output.result(20.0) for output in outputs]
 
 
 Make = Callable[..., Generation]
-#: Nobody is stopped here: a busy machine must not be taken for a stopped process.
+# No process is stopped here, so allow for missed heartbeats on a busy machine.
 PATIENT = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=5000)
 
 
@@ -166,7 +166,7 @@ def test_missed_refits_are_retried_until_the_cell_is_replaced(make: Make) -> Non
 
 
 def test_a_colocated_cell_comes_back_as_often_as_its_trainer_cell(make: Make) -> None:
-    """Its budget is the train group's; a second one here would end the cell early."""
+    """The train group's restart budget applies. A second budget would give up on the cell too early."""
     generation = make(2, restarts=1, colocated=True)
     for version in range(1, 5):
         refit(generation, version, [0, 1])
@@ -181,7 +181,7 @@ def test_a_colocated_cell_comes_back_as_often_as_its_trainer_cell(make: Make) ->
 
 
 def test_the_dispatcher_never_waits_for_the_fleet(make: Make) -> None:
-    """It asks `may_recover` with its own lock held, which whoever holds the fleet's may want next."""
+    """The dispatcher calls `may_recover` under its own lock, so taking the fleet's lock could deadlock."""
     generation = make(1)
     refit(generation, 1, [0])
     with generation.fleet.changed:
@@ -264,7 +264,7 @@ def test_a_failed_colocated_refit_does_not_stop_other_cells_from_offloading() ->
 
 
 class Rank:
-    """An actor of either side that does all it is asked; `joined` takes the names of its refit groups."""
+    """A fake trainer or rollout actor that records the names of its refit groups in `joined`."""
 
     def __init__(self) -> None:
         self.joined: list[str] = []

@@ -28,7 +28,7 @@ HOWS = ("SIGKILL", "SIGSTOP", "exception")
 
 @pytest.mark.parametrize("seed", range(24))
 def test_random_faults_leave_weights_and_audit_correct(seed: int, tmp_path: Path) -> None:
-    """In each piece of work up to all cells but one break, each at a moment of its own, sometimes the heal as well."""
+    """In each call, up to all cells but one fail at random injection points, and sometimes a heal fails too."""
     rng = random.Random(seed)
     cells, rollouts, steps, samples = rng.choice([2, 3, 4]), 6, rng.choice([1, 3]), rng.choice([1, 5, 16])
     with group_of(cells, tmp_path / "log", wait=rng.random() < 0.5, timeouts=QUICK) as (group, log):
@@ -60,7 +60,7 @@ def test_random_faults_leave_weights_and_audit_correct(seed: int, tmp_path: Path
 
 @pytest.mark.parametrize(("moment", "how"), list(itertools.product(MOMENTS, HOWS)))
 def test_second_cell_fails_at_every_injection_point(moment: str, how: str, tmp_path: Path) -> None:
-    """Of two cells with two ranks each, one rank breaks."""
+    """One rank fails in a group of two cells with two ranks each."""
     timeouts = QUICK if how == "SIGSTOP" else PATIENT
     with group_of(2, tmp_path / "log", ranks=2, timeouts=timeouts) as (group, log):
         data = batches(1, 5)
@@ -79,7 +79,7 @@ def test_second_cell_fails_at_every_injection_point(moment: str, how: str, tmp_p
     ("moment", "how", "step"), list(itertools.product(MOMENTS, ["SIGKILL", "exception"], range(3)))
 )
 def test_committed_steps_are_not_repeated(moment: str, how: str, step: int, tmp_path: Path) -> None:
-    """Three steps in one piece of work; one of three cells breaks in one of them."""
+    """One of three cells fails during one of the three steps of a call."""
     with group_of(3, tmp_path / "log", timeouts=PATIENT) as (group, log):
         data = batches(3, 7)
         group.cells[1].actors[0].worker.arm(moment, how, after=step)
@@ -136,7 +136,7 @@ def test_a_source_that_dies_while_it_heals_another_is_replaced_by_another(tmp_pa
 
 
 def test_losing_all_cells_after_a_commit_raises(tmp_path: Path) -> None:
-    """All voted to commit, and none lives to take the step."""
+    """All cells vote to commit, and then die before they apply the step."""
     with group_of(2, tmp_path / "log") as (group, log):
         data = batches(1, 5)
         for cell in group.cells.values():
@@ -146,7 +146,7 @@ def test_losing_all_cells_after_a_commit_raises(tmp_path: Path) -> None:
 
 
 def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Path) -> None:
-    """It comes up while the last cell trains, and dies."""
+    """The replacement starts and dies while the last live cell is training."""
     with group_of(2, tmp_path / "log") as (group, log):
         data = batches(2, 5)
         may_start = threading.Event()

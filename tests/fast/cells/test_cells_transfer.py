@@ -75,7 +75,7 @@ def test_a_failed_load_also_fails_on_the_source(members: Members) -> None:
 @pytest.mark.parametrize("how", ["kill", "stop"])
 def test_a_source_that_dies_midway_is_replaced_by_another(members: Members, how: str) -> None:
     source, other, healing = members.live
-    # 17 chunks of 256 KiB, each held back: the transfer takes seconds, and the source dies in the middle of it.
+    # Delaying each of the 17 chunks makes the transfer take seconds, so the source dies in the middle of it.
     source.start("send", peer=2, chunk_bytes=1 << 18, slow_s=0.2)
     healing.start("receive", peer=0, chunk_bytes=1 << 18)
     time.sleep(1.0)

@@ -1,8 +1,7 @@
-"""The real trainer loses cells and ends as if it had not: real processes, real signals, one run for several failures.
+"""Test that the built-in trainer recovers when its processes are killed or stopped.
 
-Each run is judged by its own event log (every failure injected and noticed, audit clean) and, with the policy `wait`,
-by the weights of the same run without failure, bit for bit. The long ones are marked slow: `python -m
-trainer_hooks.chaos` runs many more.
+The event log must show that every fault was injected and detected, and the audit must pass. With the `wait` policy, the
+weights must equal the fault-free baseline bitwise. `python -m trainer_hooks.chaos` runs many more trials.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from trainer_hooks.chaos.trials import RUN, Chaos, Setup, TrainerRun, Trial, qui
 from trainer_hooks.faults import Fault
 from trainer_hooks.log import Event, read_events
 
-#: Heartbeats are for what does not die at once; a busy machine must not be taken for a stopped process.
+# Heartbeats only need to detect hangs, so allow for missed ones on a busy machine.
 PATIENT = ["--heartbeat-misses", "60"]
 SESSION_S = 600.0
 
@@ -35,7 +34,7 @@ pytestmark = pytest.mark.timeout(2 * SESSION_S + 100)
 
 
 def run(directory: Path, setup: Setup, breaks: list[tuple[Fault, ...]]) -> list[Event]:
-    """One session in which every trial held; its log."""
+    """Run one session, assert that every trial passed, and return its events."""
     chaos = Chaos(directory, seed=1, extra=PATIENT, deadline_s=SESSION_S, longest=len(breaks))
     verdicts = chaos.session(setup, [Trial(setup, each) for each in breaks])
     assert not [f"{v.trial.name}: {v.why}" for v in verdicts if not v.held]
@@ -44,7 +43,7 @@ def run(directory: Path, setup: Setup, breaks: list[tuple[Fault, ...]]) -> list[
 
 
 def test_a_cell_dies_before_the_first_step_and_the_weights_are_those_without_failure(tmp_path: Path) -> None:
-    """Then the only rollout cell dies while it generates."""
+    """Afterwards, the only rollout cell also dies during generation."""
     first, second = Fault("before_vote", "SIGKILL", "trainer", 0), Fault("generate", "SIGKILL", "rollout", 0)
     events = run(tmp_path, Setup(2), [(first,), (second,)])
     heals = [(e["cell"], e["incarnation"], e["source"]) for e in events if e.kind == "heal" and e["source"] is not None]
@@ -70,7 +69,7 @@ def test_the_eight_quick_trials(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) -> None:
-    """They die after the decision and before the step: what was decided and lived nowhere is done again."""
+    """The cells die between the commit decision and the optimizer step, so that step is redone."""
     chaos = Chaos(tmp_path, seed=1, extra=PATIENT, deadline_s=SESSION_S)
     faults = [f"before_step:SIGKILL:trainer:{cell}@2" for cell in (0, 1)]
     events = chaos.run(Setup(2, "continue"), 4, faults)
@@ -84,7 +83,8 @@ def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) 
 def test_run_resumes_with_load_after_the_driver_dies(tmp_path: Path) -> None:
     output = tmp_path / "run"
     options = [*RUN.split(), *Setup(2).options, *PATIENT, "--num-rollout", "8"]
-    options += ["--save-interval", "4"]  # however fast it is written, a rollout lies between checkpoint and death
+    # A rollout separates the checkpoint from the failure, however fast the save is.
+    options += ["--save-interval", "4"]
     log = output / "events.jsonl"
 
     def happened(kind: str, **fields: Any) -> bool:
@@ -145,7 +145,7 @@ def _parent(pid: int) -> int:
 
 
 def test_what_a_dead_actor_started_is_gone_when_it_is_fenced() -> None:
-    """The bare mechanism: a worker that leads a group, killed; its child, left behind, is found and killed."""
+    """After a process group's leader is killed, its orphaned child is found and killed too."""
     child = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)'])"
     code = f"import os, time; os.setpgid(0, 0); {child}; print('up', flush=True); time.sleep(600)"
     worker = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE)

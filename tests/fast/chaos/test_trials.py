@@ -66,7 +66,7 @@ def test_invalid_faults_are_rejected(text: str, message: str) -> None:
 
 @pytest.fixture(autouse=True)
 def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its actors answer at once."""
+    """Skip the waits for Ray calls, because the fake actors answer immediately."""
     monkeypatch.setattr(faults, "_wait_for", lambda call: None)
 
 
@@ -159,7 +159,7 @@ def test_slime_runs_only_the_trials_that_apply() -> None:
     moments = {b.moment for trial in all_trials() if trial.setup.kind == "plain" for b in trial.breaks}
     assert {b.moment for trial in trials for b in trial.breaks} == moments
     assert {trial.setup.kind for trial in trials} == {"slime"}
-    # slime's own save and its engines' servers raise to slime
+    # Failures in slime's own save and in its servers are raised to slime.
     assert not any(
         b.how == "exception" and (b.side, b.moment) == ("rollout", "generate") for t in trials for b in t.breaks
     )
@@ -213,7 +213,7 @@ KILLED = Trial(Setup(2), (Fault("before_vote", "SIGKILL", "trainer", 0),))
 
 
 def log_of(path: Path, *, leave_out: str = "", weights: str = "same", gradient: float = 1.0) -> list[Event]:
-    """A run in which the fault of rollout 0 did what it should."""
+    """Write the log of a run in which the fault of rollout 0 had the expected effect."""
     (fault,) = KILLED.faults(0)
     step = dict(role="actor", rollout_id=0, step_index=0, quorum_id=1, attempt=0)
     with EventLog(path) as log:

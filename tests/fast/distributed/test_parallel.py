@@ -1,4 +1,4 @@
-"""gloo's groups on one device: cheap while nothing happens, and independent of each other's failures."""
+"""Test that gloo groups on a shared device are cheap when idle and fail independently."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ LIMIT = timedelta(seconds=100)
 
 
 def test_a_group_that_is_ended_ends_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ranks are threads of this process. A wait whose time is up ends a group for everybody in it, at once: that is
-    how refits are aborted (`cross_world`)."""
+    """A timed-out wait ends only its own group, for all of its members.
+
+    `cross_world` aborts refits this way. Both ranks are threads of this process.
+    """
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     gloo._gloo_devices.cache_clear()
     store = dist.HashStore()

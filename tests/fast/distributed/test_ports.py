@@ -1,4 +1,4 @@
-"""Ports are held from reservation on, refuse rather than hang, and pass whole to another process."""
+"""Test that reserved ports stay held, refuse connections, and can be handed to another process."""
 
 from __future__ import annotations
 
@@ -117,12 +117,12 @@ def holder():
 
 
 def serves(sock: socket.socket, calls: int) -> bool:
-    """Whether so many connections all come to `sock`, which listens."""
+    """Return whether all of `calls` connections reach the listening socket `sock`."""
     sock.settimeout(5)
     for _ in range(calls):
         with socket.create_connection(sock.getsockname(), timeout=5) as client:
             address = None
-            while address != client.getsockname():  # whoever looked whether the port is served came before
+            while address != client.getsockname():  # Skip earlier connections that only probed the port.
                 accepted, address = sock.accept()
                 accepted.close()
     return True

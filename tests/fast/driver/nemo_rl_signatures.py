@@ -12,7 +12,7 @@ SOURCE = "nemo_rl/models/generation/megatron/megatron_generation.py"
 
 
 def signatures(source: str) -> dict[str, list[str]]:
-    """{method: names of its arguments, without self or cls and what stands for any}; without __init__ and __del__."""
+    """Return each method's argument names, without self, cls, variadic arguments, __init__ and __del__."""
     found = {}
     for node in ast.parse(source).body:
         if isinstance(node, ast.ClassDef) and node.name == "MegatronGeneration":

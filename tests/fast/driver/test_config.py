@@ -25,7 +25,7 @@ TRAIN = LayoutConfig()
 
 
 def test_all_eos_token_ids_are_read(tmp_path: Path) -> None:
-    """Chat models name a second one in generation_config.json."""
+    """Chat models list a second EOS token in generation_config.json."""
     config = dict(model_type="qwen2", num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1)
     (tmp_path / "config.json").write_text(
         json.dumps(config | {"num_key_value_heads": 1, "vocab_size": 9, "eos_token_id": 5})

@@ -261,7 +261,7 @@ def test_keep_partial_resumes_from_received_tokens(
 
 
 def test_replacement_reuses_the_http_port(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cell's own part, binding the port, is real in test_generation_start.py."""
+    """test_generation_start.py covers the real binding of the port."""
     from megatron_rollout import generation
     from megatron_rollout.config import EngineConfig, RolloutConfig
 

@@ -136,7 +136,7 @@ def test_static_assignment_is_bitwise_reproducible(generation: MegatronGeneratio
 
 @contextmanager
 def slowed(pid: int) -> Iterator[None]:
-    """A process that pauses after each hundredth of a second that it has computed, however busy the machine is."""
+    """Pause process `pid` after every 10 ms of its CPU time, regardless of the machine's load."""
     stop = threading.Event()
 
     def computed() -> list[str]:
@@ -173,7 +173,7 @@ def test_all_cells_work_and_a_slow_one_does_less(generation: MegatronGeneration)
 
 
 def beats(generation: MegatronGeneration) -> list[tuple[int, str, str]]:
-    """(turns of the step loop, activity, phase) of each leader."""
+    """Return (step loop iterations, activity, phase) of each leader."""
     return get([cell.leader.beat.remote() for cell in generation.cells.values()], WAIT_S)
 
 

@@ -32,7 +32,7 @@ def ray_here() -> Iterator[None]:
 
 
 def test_engines_and_servers_that_start_with_the_first_refit(checkpoint: Path, ray_here: None) -> None:
-    """On a placement group, with an address that was reserved before there was any process."""
+    """The cell runs in a placement group, at an address that was reserved before any process started."""
     import ray
 
     wanted = config(rollout_num_gpus=1)

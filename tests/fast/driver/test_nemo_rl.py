@@ -84,7 +84,7 @@ def test_the_backend_that_was_chosen_goes_to_the_cells() -> None:
 
 @dataclass(frozen=True)
 class RefitMembership:
-    """As NeMo RL has it."""
+    """A copy of NeMo RL's class of this name."""
 
     world_size: int
     train_world_size: int

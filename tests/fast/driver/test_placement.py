@@ -1,4 +1,4 @@
-"""Cells on nodes: what goes together, and that Ray does it, on several raylets on this machine."""
+"""Test the placement of cells on nodes, using several raylets on this machine."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_cell_that_no_node_can_hold_is_cut_between_its_tp_groups() -> None:
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Any]:
-    """Two nodes of six GPUs, which Ray only counts."""
+    """Start two nodes with six simulated GPUs each."""
     with ray_nodes([{"num_cpus": 6, "num_gpus": 6}, {"num_cpus": 6, "num_gpus": 6}]) as cluster:
         yield cluster
 
@@ -70,7 +70,7 @@ def free(kind: str, amount: float) -> None:
 
 
 def test_every_cell_of_a_run_is_on_one_node(nodes: Any) -> None:
-    """The trainer cells need what the rollout cells leave of a node, whoever is asked for first."""
+    """Rollout cells must leave room for whole trainer cells, whichever role is requested first."""
     places = place_cells({"rollout": Cells(4, 1), "actor": Cells(2, 4, 4)}, gpus=1)
     cells = places["actor"] + places["rollout"]
     try:
@@ -89,7 +89,7 @@ def test_a_placement_timeout_lists_free_resources_and_reserves_nothing(
     wait = ray.wait
 
     def patient(references: Any, *, num_returns: int, timeout: float) -> Any:
-        """The two that have room get theirs, however busy the machine is."""
+        """Wait first for the two placement groups that fit, even on a busy machine."""
         wait(references, num_returns=2, timeout=120)
         return wait(references, num_returns=num_returns, timeout=timeout)
 
@@ -137,7 +137,7 @@ def made(nodes: Any) -> Iterator[list[Cluster]]:
 
 
 def leader_class() -> Any:
-    """A leader, reduced to what it does with its address."""
+    """Return a minimal leader actor that only handles its HTTP address."""
     import ray
 
     @ray.remote(num_cpus=1)
@@ -168,7 +168,7 @@ def is_free(port: int) -> bool:
 
 
 def test_reservation_adoption_and_release_on_two_nodes(made: list[Cluster]) -> None:
-    """Two runs on one host; the first says what it wants in NeMo RL's form."""
+    """Two runs share one machine, and the first uses a NeMo RL configuration."""
     import ray
 
     policy = {"megatron_cfg": {}, "generation": {"mcore_generation_config": {"expose_http_server": True}}}
@@ -195,7 +195,7 @@ def test_reservation_adoption_and_release_on_two_nodes(made: list[Cluster]) -> N
     finally:
         for holder in holders + others:
             ray.kill(holder)
-    # The holders are gone: the leaders serve on, those of the run that never started are free.
+    # After the holders exit, the leaders keep serving and the unstarted run's ports are free.
     assert [get(url) for url in urls] == ["cell-0", "cell-1"]
     for url in other:
         wait_for(lambda url=url: is_free(port_of(url)))

@@ -30,7 +30,7 @@ def test_the_least_loaded_cell_takes_the_next_request() -> None:
 def test_samples_of_one_prompt_share_a_cell_while_the_imbalance_stays_below_the_bound() -> None:
     router = Router([0, 1], max_imbalance_tokens=60)
     router.submit(*[request(f"g{i}", group="g") for i in range(6)])  # 20 tokens each
-    # The 5th would make cell 0 lead by 80: its lead before it is 80 > 60.
+    # Before the fifth request, cell 0 leads by 80 tokens, which exceeds the limit of 60.
     assert [cell for cell, _ in router.take()] == [0, 0, 0, 0, 1, 1]
 
 
@@ -123,7 +123,7 @@ def test_duplicate_request_id_is_rejected() -> None:
 
 
 class RouterMachine(RuleBasedStateMachine):
-    """Random histories. The model: which ids are open, and the cell of each that is in flight."""
+    """Checks random histories against a model of the open requests and their cells."""
 
     @initialize(cells=st.integers(1, 4), imbalance=st.sampled_from([0, 50, 10_000]), limit=st.sampled_from([None, 2]))
     def start(self, cells: int, imbalance: int, limit: int | None) -> None:

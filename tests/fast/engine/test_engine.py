@@ -88,7 +88,7 @@ def test_kv_heads_are_replicated_when_tp_exceeds_them(
 
 
 def _routing_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: bool) -> dict[str, Any]:
-    """Of each sample, whether its experts are those that transformers' routers choose."""
+    """Return for each sample whether its routed experts match those of transformers."""
     import torch
     from megatron_ranks import build_rank, drain
     from tiny_models import load_reference, random_prompts
@@ -220,7 +220,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         len(stopped.logprobs) == cut_at,
     )
 
-    # a stop string of more tokens than an engine looks back at without one
+    # This stop string is longer than the engine's default lookback.
     engine.tokenizer = SimpleNamespace(decode=lambda ids: " ".join(map(str, ids)))
     long = run(request(3, max_new_tokens=60))["s3"].output_ids
     stopped = run(request(3, max_new_tokens=60, stop=(" ".join(map(str, long[2:46])),)))["s3"]
@@ -265,7 +265,7 @@ def test_sampling_aborts_and_versions(one_rank: RankPool, checkpoints: dict[str,
 
 
 def _largest_noise(rank: int, world: int) -> float:
-    """The number that a hash of ones only gives: the generator's steps, undone one by one."""
+    """Return the sampling RNG's largest value, by inverting its hash to find a seed that gives all ones."""
     import torch
 
     from megatron_rollout.engine.sampling import _MASK, _MIX, signed_seed, uniform
@@ -422,7 +422,7 @@ def _penalties_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     def expected(
         prompt: list[int], output: list[int], repetition: float = 1, frequency: float = 0, presence: float = 0
     ) -> list[int]:
-        """The first choice at each place of `output`, after the penalties for what is before it."""
+        """Return the greedy token at each position of `output`, with penalties for the preceding tokens."""
         import torch
 
         with torch.no_grad():

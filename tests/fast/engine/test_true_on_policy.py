@@ -19,8 +19,7 @@ SUPPORT = Path(__file__).parents[1] / "support"
 
 @pytest.fixture(scope="module")
 def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
-    """What each of some processes prints that have Triton's interpreter in the place of a GPU. They run side by side, since
-    each takes one core for long."""
+    """Run the slow Triton interpreter cases in parallel subprocesses, and provide their output."""
     paths = [str(SUPPORT), str(SUPPORT.parents[1] / "gpu"), *sys.path]
     environment = {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
     script = [str(SUPPORT / "true_on_policy.py"), str(checkpoints["qwen3"])]
@@ -44,7 +43,7 @@ def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
 
 
 def test_an_moe_model_equals_torch(interpreted: Callable[[str], str]) -> None:
-    """The GPU's kernels, as `tests/gpu/test_kernels.py` checks them there."""
+    """Run the MoE kernel check of `tests/gpu/test_kernels.py` in Triton's interpreter."""
     interpreted("experts")
 
 
@@ -58,7 +57,7 @@ def test_training_and_rollout_logprobs_are_bitwise_equal(interpreted: Callable[[
 
 
 def test_float32_is_not_rounded_to_tf32() -> None:
-    """megatron-core's matrix product, compiled for a GPU that need not be there."""
+    """Compile megatron-core's matmul kernel for a GPU target, which needs no GPU."""
     import triton
     from megatron.core.transformer.custom_layers.batch_invariant_kernels import matmul_kernel_persistent as kernel
     from triton.backends.compiler import GPUTarget
@@ -82,7 +81,7 @@ def test_float32_is_not_rounded_to_tf32() -> None:
 
 
 def test_logprobs_do_not_depend_on_the_type_of_the_logits() -> None:
-    """Equal logits in bfloat16 and float32 are spread over threads differently: a sum of floats would round otherwise."""
+    """bfloat16 and float32 logits have different thread layouts, so a float sum would round differently."""
     import triton
     from triton.backends.compiler import GPUTarget
     from triton.compiler import ASTSource

@@ -27,7 +27,7 @@ from trainer_hooks.hosts.server import replace_sglang, server_command
 
 
 def host_args(checkpoint, *given: str, **others) -> Namespace:
-    """Our options as a host parses them, with those of the host that are read beside them."""
+    """Parse our options as a framework would, and add the framework options that we read."""
     args = add_host_arguments(argparse.ArgumentParser()).parse_args(["--rollout-backend", "megatron", *given])
     defaults = dict(
         hf_checkpoint=str(checkpoint), rollout_num_gpus_per_engine=1, num_gpus_per_node=8, seed=1, colocate=False,
@@ -54,7 +54,7 @@ def test_server_options_of_newer_miles_versions(checkpoints):
 
 
 def started(checkpoint, *given: str, sglang: str) -> Namespace:
-    """What our server understands where a host starts SGLang with the options `sglang`."""
+    """Return our server's parsed options when a framework starts SGLang with the options `sglang`."""
     words = replace_sglang(
         lambda: f"/host/python -m sglang.launch_server --model-path {checkpoint} {sglang}",
         server_command(host_args(checkpoint, "--rollout-python", "/cells/python", *given)),
@@ -209,7 +209,7 @@ def test_options_supported_in_trainer_cells_are_accepted():
 
 @pytest.fixture
 def fake_host(monkeypatch):
-    """A host like slime: ignores options that it does not know, keeps its engines in an actor."""
+    """Provide a framework that, like slime, ignores unknown options and keeps its engines in an actor."""
     module = types.ModuleType("fake_host")
 
     def parse_args(add_custom_arguments=None):
@@ -249,7 +249,7 @@ def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypat
 
 
 def test_a_host_may_return_more_than_its_options(fake_host, monkeypatch):
-    """As slime 0.4.0 does."""
+    """slime 0.4.0 also returns a restore plan from `parse_args`."""
     parse, upstream = fake_host.parse_args, fake_host.Manager
     fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
     install(make_host())
@@ -356,7 +356,7 @@ NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
 
 
 def test_every_request_that_a_host_can_make_has_an_endpoint():
-    """By the table that tests/hosts/names.py makes of the frameworks' source."""
+    """Check against the table of upstream signatures that tests/hosts/names.py generates."""
     table = json.loads((Path(__file__).parents[2] / "hosts/names.json").read_text())
     calls = [
         re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)

@@ -193,7 +193,7 @@ def test_end_of_text_and_stop_token_ids(stream):
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_stop_token_that_only_the_engine_knows_is_hidden(stream):
-    """Chat models name further ones in generation_config.json; the tokenizer has one."""
+    """Chat models list more stop tokens in generation_config.json than the tokenizer's single EOS."""
     engine = scripted("the cat sat")
     engine.eos_token_ids = (TOKENIZER.eos_token_id, TOKENIZER.encode(" sat")[0])
     with served(engine) as handle, client_of(handle) as client:
@@ -206,7 +206,7 @@ def test_a_stop_token_that_only_the_engine_knows_is_hidden(stream):
 
 
 def test_text_gets_no_bos_unless_asked_for():
-    """As in training; a rendered conversation that is sent as text has its own."""
+    """This matches training. A rendered conversation already contains its BOS token."""
     tokenizer = byte_level_tokenizer()
     begin = ("<|im_start|>", tokenizer.convert_tokens_to_ids("<|im_start|>"))
     tokenizer.backend_tokenizer.post_processor = TemplateProcessing(f"{begin[0]} $A", special_tokens=[begin])
@@ -285,8 +285,8 @@ def test_null_fields_have_their_defaults(cell):
 
 
 BAD = [
-    ({"temperature": -0.5}, "temperature must be a finite number >= 0, got -0.5"),  # G01
-    ({"top_p": 1.5}, r"top_p must be in \[0, 1\], got 1.5"),  # G02
+    ({"temperature": -0.5}, "temperature must be a finite number >= 0, got -0.5"),  # below the range
+    ({"top_p": 1.5}, r"top_p must be in \[0, 1\], got 1.5"),  # above the range
     ({"temperature": "hot"}, "temperature: input should be a valid number, got 'hot'"),
     ({"max_tokens": -1}, "max_tokens: input should be greater than or equal to 0, got -1"),
     ({"max_tokens": True}, "max_tokens: input should be a valid integer, got True"),
@@ -304,7 +304,7 @@ BAD = [
     ({"prompt": [1, "x"]}, r"prompt\[0\]: must be a string or a non-empty list of token ids, got 1"),
     ({"prompt": [1, 400]}, "prompt: token 400 at position 1 is outside the vocabulary of 320"),
     ({"prompt": [-1]}, "prompt: token -1 at position 0 is outside the vocabulary"),
-    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, the model's context 256"),  # G14
+    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, the model's context 256"),  # too long
     ({"logprobs": 21}, "top_logprobs: 21 is more than 20"),
     ({"best_of": 3}, r"best_of: must be n \(1\)"),
     ({"guided_json": {"type": "object"}}, "guided_json is not supported"),
@@ -358,7 +358,7 @@ def test_prompt_as_long_as_the_context_gets_one_token(cell):
 
 
 def test_top_p_zero_reaches_the_engine_as_it_is(cell):
-    """0.0 is defined (the most likely token only) and is not turned into greedy with its other logprobs."""
+    """top_p 0 selects the most likely token, but must not become greedy decoding, whose logprobs differ."""
     engine, client = cell
     client.completions.create(model="m", prompt="x", top_p=0.0, max_tokens=1)
     assert engine.submitted[-1].sampling.top_p == 0.0 and not engine.submitted[-1].sampling.greedy
@@ -410,7 +410,7 @@ def test_not_serving_is_a_503_with_the_reason():
 
 
 def test_chat_takes_token_ids_and_gives_meta_info_as_sglang_does(cell):
-    """What Miles' session server sends and reads."""
+    """Miles' session server relies on these fields."""
     _, client = cell
     out = client.chat.completions.create(
         model="m", messages=[{"role": "user", "content": "ignored"}], max_tokens=3, logprobs=True,

@@ -1,7 +1,7 @@
-"""Cells behind a real sglang-router process: registration, balance, a killed worker, health, token.
+"""Test registration, load balancing, failures, health and authentication behind a real sglang-router.
 
-Cells have a stand-in engine (frontend_support.py); those that get killed are processes of their own. What the router
-does with requests is written down here as assertions, since hosts and adapters rely on it.
+Cells use the fake engine of frontend_support.py, and those that get killed run in their own processes. The assertions
+also record router behavior that the frameworks and our adapters rely on.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         engine = stale_engine()  # on the same URL, as a recovery brings it up
         restarted = serve(build_app(engine), bind_socket("127.0.0.1", stale.port))
         time.sleep(2)
-        assert router.health()[restarted.url] is False  # would be healthy by itself, were /health 200
+        assert router.health()[restarted.url] is False  # The router would mark it healthy if /health returned 200.
         for _ in range(4):
             assert router.client.post("/generate", json=BODY).status_code == 200
         assert engine.submitted == []
@@ -127,13 +127,13 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
 
 
 def test_what_the_router_passes_on(router):
-    """Known fields of /generate and the worker's token pass; unknown fields and the extras of the chat do not."""
+    """The router forwards known /generate fields and the worker's token, but drops unknown and extra fields."""
     engine = FakeEngine(TOKENIZER)
     with served(engine, token="secret") as cell:
         router.add(cell.url, api_key="secret")
         router.until(healthy(cell.url))
         headers = {"authorization": "Bearer other", "x-my-header": "1"}
-        # a client's own token goes along beside the worker's, which comes first
+        # The router sends the client's token after the worker's.
         generate = router.client.post("/generate", json={**BODY, "rid": "mine", "my_field": 1}, headers=headers)
         assert generate.status_code == 200 and generate.json()["meta_info"]["id"] == "mine"
         sent = engine.submitted[-1].sampling

@@ -93,7 +93,7 @@ PAGE = {"origin": "http://page.example"}
         ({"host": "localhost:8000"}, 200),
         ({"host": "[::1]:8000"}, 200),
         ({"host": "10.0.0.7:8000"}, 200),  # a framework's own address
-        ({"host": "page.example"}, 403),  # its name server says 127.0.0.1
+        ({"host": "page.example"}, 403),  # DNS rebinding resolves this name to 127.0.0.1.
         ({"host": "127.0.0.1.page.example:8000"}, 403),
         ({"origin": "null"}, 403),
         (PAGE, 403),
@@ -119,7 +119,7 @@ def test_an_image_tag_changes_nothing():
             assert client.get(f"/{name}").status_code == 405
         assert client.get("/flush_cache", headers={"sec-fetch-site": "cross-site"}).status_code == 403
         assert engine.commands == []
-        assert client.get("/flush_cache").status_code == 200  # as hosts do
+        assert client.get("/flush_cache").status_code == 200  # slime and Miles use GET here.
 
 
 def test_a_trace_is_written_below_the_working_directory(tmp_path, monkeypatch):
@@ -334,7 +334,7 @@ def test_the_server_listens_on_ipv6_too():
     engine.close()
 
 
-# small pure things
+# pure helper functions
 
 
 def test_choice_seeds_differ_and_depend_on_their_arguments_only():
@@ -380,7 +380,7 @@ def test_a_stream_that_nobody_reads_ends(monkeypatch):
 
     async def send(message):
         if message["type"] == "http.response.body":
-            await asyncio.Event().wait()  # as a server does whose buffers are full
+            await asyncio.Event().wait()  # Block like a server whose send buffers are full.
 
     async def respond():
         stream = events()
@@ -400,7 +400,7 @@ def test_half_a_request_does_not_hold_a_connection(monkeypatch):
 
 
 def test_many_half_sent_requests_lock_nobody_out():
-    """1,100 of them filled the 1,024 descriptors that a process has by default; here it is 200 of 150."""
+    """Partial requests must not exhaust the file descriptors. Here 200 of them meet a limit of 150."""
     script = str(Path(__file__).parents[1] / "support/frontend_support.py")
     command = ["sh", "-c", 'ulimit -Sn 150; exec "$0" "$1"', sys.executable, script]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server, contextlib.ExitStack() as stack:

@@ -139,7 +139,7 @@ def test_batches_and_n(cell):
     assert [item["text"] for item in many] == [item["text"] for item in again]
     assert len({item["text"] for item in many}) == 4
     same = generate(client, input_ids=[[5, 6]] * 4, sampling_params={"max_new_tokens": 8, "sampling_seed": 7})
-    assert len({item["text"] for item in same}) == 4  # a batch of one prompt is not four times one sample
+    assert len({item["text"] for item in same}) == 4  # Repeating a prompt in a batch gives distinct samples.
 
 
 def test_stream_events_are_cumulative(own_cell):
@@ -196,7 +196,7 @@ def test_null_and_absent_fields_have_their_defaults(cell):
     generate(client, text="x", sampling_params=dict.fromkeys(fields))
     sampling = engine.submitted[-1].sampling
     assert (sampling.max_new_tokens, sampling.temperature, sampling.top_p, sampling.top_k) == (128, 1.0, 1.0, -1)
-    # what sglang-router 0.3.2 adds of its own, and neutral values of what the engine lacks
+    # These are the fields that sglang-router 0.3.2 adds, and neutral values for unsupported features.
     router = {"model": None, "log_metrics": True, "return_hidden_states": False, "background": False, "no_logs": False}
     generate(client, text="x", sampling_params={"min_p": 0.0, "max_new_tokens": 1}, **router)
 
@@ -489,7 +489,7 @@ def test_health_follows_the_cells_state(own_cell, monkeypatch):
     assert client.get("/health_generate").json()["status"] == "STARTING", "alive: a restart would not help"
     assert client.post("/generate", json={"text": "x"}).status_code == 503
     engine.serving = True
-    engine.close()  # the loop no longer turns: alive, but without progress
+    engine.close()  # The server is alive, but its step loop has stopped.
     assert client.get("/health").status_code == 200
     monkeypatch.setattr(Frontend, "ping_timeout_s", 0.1)
     stuck = client.get("/health_generate")

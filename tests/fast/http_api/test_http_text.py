@@ -1,4 +1,4 @@
-"""Text of responses: cut at the stop, streamed without half characters, pieces that add up to the whole."""
+"""Test detokenization: stop trimming, streaming of whole characters, and deltas that add up to the text."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_pieces_of_text_add_up_and_never_show_half_a_character(name, text, sizes
 @settings(max_examples=200, deadline=None)
 @given(ids=st.lists(st.integers(0, len(BYTE_LEVEL) - 1), max_size=80), sizes=st.lists(st.integers(1, 4), min_size=1))
 def test_any_ids_stream_to_the_text_of_the_whole(ids, sizes):
-    """Also ids that are no text: a model with random weights samples them."""
+    """This includes ids that decode to invalid text, which a model with random weights samples."""
     decoder = TextStream(TOKENS["byte-level"], Sampled())
     streamed = "".join([decoder.push(part) for part in chunks(ids, sizes)] + [decoder.finish(None)])
     assert streamed == BYTE_LEVEL.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)

@@ -36,7 +36,7 @@ WRITTEN = json.dumps(SOUGHT, ensure_ascii=False)
 
 
 def read(text: str, size: int = 0, *, tools=TOOLS, thinking: bool | None = None) -> tuple[str, str | None, list]:
-    """(content, thoughts, [(name, arguments)]) of a response that comes `size` characters at a time (0: at once)."""
+    """Parse `text` in chunks of `size` characters (0: whole) into (content, reasoning, [(name, arguments)])."""
     reader = MessageReader(tools, thinking=thinking)
     size = size or len(text)
     pieces = [text[i : i + size] for i in range(0, len(text), size)]
@@ -145,7 +145,8 @@ def test_reasoning_is_separated_from_content(size):
     assert split("<think>Hm.</think>42", None) == ("<think>Hm.</think>42", None, [])
     assert split("Tags like <think> are text.", False) == ("Tags like <think> are text.", None, [])
     assert split(f"Hm.</think>\n\n{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])
-    assert split(f"Hm.{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])  # some forget to end a thought
+    # Some models do not close their reasoning section.
+    assert split(f"Hm.{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])
     for thought in ("I need <tool_call> tags.", f"So: {CALL['hermes']}?"):
         assert split(f"{thought}</think>{CALL['hermes']}", True) == ("", thought, [("weather", SOUGHT)])
         assert split(f"{thought}</think>42", True, {}) == ("42", thought, [])
@@ -222,7 +223,7 @@ def test_an_agent_calls_a_tool_and_answers_with_its_result(stream):
 
 
 def test_a_server_takes_the_frameworks_parser_names():
-    """Those that the examples of slime and Miles name."""
+    """These parser names occur in the examples of slime and Miles."""
     words = ["--hf-checkpoint", "m", "--admin-api-key", "admin"]
     for tool_parser, reasoning_parser in (("qwen25", "qwen3"), ("qwen3_coder", "qwen3"), ("glm47", "glm45")):
         parsers = ["--tool-call-parser", tool_parser, "--reasoning-parser", reasoning_parser]

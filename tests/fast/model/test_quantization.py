@@ -13,7 +13,7 @@ from dist_utils import RankPool
 
 
 def _in_blocks(weight: Any) -> tuple[Any, Any]:
-    """(FP8, scale of each block of 128 x 128)."""
+    """Return the FP8 weight and the scale of each 128 x 128 block."""
     import torch
 
     rows, columns = (-(-size // 128) for size in weight.shape)
@@ -28,7 +28,7 @@ def _in_blocks(weight: Any) -> tuple[Any, Any]:
 
 
 def _fp8(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
-    """(what stands in the place of this tensor, the numbers that it means)."""
+    """Return the block-quantized FP8 tensors that replace `weight`, and their dequantized value."""
     from megatron_rollout.model.quantization import dequantize
 
     fp8, scale = _in_blocks(weight)
@@ -36,7 +36,7 @@ def _fp8(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
 
 
 def _fp8_whole(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
-    """The same with one scale, of no dimension."""
+    """Quantize like `_fp8`, but with one scalar scale."""
     import torch
 
     scale = weight.abs().max() / 448
@@ -45,13 +45,14 @@ def _fp8_whole(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
 
 
 def _int4(name: str, weight: Any) -> tuple[dict[str, Any], Any]:
-    """The same, packed as compressed-tensors does it."""
+    """Quantize like `_fp8`, but to INT4 packed in the compressed-tensors format."""
     import torch
 
     groups = weight.unflatten(1, (-1, 16))
     scale = groups.abs().amax(-1) / 7
     numbers = (groups / scale[..., None]).round().flatten(1).long()
-    packed = sum((numbers[:, i::8] + 8) << 4 * i for i in range(8)).to(torch.int32)  # the last one has the sign's bit
+    # The last value occupies the sign bit.
+    packed = sum((numbers[:, i::8] + 8) << 4 * i for i in range(8)).to(torch.int32)
     sent = {f"{name}_packed": packed, f"{name}_scale": scale, f"{name}_shape": torch.tensor(weight.shape)}
     return sent, numbers * scale.repeat_interleave(16, 1)
 
@@ -71,7 +72,7 @@ QUANTISED: dict[str, tuple[Any, dict[str, Any]]] = {
 
 
 def _blocks(rank: int, world: int) -> tuple[float, list[bool]]:
-    """How far FP8 is from what it was made of; whether parts of a tensor are those of the whole."""
+    """Return the FP8 quantization error, and whether dequantized slices match the full tensor."""
     import torch
 
     from megatron_rollout.model.quantization import dequantize
@@ -113,7 +114,7 @@ def _quantized(rank: int, world: int, checkpoint: str, directory: str, kind: str
         config = json.loads((Path(directory) / "config.json").read_text())
         config["quantization_config"] = quantisation
         (Path(directory) / "config.json").write_text(json.dumps(config))
-        (Path(directory) / "config.json").chmod(0o444)  # as where many share a checkpoint
+        (Path(directory) / "config.json").chmod(0o444)  # Shared checkpoints are often read-only.
     torch.distributed.barrier()
     rollout = rollout_of(directory, Layout(tp=2), load=True)
     result["loaded"] = checksums(rollout) == _checksums(expected)

@@ -10,7 +10,7 @@ from dist_utils import RankPool
 
 
 def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, Any]:
-    """The same text model alone and as a part of another: whether it answers alike, and what saving it changes."""
+    """Compare a language model alone and inside a VLM checkpoint, in generation and after saving."""
     import json
 
     import torch
@@ -29,7 +29,7 @@ def _case(rank: int, world: int, checkpoint: str, directory: str) -> dict[str, A
     text = load_file(f"{checkpoint}/model.safetensors")
     apart = dict(text)
     config = json.loads((Path(checkpoint) / "config.json").read_text())
-    for layer in range(2 if "num_experts" in config else 0):  # such a model has the experts of a layer in one tensor
+    for layer in range(2 if "num_experts" in config else 0):  # These VLMs fuse a layer's experts into one tensor.
         at = f"model.layers.{layer}.mlp.experts"
         experts = [[text.pop(f"{at}.{i}.{x}_proj.weight") for x in ("gate", "up", "down")] for i in range(8)]
         text[f"{at}.gate_up_proj"] = torch.stack([torch.cat(expert[:2]) for expert in experts])

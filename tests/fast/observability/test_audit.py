@@ -311,7 +311,7 @@ def edit_line(lines: list[bytes]) -> list[bytes]:
 
 
 def reseal_line(lines: list[bytes]) -> list[bytes]:
-    """An edited line with a sum that fits it: the next line's does not."""
+    """Edit a line and fix its checksum, which breaks the chain at the next line."""
     event = json.loads(lines[6])
     previous = json.loads(lines[5])["sum"]
     stamp, seq, kind = event.pop("time"), event.pop("seq"), event.pop("kind")

@@ -165,7 +165,7 @@ def test_a_directory_without_a_run_is_rejected(tmp_path: Path, capsys: pytest.Ca
     assert f"{tmp_path} holds no run" in capsys.readouterr().err
 
 
-#: What a user does: looks for a sample and opens it.
+# This script searches for a sample and opens it, as a user would.
 _CLICKS = """<script>setTimeout(() => {
   id("search").value = "is 29"; id("search").oninput();
   setTimeout(() => document.querySelector("#samples .row").click(), 200);
@@ -174,7 +174,7 @@ _CLICKS = """<script>setTimeout(() => {
 
 @pytest.fixture
 def clicked(run: Path) -> Iterator[str]:
-    """Address of the page that a user has clicked on."""
+    """Serve the dashboard with the click script added, and provide its URL."""
     page = Path(view.__file__).with_name("page.html").read_text().replace("</body>", _CLICKS)
     app = Starlette(routes=[Route("/clicked", lambda request: HTMLResponse(page)), *view.routes(run)])
     server = serve(app, bind_socket("127.0.0.1", 0))

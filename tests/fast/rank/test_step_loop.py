@@ -54,7 +54,7 @@ def _loop_case(rank: int, world: int, checkpoint: str, tp: int) -> dict[str, Any
         try:
             value = loop.call(name).result(WAIT_S)
             result[name] = value
-        except Exception as error:  # what kind is what the test looks at
+        except Exception as error:  # The test checks the exception's type.
             result[name] = (expected is not None and isinstance(error, expected), str(error))
     last = loop.submit([GenerationRequest("last", (1,), sampling)])[0].result(WAIT_S)
     result["versions"] = last.weight_versions
@@ -128,7 +128,7 @@ def _pause_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     runs = threading.Event()
 
     def slow(delta: Any) -> None:
-        """So that the pause comes before the last token."""
+        """Delay the step loop, so that the pause arrives before the last token."""
         runs.set()
         time.sleep(0.1)
 

@@ -12,7 +12,7 @@ from refit_ranks import Layout
 
 F32, BF16, CAST = ("float32", "float32"), ("bfloat16", "bfloat16"), ("float32", "bfloat16")
 
-#: Each transport, dtype and family meets several of the others; the long matrix is in test_refit_matrix.py.
+# These cases sample the combinations of transport, dtype and family. test_refit_matrix.py has more.
 CASES = [
     Case("reshard", "llama", F32, Layout(tp=2), Layout()),
     Case("reshard", "qwen3-tied", BF16, Layout(), Layout(pp=2)),

@@ -21,7 +21,8 @@ import pytest
 DEADLINE_S = 30.0
 RECOVERY_S = 400.0
 
-#: (side, moment, how), in the order of a refit. A stopped process closes no connection: only the deadline finds it.
+# Each entry is (side, injection point, fault), in refit order. A stopped process closes no connection, so only the
+# timeout detects it.
 PHASES = [
     ("trainer", "refit", "SIGKILL"),  # before the plan
     ("rollout", "refit_planned", "SIGKILL"),
@@ -41,7 +42,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(RECOVERY_S + 200)]
 
 @pytest.fixture(scope="module")
 def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    """Two trainer cells of one rank, two rollout cells of two (TP2); small windows, so that a refit has a middle."""
+    """Start two one-rank trainer cells and two TP 2 rollout cells, with several windows per refit."""
     from megatron_rollout.nemo_rl import MegatronGeneration
     from trainer_hooks.trainer.options import parse_args
     from trainer_hooks.trainer.runtime import Runtime
@@ -49,7 +50,7 @@ def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
     directory = tmp_path_factory.mktemp("refits")
-    characters = "".join(map(chr, range(0x100, 0x180)))  # as many tokens as the batches of the training tests have
+    characters = "".join(map(chr, range(0x100, 0x180)))  # Match the vocabulary size of the training tests' batches.
     model = make_checkpoint(directory / "model", characters=characters, max_positions=200)
     (directory / "prompts.jsonl").write_text('{"input": "x", "label": "y"}\n')
     options = (
@@ -61,7 +62,7 @@ def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     args = parse_args(options.split())
 
     def generation(config: Any, make_actors: Any, **options: Any) -> MegatronGeneration:
-        """The same cells, with the calls of a trainer that drives both sides."""
+        """Create the same cells behind the NeMo RL interface."""
         return MegatronGeneration(config, cluster=make_actors, **options)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -74,7 +75,7 @@ def runtime(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 def _train(run: Any, step: int) -> None:
-    """Other weights than before."""
+    """Train one step to change the weights."""
     from training_support import _batch
 
     from trainer_hooks.cells.quorum import Step
@@ -93,7 +94,7 @@ def _assert_one_version(run: Any, cells: list[int]) -> None:
     assert {combined(found) for found in held.values()} == trained and len(trained) == 1
     leaders = [run.generation.cells[cell].leader for cell in cells]
 
-    def state(worker: Any) -> tuple[bool, int]:  # in here: an actor cannot import this module
+    def state(worker: Any) -> tuple[bool, int]:  # This is nested because an actor cannot import the test module.
         rank = worker.loop.rank
         return worker.loop.error is None and rank.has_weights, rank.engine.version
 
@@ -103,7 +104,7 @@ def _assert_one_version(run: Any, cells: list[int]) -> None:
 
 @pytest.mark.parametrize("phase", PHASES, ids=lambda phase: "-".join(phase))
 def test_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[str, str, str]) -> None:
-    """Also what was in flight is finished, by whichever cell."""
+    """Requests in flight must also finish, on any cell."""
     from megatron_rollout.ray_utils import get
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
@@ -157,7 +158,7 @@ def test_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[st
 
 
 def test_a_trainer_that_drives_both_sides(runtime: Any) -> None:
-    """As NeMo RL does: it serves the store, joins its ranks itself, and waits for references of both sides."""
+    """Like NeMo RL, the test hosts the store, joins the trainer ranks and waits for both sides."""
     from megatron_rollout.nemo_rl import refit_group
     from megatron_rollout.ray_utils import get
     from trainer_hooks.cells.group import StoreServer

@@ -24,7 +24,7 @@ FILES, ROWS = 4, 4000
 
 
 def _write(path: Path, value: int) -> None:
-    """As `save_hf` does: whole beside its place, then renamed over what is there."""
+    """Write a version to a temporary directory, and rename it over `path`."""
     partial, replaced = path.with_name(path.name + ".partial"), path.with_name(path.name + ".replaced")
     partial.mkdir(parents=True)
     names = [f"part-{i}" for i in range(FILES)]

@@ -43,7 +43,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="module")
 def pools() -> Iterator[Pools]:
-    """Processes by side and number, started when they are first needed."""
+    """Provide rank pools by side and size, started on first use."""
     started: dict[tuple[str, int], RankPool] = {}
 
     def pool(side: str, ranks: int) -> RankPool:

@@ -10,7 +10,7 @@ from dist_utils import RankPool, loopback_store
 from refit_ranks import Job, Layout, on_both
 from tiny_models import load_reference, logprobs, random_prompts
 
-#: Of a transfer that is meant to fail: its peers notice at once, so this only bounds a hang.
+# This timeout only bounds a hang, because peers notice a failed transfer immediately.
 WITHIN_S = 60.0
 
 
@@ -40,7 +40,7 @@ def _train_and_send(rank: int, world: int, job: Job, checkpoint: str, directory:
 
 
 def _generate_meanwhile(rank: int, world: int, job: Job, checkpoint: str, directory: str) -> Any:
-    """Refitted every few steps; two new requests come right after each refit."""
+    """Generate with a refit every few steps, and add two requests after each refit."""
     from megatron_ranks import drain
     from refit_ranks import join_as_destination, rollout_of
 
@@ -71,9 +71,11 @@ def _generate_meanwhile(rank: int, world: int, job: Job, checkpoint: str, direct
 def test_every_token_is_of_the_version_that_it_is_labelled_with(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
-    """Three syncs right after three optimizer steps, with requests in flight: the logprob of every token is the one that
-    transformers computes with the weights of its version, over everything before it. The other versions' are far off,
-    so a stale or a torn weight would show."""
+    """Each token's logprob must match transformers with the weights of its labeled version.
+
+    Three refits follow three optimizer steps while requests are in flight. The versions differ widely, so stale or
+    partly written weights would show.
+    """
     job = Job(store.port, "in-flight", 1, 2)
     checkpoint = str(checkpoints["qwen3"])
     _, (outputs, others) = on_both(
@@ -102,8 +104,10 @@ def test_every_token_is_of_the_version_that_it_is_labelled_with(
 
 
 def _add_extras(model: Any, scale: float, dtype: str) -> Any:
-    """A persistent buffer, and two modules that keep twice the norm's weight: one looks at the tensor's version counter,
-    the other one is told."""
+    """Add a persistent buffer, and two modules that cache the norm's weight times two.
+
+    One module watches the tensor's version counter, and the other is notified of refits.
+    """
     import torch
     from megatron.core.transformer.module import MegatronModule
 
@@ -183,7 +187,7 @@ def _send_scaled(rank: int, world: int, job: Job, checkpoint: str, directory: st
 
 
 def _ask_twice(rank: int, world: int, job: Job, checkpoint: str, directory: str) -> list[Any]:
-    """The same prompt twice before and twice after a refit: (output, tokens from the cache)."""
+    """Run one prompt twice before and twice after a refit, and return each (output, cached tokens)."""
     from megatron_ranks import drain
     from refit_ranks import join_as_destination, rollout_of
 
@@ -219,12 +223,12 @@ def test_the_prefix_cache_forgets_old_weights(
 
 # -- failures ---------------------------------------------------------------------------------------------------------
 
-#: (version, the moment at which rank 1 of the cell fails, the source's incarnation)
+# (version, injection point on rank 1 of the cell, the source's incarnation)
 ATTEMPTS = [
     (1, "", 0),
-    (2, "refit_planned", 0),  # before the first write: as if it had not been tried
-    (3, "refit_middle", 0),  # torn weights
-    (3, "refit_moved", 0),  # everything is there, but not everybody knows
+    (2, "refit_planned", 0),  # A failure before the first write changes nothing.
+    (3, "refit_middle", 0),  # The weights are partly written.
+    (3, "refit_moved", 0),  # All weights have arrived, but not every rank knows it.
     (4, "", 0),
     (3, "", 1),  # a source that was replaced and does not know the newest version
     (5, "", 1),
@@ -292,7 +296,7 @@ def test_a_failed_refit_leaves_one_state_and_the_next_one_works(
     checkpoint = str(checkpoints["qwen2"])
     jobs = [Job(store.port, f"attempt-{i}", 1, 2, options={"window_bytes": 50_000}) for i in range(len(ATTEMPTS))]
     [said], received = on_both(one_rank, _send_attempts, two_ranks, _receive_attempts, jobs, checkpoint)
-    serving, out = (True, False), (False, True)  # (weights are of a version, suspended)
+    serving, out = (True, False), (False, True)  # (weights are valid, engine is suspended)
     wanted = [(*serving, 1), (*serving, 1), (*out, 1), (*out, 1), (*serving, 4), (*serving, 4), (*serving, 5)]
     for states, checksums, spans in received:
         assert [state[:3] for state in states] == wanted

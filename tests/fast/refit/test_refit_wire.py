@@ -19,7 +19,7 @@ NORM = "model.norm.weight"
 
 @dataclass
 class FlattenedTensorMetadata:
-    """Under the name that senders have for it."""
+    """A stand-in with the class name that senders use in their pickles."""
 
     name: str
     shape: Any
@@ -37,7 +37,7 @@ def _buckets(names: list[str], size: int = 5) -> list[list[str]]:
 
 
 def _foreign_trainer(rank: int, world: int, port: int, checkpoint: str) -> Any:
-    """Rank 0 of the group, by torch's own rendezvous, broadcasting bf16 tensors one by one, then as one flat bucket."""
+    """Act as an external trainer on rank 0: broadcast bf16 tensors one by one, and then as one flat bucket."""
     from datetime import timedelta
 
     import torch
@@ -188,7 +188,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["no tensors"] = [text.partition(":")[0] for text in said]
     result["older"] = _said(update, [_payload(list(weights.items()))], weight_version=1), state()
 
-    # an update between begin and end, with tensors missing: the cell is out until one is complete
+    # After an update with missing tensors, the cell does not serve until a complete one arrives.
     first, *rest = list(weights.items())
     rollout.do_begin_weight_update()
     update([_payload(rest)], weight_version=4)
@@ -230,7 +230,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         result["pushed again"].append(state())
     rollout.do_resume()
 
-    # after an update that was given up no end will come, so no scale is waited for
+    # An abandoned update gets no end call, so the cell must not keep waiting for scales.
     rollout.do_begin_weight_update()
     rollout.do_resume()
     result["no scale"] = _said(update, [_payload([(norm, weights[norm].char())])])
@@ -355,7 +355,7 @@ def test_released_weights_come_back_from_their_pieces(monkeypatch: pytest.Monkey
 
 
 def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
-    """A socket that takes connections and never says a word, as the address of a group and in a payload."""
+    """Use a socket that accepts connections but never replies, as a group's address and in a payload."""
     import socket
     from multiprocessing import resource_sharer
 

@@ -1,4 +1,4 @@
-"""Cells as processes without Ray: the server command, its end, and the built-in trainer on external servers."""
+"""Test the standalone server without Ray: startup, shutdown, and use by the built-in trainer."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
 
 @pytest.mark.parametrize("follows", [True, False])
 def test_a_server_ends_with_the_process_that_started_it_if_told_so(model, follows):
-    """Also while it starts, and with a shell between them, as Miles has it."""
+    """This also holds during startup, and with a shell in between as in Miles."""
     command = [sys.executable, "-m", "megatron_rollout.serve", "--model-path", str(model), "--tp", "2"]
     command += ["--rollout-kv-cache-gb", "0.01", *["--end-with-parent"] * follows]
     shell = subprocess.Popen(["sh", "-c", f"{shlex.join(command)}; true"])
@@ -221,7 +221,7 @@ def test_a_hung_external_server_is_reported_dead(monkeypatch: pytest.MonkeyPatch
             monkeypatch.setattr(external, "_HEALTH_S", 1.0)
             hangs.set()
             (failed,) = engine.collect(0.1)
-            with pytest.raises(TimeoutError):  # it is no replacement of itself
+            with pytest.raises(TimeoutError):  # The same server does not count as its own replacement.
                 engine.start_rollout(RolloutSpec("", EngineConfig()), cell=0, timeout_s=0.1)
         finally:
             over.set()

@@ -46,7 +46,7 @@ def test_bins_are_those_of_plain_first_fit_decreasing(lengths, budget):
 
 
 def test_static_micro_batches():
-    """249 samples, two a micro-batch: 125, one of them with one."""
+    """249 samples in micro-batches of two give 125 micro-batches, one of which has a single sample."""
     (mine,) = schedule_micro_batches([list(rows) for rows in batched(range(249), 2)], [5] * 249)
     assert sorted(map(len, mine)) == [1] + [2] * 124
 

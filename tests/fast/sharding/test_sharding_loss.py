@@ -28,7 +28,7 @@ Step = tuple[float, Tensor, Tensor, float]  # policy loss, gradients of logits a
 
 
 class Model:
-    """Logits and values of a token are rows of two tables: the gradient reaches every entry, and nothing is hidden."""
+    """A model whose logits and values are lookup tables, so that every gradient entry can be checked."""
 
     def __init__(self) -> None:
         generator = torch.Generator().manual_seed(1)
@@ -41,7 +41,7 @@ class Model:
         return self.logits.grad, self.values.grad
 
     def response(self, tokens: Tensor, response_length: int) -> tuple[Tensor, Tensor]:
-        """([R] logprobs of the response's tokens, [R] values before each)."""
+        """Return the response's logprobs [R], and the values [R] before each of its tokens."""
         before = tokens[-response_length - 1 : -1] if response_length else tokens[:0]
         target = tokens[len(tokens) - response_length :]
         logprobs = self.logits[before].log_softmax(-1).gather(-1, target[:, None])[:, 0]
@@ -77,7 +77,7 @@ def batch_of(num_samples: int) -> dict[str, Any]:
 
 
 def plain_step(data: dict[str, Any], mean: str) -> Step:
-    """The formulas of the two losses, token by token, over the whole batch at once."""
+    """Compute both reference losses token by token over the whole batch."""
     model = Model()
     policy, value = torch.zeros((), dtype=torch.float64), torch.zeros((), dtype=torch.float64)
     rollouts = set(data["rollout_ids"])
@@ -147,7 +147,7 @@ def schedule(shard: dict[str, Any], args: Namespace, ranks: int) -> list[list[li
 
 
 def cut_step(data: dict[str, Any], mean: str, args: Namespace, *, cells: int, ranks: int = 1) -> Step:
-    """The step as cells do it: split, each cell schedules its shard over its ranks, everything is summed."""
+    """Split the batch across cells and their ranks, and sum the losses and gradients."""
     counted = normalisation(data)
     data = {**data, "rollout_mask_sums": list(counted.rollout_mask_sums)}
     counts = {"mean": mean, "tokens": counted.num_tokens, "rollouts": counted.num_rollouts}
@@ -225,7 +225,8 @@ def test_parts_as_cells_and_as_ranks_equal_the_one_cell_run(mean: str) -> None:
     counts = {"mean": mean, "tokens": counted.num_tokens, "rollouts": counted.num_rollouts}
     plain = plain_step(data, mean)
     long, short = [[0]], [[1, 2], [3, 4], [5, 6]]
-    for by_rank in ([long, short], [[*long, [], []], short]):  # cells have counts of their own, ranks of one cell don't
+    # Micro-batch counts may differ between cells, but not within one.
+    for by_rank in ([long, short], [[*long, [], []], short]):
         assert_equal(total_of([cell_step(data, mine, counts) for mine in by_rank]), plain)
 
 

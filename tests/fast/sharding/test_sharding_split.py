@@ -63,7 +63,7 @@ def same(a: Any, b: Any) -> bool:
 
 
 def merged(shards: list[dict[str, Any]], data: dict[str, Any]) -> dict[str, Any]:
-    """The columns of `data` again, from shards that hold all samples."""
+    """Reassemble the columns of `data` from its shards."""
     back = np.argsort([i for shard in shards for i in shard["partition"]]).tolist()
 
     def column(name: str) -> Any:

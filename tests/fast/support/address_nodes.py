@@ -52,7 +52,7 @@ def refused(host: str, port: int) -> bool:
 
 
 def run_of_eight(name: str, parent: int) -> None:
-    """A run: hold 8 ports, say which, and on request serve on all of them until it is killed."""
+    """Reserve and print 8 ports, and on request serve on all of them until killed."""
     die_with_parent(parent)
     held = [HeldPort("127.0.0.1") for _ in range(8)]
     print(*(port.port for port in held), flush=True)
@@ -74,7 +74,7 @@ def far_node(host: str, port: int) -> None:
 
 
 def near_node(near: str, far: str, far_pid: int) -> None:
-    """On the first node: the same port number on both, refused while held, told apart when served."""
+    """Check from the first node that two nodes can reserve and serve the same port number independently."""
     with closing(HeldPort(near)) as held:
         code = f"import address_nodes as t; t.far_node({far!r}, {held.port})"
         command = ["nsenter", "-t", str(far_pid), "-n", sys.executable, "-c", code]

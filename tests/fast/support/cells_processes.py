@@ -24,12 +24,12 @@ from dist_utils import die_with_parent, fork_context, kill_and_reap, wait_for
 
 from megatron_rollout.ray_utils import process_stat
 
-#: How a group can end, by what its error says.
+# Maps an error message fragment to the reason why the group ended.
 ENDS = {"aborted: ": "aborted", "failed: ": "lost a peer", "was not done after": "late"}
 
 
 class MemberError(RuntimeError):
-    """A member raised. kind: name of the class; the text holds its traceback. end: how its group ended."""
+    """An exception in a member. `kind` is its class name, and `end` is why its group ended."""
 
     def __init__(self, kind: str, message: str, text: str) -> None:
         super().__init__(f"{kind}: {message}\n{text}")
@@ -57,7 +57,7 @@ class Member:
         self._pipe.send((what, kwargs))
 
     def result(self, timeout: float = 60.0) -> Any:
-        """(value, seconds it took in the member). Raises MemberError, TimeoutError, EOFError (it died)."""
+        """Return (value, seconds in the member). Raise MemberError, TimeoutError, or EOFError if it died."""
         if not self._pipe.poll(timeout):
             self.signal(signal.SIGUSR1)  # Prints its stacks.
             time.sleep(0.5)
@@ -84,7 +84,7 @@ class Member:
 
 
 class Members:
-    """Some members and the store they meet at."""
+    """A set of members and their rendezvous store."""
 
     def __init__(self, count: int, *, devices: list[str] | None = None, **options: Any) -> None:
         from trainer_hooks.cells.group import StoreServer
@@ -107,7 +107,7 @@ class Members:
         return member
 
     def drop(self, member: Member) -> None:
-        """SIGKILL, and reaped, as a fenced cell is."""
+        """Kill and reap a member, as the driver does with a dead cell."""
         member.kill()
         self.live = [m for m in self.live if m is not member]
 
@@ -175,7 +175,7 @@ def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, An
 
 
 class _Cell:
-    """What a member can do."""
+    """The commands that run inside a member process."""
 
     def __init__(self, index: int, group: Any) -> None:
         self.index = index
@@ -245,7 +245,7 @@ class _Cell:
         self.state = sample_state(seed, mib, self.group.device)
 
     def do_send(self, peer: int, chunk_bytes: int = 1 << 20, slow_s: float = 0.0) -> int:
-        """slow_s: pause after each chunk."""
+        """Send the state to `peer`, pausing `slow_s` seconds after each chunk."""
         from trainer_hooks.cells.state_transfer import send_state
 
         self.group.piece_bytes = chunk_bytes
@@ -255,7 +255,7 @@ class _Cell:
     def do_receive(
         self, peer: int, chunk_bytes: int = 1 << 20, refuse: bool = False, leave: bool = False
     ) -> dict[str, Any]:
-        """refuse: what comes cannot be loaded; the group is left then, as after every heal."""
+        """Receive the state from `peer`. With `refuse`, loading it fails."""
         from trainer_hooks.cells.state_transfer import receive_state
 
         def load(state: Any) -> None:
@@ -380,7 +380,7 @@ def sample_state(seed: int, mib: int = 1, device: Any = "cpu") -> dict[str, Any]
 
 
 def digest(state: Any) -> str:
-    """Equal iff the states are bitwise equal, structure and aliasing of the parameters included."""
+    """Return a digest of the state's bytes, structure and parameter aliasing."""
     import hashlib
 
     import numpy as np

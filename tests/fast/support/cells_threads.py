@@ -1,9 +1,8 @@
-"""Trainer cells whose processes are threads: `TrainGroup` and everything around it run as they are, in milliseconds.
+"""Run the real `TrainGroup` in milliseconds, with threads in place of processes.
 
-`with Threads() as threads` puts in-process stand-ins for the few Ray calls that the driver makes, for the cross-cell
-group and for the fault points; when it ends, so have the driver's threads that began in it: none meets the real ones.
-`Worker` is a real `CellRank` whose weights are one number, which depends on every step, its order and all of its
-samples.
+`with Threads() as threads` replaces the driver's Ray calls, the cross-cell group and the fault points with in-process
+fakes. On exit it waits for the driver's threads, so none of them reaches the real functions. `Worker` is a real
+`CellRank` whose weights are one number that depends on every step, their order and all samples.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ RANK = "rank"
 
 
 class Killed(BaseException):
-    """Ends a thread of a process that is dead."""
+    """Raised to end a thread whose simulated process has died."""
 
 
 class Actor:
-    """What `ray.remote(Worker).remote()` would be."""
+    """A fake Ray actor handle for a `Worker`."""
 
     def __init__(self, worker: Worker) -> None:
         self.worker = worker
@@ -71,7 +70,7 @@ class Threads:
         return self
 
     def __exit__(self, *error: object) -> None:
-        """Whoever made fleets and dispatchers has closed them."""
+        """Wait for the driver's threads. The test must have closed its fleets and dispatchers."""
         try:
             wait_for(lambda: all(t in self._before or t.name == RANK for t in threading.enumerate()))
         finally:
@@ -145,11 +144,11 @@ class Link:
             self.threads.changed.notify_all()
 
     def _all(self, value: Any) -> list[Any]:
-        """What every member brought, by rank."""
+        """All-gather `value`, and return the results in rank order."""
         return [part for _, part in sorted(self._until(self._put("all", value), self.world).items())]
 
     def _next(self, what: Any) -> Any:
-        """Where the next exchange of this kind takes place."""
+        """Return the key of the next exchange of this kind."""
         self.counts[what] = self.counts.get(what, 0) + 1
         return self.place, self.number, what, self.counts[what]
 
@@ -204,7 +203,7 @@ class Worker(CellRank):
         self.calls.append(future)
         if self.dead.is_set():
             future.set_exception(ray.exceptions.ActorDiedError())
-        elif name == "beat" and not self.stopped:  # at once: a busy machine must not be taken for a stopped process
+        elif name == "beat" and not self.stopped:  # Answer immediately, so that a busy machine misses no heartbeat.
             future.set_result(self.beat())
         elif not self.stopped:
             work = future, getattr(self, name), args, kw
@@ -299,7 +298,7 @@ class Worker(CellRank):
         return taken
 
     def values(self, shard: list[Any]) -> list[list[float]]:
-        """Of two tokens a sample, both its index."""
+        """Return two values per sample, both equal to its index."""
         self.break_at("values")
         return [[float(i)] * 2 for i in shard[0]["sample_indices"]]
 
@@ -319,12 +318,12 @@ def gradient_of(samples: Sequence[int]) -> int:
 
 
 def stepped(weights: int, gradient: int) -> int:
-    """The weights after a step: another order, a step left out or taken twice gives another number."""
+    """Return the weights after a step. Reordered, skipped or repeated steps give a different number."""
     return (weights * 1_000_003 + gradient) % (1 << 61)
 
 
 def split(data: Sequence[Sequence[int]], cells: int) -> list[Share]:
-    """Of the samples of each step, every cell gets about as many."""
+    """Split each step's samples about evenly across the cells."""
     parts = [[samples[cell::cells] for samples in data] for cell in range(cells)]
     return [Share(part, part) for part in parts]
 

@@ -33,7 +33,7 @@ from types import TracebackType
 from typing import Any
 
 DEFAULT_TIMEOUT_S = 280.0  # the first process imports torch and megatron-core, on a machine that may be busy
-#: After one rank has failed, how long the others get to say why they failed too (theirs may be the clearer error).
+# After one rank fails, the others have this long to report their own, possibly clearer, errors.
 GRACE_S = 2.0
 _PR_SET_PDEATHSIG = 1
 
@@ -52,7 +52,7 @@ def fork_context() -> Any:
 def find_free_port() -> int:
     """Return a currently free loopback port below the ephemeral range. Prefer `loopback_listener`, which has no race."""
     while True:
-        port = 20_000 + secrets.randbelow(12_000)  # not `random`: tests seed it
+        port = 20_000 + secrets.randbelow(12_000)  # Avoid `random`, which tests seed.
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
@@ -89,7 +89,7 @@ def die_with_parent(parent_pid: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    if os.getppid() != parent_pid:  # it ended before the request was in place
+    if os.getppid() != parent_pid:  # The parent exited before prctl took effect.
         os._exit(1)
 
 
@@ -118,7 +118,7 @@ class RankPool:
 
     def _start(self) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="ranks-"))
-        # a process that was forked cannot use CUDA if its parent has looked at it
+        # A forked process cannot use CUDA once its parent has initialized it.
         context = fork_context() if self._backend == "gloo" else multiprocessing.get_context("spawn")
         try:
             for rank in range(self.world):
@@ -274,7 +274,7 @@ def alive(pid: int) -> bool:
     try:
         return os.waitpid(pid, os.WNOHANG)[0] != pid
     except ChildProcessError:
-        pass  # not our child, so not ours to reap: only look
+        pass  # It is not our child, so check it without reaping.
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):

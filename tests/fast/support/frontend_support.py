@@ -1,8 +1,8 @@
-"""A tokenizer and a stand-in for a cell's engine, for the tests of the HTTP side.
+"""Tokenizers and a fake engine for the HTTP tests.
 
-`FakeEngine` replaces the one thing that these tests do not cross: the model. It has the methods of `LeaderClient`, with
-a real step loop in a thread of its own, and draws tokens from a hash of (prompt, seed, position), so that what must
-come back over HTTP can be computed beside it. Started as a script it serves one such cell, for tests that kill a worker.
+`FakeEngine` has the methods of `LeaderClient` and a step loop in its own thread, but no model. It derives tokens from a
+hash of (prompt, seed, position), so tests can compute the expected responses. Run as a script, this module serves one
+fake cell for tests that kill a worker.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class FakeEngine:
         self._thread = threading.Thread(target=self._loop, daemon=True)
         self._thread.start()
 
-    # as LeaderClient
+    # These methods mirror LeaderClient.
     def submit(self, request, on_delta=None):
         if request.request_id in self._runs:
             raise ValueError(f"request_id {request.request_id!r} is in flight already")
@@ -181,7 +181,7 @@ class FakeEngine:
         )  # fmt: skip
 
     def holds(self, count: int) -> None:
-        """Wait until so many requests are at `hold`."""
+        """Wait until `count` requests have generated `hold` tokens."""
         wait_for(lambda: sum(len(run.ids) == self.hold for run in tuple(self._runs.values())) == count)
 
     def close(self) -> None:
@@ -336,8 +336,10 @@ class FakeEngine:
 def served(
     engine: FakeEngine, token: str | None = None, settings: dict[str, Any] | None = None, **limits: Any
 ) -> Iterator[ServerHandle]:
-    """A live uvicorn on loopback in front of `engine`; both end with the block. settings: others of `FrontendSettings`.
-    limits: those of `Frontend`."""
+    """Serve `engine` on loopback, and stop both on exit.
+
+    `settings` are further fields of `FrontendSettings`, and `limits` override attributes of `Frontend`.
+    """
     with mock.patch.multiple(Frontend, **limits) if limits else contextlib.nullcontext():
         handle = serve(build_app(engine, FrontendSettings(token=token, **settings or {})), bind_socket("127.0.0.1"))
         try:

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 DEADLINE_S = 900.0
-#: With more heartbeats to miss: a busy machine must not be taken for a stopped process.
+# Allow more missed heartbeats, because the test machine may be busy.
 _COMMAND = [sys.executable, "-m", "trainer_hooks.trainer", "--rollout-backend", "megatron", "--heartbeat-misses", "60"]
 
 
 def run(output: Path, *options: str, modules: Path | None = None) -> list[dict[str, Any]]:
-    """Run the trainer to its end and return the lines of metrics.jsonl. modules: where the user's own code is."""
+    """Run the trainer and return the rows of metrics.jsonl. `modules` is the directory of user code."""
     text, status = run_to_end(output, *options, modules=modules)
     assert status == 0, text
     return metrics_of(output)
@@ -71,7 +71,7 @@ def _left_behind(output: Path) -> list[int]:
 
 
 def learned(metrics: list[dict[str, Any]]) -> bool:
-    """The check of the main job: held-out reward at the end against before the first step."""
+    """Check that the held-out reward improved over the run."""
     evaluations = [m["eval/reward"] for m in metrics if "eval/reward" in m]
     before, after = evaluations[0], evaluations[-1]
     return before >= 0.02 and after >= max(2 * before, before + 0.2)

@@ -69,7 +69,7 @@ def build_rank(
 
 
 def start_loop(rank: Any) -> Any:
-    """The step loop of `rank`, running; `end` ends it."""
+    """Start and return the step loop of `rank`. Stop it with `end`."""
     import torch.distributed as dist
 
     from megatron_rollout.rank.step_loop import StepLoop

@@ -22,7 +22,7 @@ _ENVIRONMENT = {
     "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_worker_register_timeout_seconds": str(int(START_S)),
-    # a node that is gone is noticed after five questions; one that is only slow has ten seconds for each
+    # A node counts as dead after five failed health checks, each with a timeout of ten seconds.
     "RAY_health_check_initial_delay_ms": "500",
     "RAY_health_check_period_ms": "500",
 }
@@ -57,10 +57,9 @@ def ray_nodes(nodes: Sequence[dict[str, Any]]) -> Iterator[Any]:
 
 
 def add_node(cluster: Any, **options: Any) -> Any:
-    """Start one more node and wait for it, longer than Ray's own 30 s: a busy machine needs more.
+    """Start another node, and wait longer than Ray's 30 s because the machine may be busy.
 
-    Without Ray's dashboard and its agents: nobody looks at them here, and a raylet ends itself when its agent is not up
-    after 15 s.
+    The dashboard agents are disabled, since a raylet exits if its agent is not up within 15 s.
     """
     from ray._private import services, utils
     from ray._private.node import Node

@@ -1,7 +1,7 @@
-"""The cases of a refit: transport, model family, dtypes and layouts; how they are chosen, and what each has to show.
+"""Refit test cases over transports, model families, dtypes and layouts.
 
-After three refits the rollout cells hold the trainer's weights to the bit (checksums by Hugging Face name, whatever the
-layout), generate greedily what a freshly loaded model does, and their logprobs are those that transformers computes.
+After three refits, the rollout cells must hold the trainer's weights bitwise, generate the same greedy tokens as a
+freshly loaded model, and match the logprobs of transformers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from refit_ranks import Job, Layout, on_both
 from tiny_models import FAMILIES, load_reference, logprobs, random_prompts
 
 TRANSPORTS = ("reshard", "broadcast", "disk", "colocated")
-#: (of the trainer, of the rollout)
+# (trainer dtype, rollout dtype)
 DTYPES = (("float32", "float32"), ("bfloat16", "bfloat16"), ("float32", "bfloat16"))
 TRAINERS = (Layout(), Layout(tp=2), Layout(pp=2), Layout(tp=2, pp=2), Layout(replicas=2), Layout(cp=2))
 ROLLOUTS = (Layout(), Layout(tp=2), Layout(pp=2), Layout(replicas=2))
@@ -45,7 +45,7 @@ class Case:
     def possible(self) -> bool:
         if self.transport != "colocated":
             return True
-        # the same processes: the rollout cells take up all ranks of the trainer cell; one tensor has one dtype
+        # Colocated sides use the same ranks, and shared tensors must have the same dtype.
         return self.source.world == self.destination.world and (
             not self.shares_tensors or self.dtypes[0] == self.dtypes[1]
         )
@@ -66,7 +66,7 @@ def all_cases() -> list[Case]:
 
 
 def pairwise(cases: list[Case]) -> Iterator[Case]:
-    """A few of `cases` in which every two values that occur together anywhere do so: each time the one that adds most."""
+    """Greedily select cases until every pair of values that occurs in `cases` is covered."""
     left = set().union(*map(_pairs, cases))
     while left:
         best = max(cases, key=lambda case: len(_pairs(case) & left))
@@ -75,7 +75,7 @@ def pairwise(cases: list[Case]) -> Iterator[Case]:
 
 
 def check(case: Case, pools: Pools, checkpoint: Path, store_port: int, directory: Path) -> None:
-    """Run the case and assert what the module says."""
+    """Run the case, and assert the properties in the module docstring."""
     saved = str(directory / "saved")
     if case.transport == "colocated":
         processes = pools("source", case.source.world)
@@ -133,7 +133,7 @@ def needed_bytes(checkpoint: Path, case: Case) -> int:
         replicated += (a.num_layers - delta_layers) * 2 * a.head_dim
     if a.delta is not None:
         replicated += delta_layers * a.delta.value  # norms
-    if a.experts is not None:  # routers, and what weighs the shared expert
+    if a.experts is not None:  # Routers and the shared expert's gate are replicated.
         replicated += (
             len(a.experts.layers) * (a.experts.num_experts + bool(a.experts.names.shared_gate)) * a.hidden_size
         )
@@ -149,7 +149,7 @@ def _options(case: Case) -> dict[str, Any]:
 
 
 def _versions(case: Case) -> range:
-    """A writer to disk does not wait for readers, as the driver of a run does: one version."""
+    """Return the versions to send. Disk gets only one, because no driver makes the writer wait for readers."""
     return range(3, 4) if case.transport == "disk" else range(1, 4)
 
 
@@ -186,8 +186,10 @@ def _receive(rank: int, world: int, job: Job, case: Case, checkpoint: str, saved
 
 
 def _colocated(rank: int, world: int, case: Case, checkpoint: str, saved: str, name: str) -> Any:
-    """Trainer and rollout in one process. With a model of its own the rollout generates while the trainer's weights are
-    away, which come back as they were."""
+    """Refit within one process.
+
+    A separate rollout model generates while the trainer's weights are offloaded, and those must return unchanged.
+    """
     from refit_ranks import checksums, colocated_rollout, greedy, load_scaled, moved_bytes, save, shard_of
 
     from megatron_rollout.engine.memory import WeightMemory

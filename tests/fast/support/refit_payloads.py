@@ -23,7 +23,7 @@ def _checksums(weights: dict[str, Any]) -> dict[str, str]:
 
 
 def _payload(tensors: list[tuple[str, Any]]) -> bytes:
-    """As torch's multiprocessing pickler makes it: CPU tensors are handles of shared memory."""
+    """Serialize tensors with torch's multiprocessing pickler, which sends shared memory handles."""
     from multiprocessing.reduction import ForkingPickler
 
     return bytes(ForkingPickler.dumps(tensors))

@@ -12,14 +12,16 @@ from typing import Any
 
 from dist_utils import RankPool
 
-#: What one side gets to end by itself when the other one has failed.
+# After one side fails, the other has this long to finish.
 GRACE_S = 20.0
 
 
 @dataclass(frozen=True)
 class Layout:
-    """tp, pp, cp of one side. replicas: data-parallel ones inside a trainer cell, or as many rollout cells (which share
-    a world in these tests)."""
+    """The parallel sizes of one side.
+
+    `replicas` is the DP size of a trainer cell, or the number of rollout cells, which share one world in these tests.
+    """
 
     tp: int = 1
     pp: int = 1
@@ -37,7 +39,7 @@ class Layout:
 
 @dataclass(frozen=True)
 class Job:
-    """One refit between two pools: the store, and how many ranks each side has. options: of the transport."""
+    """The store, rank counts and transport options of one refit between two pools."""
 
     store_port: int
     name: str
@@ -49,7 +51,7 @@ class Job:
 
     @property
     def common(self) -> dict[str, Any]:
-        """What every member gets, as the driver says it."""
+        """Return the group arguments that the driver passes to every member."""
         return dict(
             host="127.0.0.1",
             port=self.store_port,
@@ -85,7 +87,7 @@ def moved_bytes(member: Any) -> tuple[int, int]:
 
 
 def join_as_destination(job: Job, rollout: Any) -> None:
-    """`rollout` (a `RolloutRank`) joins. Cells that share one world have its ranks in their process groups, too."""
+    """Join the `RolloutRank` to the refit group. Cells that share a world use its rank numbers."""
     import torch.distributed as dist
 
     arguments = {**job.common, "rank": job.sources + dist.get_rank()}
@@ -116,7 +118,7 @@ def on_both(
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
-        if failed.wait(0.1):  # nobody is left whom the other side could wait for
+        if failed.wait(0.1):  # The other side has no peer left to wait for.
             for thread in threads:
                 thread.join(GRACE_S)
             sources.close()
@@ -140,7 +142,7 @@ class BareShard:
 
 
 def checksums(shard: Any, dtype: str | None = None) -> dict[str, str]:
-    """By Hugging Face name, from all ranks of the cell; of the weights converted to `dtype`."""
+    """Return the whole cell's checksums by Hugging Face name, after converting the weights to `dtype`."""
     import torch
 
     from megatron_rollout.refit.checksums import hf_checksums

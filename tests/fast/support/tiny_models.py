@@ -1,4 +1,4 @@
-"""Tiny Hugging Face models with random weights, and what they answer."""
+"""Tiny Hugging Face models with random weights, and their reference outputs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 FAMILIES = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3_moe")
-#: Dense ones whose layers differ from those of `FAMILIES`.
+# These dense families have layers that differ from those of `FAMILIES`.
 OTHERS = (
     "glm",
     "glm4",
@@ -24,7 +24,7 @@ _YARN = dict(rope_type="yarn", rope_theta=10000.0, factor=4.0, original_max_posi
 _LLAMA3 = _YARN | dict(rope_type="llama3", low_freq_factor=1.0, high_freq_factor=4.0)
 MIXTURES = ("qwen3_moe", "qwen2_moe", "mixtral", "glm4_moe", "deepseek_v3", "glm4_moe_lite", "qwen3_next")
 _LATENT = dict(
-    head_dim=8,  # transformers' name for what is rotated
+    head_dim=8,  # transformers uses this as the RoPE dimension.
     num_key_value_heads=4,
     kv_lora_rank=32,
     qk_nope_head_dim=16,
@@ -42,8 +42,8 @@ _DELTA = dict(
     linear_value_head_dim=8,
 )
 _SHARED = dict(num_experts=8, num_experts_per_tok=2, moe_intermediate_size=32, shared_expert_intermediate_size=48)
-_ONE_HEAD = dict(num_key_value_heads=1)  # of which two ranks need copies
-#: Options beside those of `make_model`.
+_ONE_HEAD = dict(num_key_value_heads=1)  # With TP 2, this KV head is replicated.
+# Extra config values by family, added to those in `make_model`.
 OPTIONS: dict[str, dict[str, Any]] = {
     "qwen3_5_text": _DELTA,
     "qwen3_5_text-one": _DELTA | _ONE_HEAD,
@@ -141,7 +141,7 @@ def greedy(model: Any, prompt: list[int], tokens: int) -> list[int]:
 
 
 def likeliest(model: Any, prompt: list[int], output: list[int]) -> list[int]:
-    """The model's first choice at each place of `output`, after everything before it: `output` itself iff it is greedy."""
+    """Return the argmax token at each position of `output`. This equals `output` exactly if it is greedy."""
     import torch
 
     with torch.no_grad():

@@ -18,7 +18,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.log import EventLog
 
 QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=15, transfer_stall_s=5.0, attempt_s=60.0)
-#: Where nothing is stopped: a busy machine must not be taken for a stopped process.
+# Tests that stop no process allow for missed heartbeats on a busy machine.
 PATIENT = replace(QUICK, heartbeat_misses=1000)
 
 
@@ -58,7 +58,7 @@ def group_of(
 
 
 def train(group: TrainGroup, log: EventLog, rollout_id: int, data: Sequence[Sequence[int]]) -> dict[int, list[Any]]:
-    """One optimizer step on each of the lists of samples in `data`, in one piece of work."""
+    """Take one optimizer step per list of samples in `data`, all in one call."""
     samples = [sample for step in data for sample in step]
     log.append("generated", rollout_id=rollout_id, cell=0, samples=samples)
     log.append("accepted", rollout_id=rollout_id, samples=samples, roles=["actor"])
@@ -67,7 +67,7 @@ def train(group: TrainGroup, log: EventLog, rollout_id: int, data: Sequence[Sequ
 
 
 def weights(group: TrainGroup) -> dict[int, int]:
-    """Of every live cell, the same on all of its ranks."""
+    """Return each live cell's weights, and assert that its ranks agree."""
     found = {cell.index: {actor.worker.weights for actor in cell.actors} for cell in group.live}
     assert all(len(ranks) == 1 for ranks in found.values())
     return {cell: ranks.pop() for cell, ranks in found.items()}

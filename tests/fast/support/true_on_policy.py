@@ -14,7 +14,7 @@ import sys
 from typing import Any
 
 TEMPERATURES = (1.0, 0.7, 1.3)
-#: How the trainer cuts its batch, none of which is how the engine composed its own.
+# The trainer's micro-batch settings, all of which differ from the engine's batching.
 CUTS: dict[str, dict[str, Any]] = {
     "packed": {"use_dynamic_batch_size": True, "max_tokens_per_gpu": 90},
     "padded": {"micro_batch_size": 2, "qkv_format": "bshd"},
@@ -54,7 +54,7 @@ def mend_interpreter() -> None:
 
 
 def rollout(checkpoint: str, exact: bool) -> list[tuple[float, Any]]:
-    """(temperature, output) of requests that come in waves, so that the batch is another one at every few tokens."""
+    """Return (temperature, output) of requests that arrive in waves, so that the batch keeps changing."""
     from megatron_ranks import build_rank
     from tiny_models import random_prompts
 
@@ -68,7 +68,7 @@ def rollout(checkpoint: str, exact: bool) -> list[tuple[float, Any]]:
                 temperature=TEMPERATURES[sent % 3],
                 max_new_tokens=4 + sent,
                 seed=sent,
-                top_logprobs=2 * (sent == 3),  # which changes nothing for those beside it
+                top_logprobs=2 * (sent == 3),  # This must not affect the other requests in the batch.
             )
             engine.add(GenerationRequest(str(sent), tuple(prompts[sent]), sampling))
             sent += 1
@@ -81,7 +81,7 @@ def rollout(checkpoint: str, exact: bool) -> list[tuple[float, Any]]:
 
 
 def both_logprobs(trainer: Any, outputs: list[tuple[float, Any]], **cut: Any) -> tuple[list[float], list[float]]:
-    """Of every token: the rollout's, the trainer's."""
+    """Return the rollout's and the trainer's logprobs of every token."""
     from dataclasses import replace
 
     rollout, training, spec = [], [], trainer.spec

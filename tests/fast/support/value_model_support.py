@@ -11,8 +11,11 @@ DYNAMIC_PADDED: dict[str, Any] = DYNAMIC | {"qkv_format": "bshd"}
 
 
 def batch(samples: int = 12, *, seed: int = 3) -> dict[str, Any]:
-    """Uneven lengths, one response that is masked wholly, one in the middle, one of a single token. No token 0: its row
-    in these checkpoints is zero, which a norm turns into huge gradients (and transformers gives it none)."""
+    """Return a batch of uneven lengths with a fully masked, a partly masked and a one-token response.
+
+    Token 0 is avoided. Its embedding is zero in these checkpoints, which a norm turns into huge gradients, and
+    transformers gives it no gradient.
+    """
     import random
 
     rng = random.Random(seed)
@@ -48,7 +51,7 @@ def build(checkpoint: str, role: str = "critic", **spec: Any) -> Any:
 
 
 def sharpened(trainer: Any, factor: float = 10.0) -> Any:
-    """The trainer with a head that is large enough for differences to show."""
+    """Scale up the trainer's value head so that differences become visible."""
     import torch
 
     with torch.no_grad():

@@ -68,7 +68,7 @@ def test_a_pool_returns_results_in_rank_order_and_starts_again_after_a_failure()
 
 def test_deadline_names_the_rank_and_shows_where_it_was() -> None:
     with RankPool(1) as pool:
-        assert pool.run(_hang_on, 7) == [0]  # it is up: the next deadline is not spent on imports
+        assert pool.run(_hang_on, 7) == [0]  # Start the rank first, so that imports do not use up the next timeout.
         pids = pool.pids
         with pytest.raises(RankError, match=r"rank 0 of 1 was not done after 1 s(.|\n)*_hang_on"):
             pool.run(_hang_on, 0, timeout=1)

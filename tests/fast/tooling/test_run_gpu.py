@@ -16,7 +16,7 @@ sys.path.insert(0, str(BENCHMARKS))
 
 import run_gpu  # noqa: E402
 
-#: Starts a process in a session of its own, which hears no signal and loses its parent, and writes down what it is told.
+# This step starts a process in its own session, which gets no signal from its parent and is orphaned.
 STEP = """
 import pathlib, subprocess, sys, time
 deaf = "import signal, time; [signal.signal(s, signal.SIG_IGN) for s in (2, 15)]; print(flush=True); time.sleep(600)"
@@ -32,7 +32,7 @@ finally:
 """
 
 
-#: The step's time counts from when it has started what is to be ended.
+# The step's time limit starts only once its child process is running.
 RUN = """
 import json, pathlib, run_gpu, subprocess, sys, time
 out = pathlib.Path(sys.argv[1])

@@ -1,4 +1,4 @@
-"""Checkpoints: written beside the training, whole or not at all, and never trusted unread. Cells are threads here."""
+"""Test that checkpoints are written in the background, atomically, and verified. Cells are threads here."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class Run:
         self.checkpoints.maybe_save(rollout_id)
 
     def written(self) -> None:
-        """What was begun has ended, well or not; the next rollout finds how."""
+        """Wait for the pending write to succeed or fail. The next rollout sees the result."""
         if (writing := self.checkpoints._writing) is not None:
             writing.exception(30)
 
@@ -129,7 +129,7 @@ def test_a_slow_save_does_not_block_training(tmp_path: Path) -> None:
     run.rollout(2)
     assert run.names() == []
     threading.Timer(0.5, run.group.fast.set).start()
-    run.rollout(3)  # the next one is due: the one before is waited for
+    run.rollout(3)  # The next save is due, so it waits for the previous one.
     assert run.names() == [1]
 
 

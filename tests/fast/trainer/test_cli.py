@@ -29,7 +29,7 @@ def checkpoint(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where a run would put its output directory."""
+    """Change to a temporary directory, which receives any output of the run."""
     monkeypatch.chdir(tmp_path)
 
 
@@ -41,7 +41,7 @@ def prompts(tmp_path: Path) -> Path:
 
 
 def refuse(capsys: pytest.CaptureFixture[str], *argv: str) -> list[str]:
-    """The lines on stderr of a run that ends with status 2 and without a traceback or Ray."""
+    """Return the stderr lines of a run that must exit with status 2, without a traceback or starting Ray."""
     import ray
 
     try:
@@ -324,7 +324,7 @@ def test_settings_of_cells_are_not_for_external_servers(capsys: pytest.CaptureFi
 
 
 def test_warm_up_formats_prompts_like_rollouts(tmp_path: Path) -> None:
-    """Through the same chat template, with the same switches, whether a line has a text or a conversation."""
+    """Both use the same chat template and arguments, for text and for conversations."""
     template = "{{ messages[0].content }}{% if short %}>{% else %}>>{% endif %}"
     model = make_checkpoint(tmp_path / "chat", characters="ab>", chat_template=template)
     text, messages = {"input": "a", "label": "b"}, {"input": [{"role": "user", "content": "a"}], "label": "b"}

@@ -1,4 +1,4 @@
-"""Prompt files: what they hold arrives, what is wrong is named, and a position is exact."""
+"""Test prompt files: loading, error messages and exact resumption."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def test_slices(write: Any) -> None:
 
 
 class Templated:
-    """A tokenizer's border: what `apply_chat_template` of transformers gets and gives."""
+    """A fake tokenizer with the interface of transformers' `apply_chat_template`."""
 
     chat_template = "any"
 
@@ -174,7 +174,7 @@ class Templated:
 
 
 def tokenizer(chat_template: str) -> Any:
-    """A real one of transformers that has this template."""
+    """Return a real transformers tokenizer with this chat template."""
     words = Tokenizer(WordLevel({"?": 0}, unk_token="?"))
     return PreTrainedTokenizerFast(tokenizer_object=words, chat_template=chat_template)
 

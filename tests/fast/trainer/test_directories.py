@@ -1,4 +1,4 @@
-"""Directories that runs write: what the user has there stays."""
+"""Test that runs preserve the user's files in their output directories."""
 
 from __future__ import annotations
 

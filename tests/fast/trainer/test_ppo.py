@@ -31,7 +31,7 @@ PPO = ["--advantage-estimator", "ppo"]
 
 
 def rollout() -> tuple[dict[str, Any], list[np.ndarray]]:
-    """Three samples: a plain one, one with a tool token in its middle, one in which nothing counts."""
+    """Return three samples: a plain one, one with a masked tool token, and a fully masked one."""
     data = {
         "rewards": [1.0, -0.5, 3.0],
         "loss_masks": [[1, 1, 1], [1, 0, 1], [0, 0]],

@@ -62,7 +62,7 @@ def checkpoint(directory: Path, rollout: int, text: str) -> None:
 def test_log_continues_only_with_a_checkpoint_of_the_same_run(tmp_path: Path) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     checkpoint(ours, 1, state(run="a"))
-    checkpoint(ours, 2, '{"run": "a", "steps": {')  # damaged: the one before counts
+    checkpoint(ours, 2, '{"run": "a", "steps": {')  # This one is damaged, so the previous one is used.
     checkpoint(theirs, 1, state(run="b"))
     assert not goes_on(options(tmp_path, load=str(ours))), "there is no log yet"
     with EventLog(tmp_path / "events.jsonl") as log:

@@ -219,7 +219,7 @@ def test_a_functions_own_timeout_is_its_own_error() -> None:
 
 
 def test_event_loop_persists_across_rollouts() -> None:
-    """A semaphore belongs to the event loop in which somebody had to wait for it."""
+    """An asyncio semaphore is bound to the first event loop that waits on it."""
     with closing(RewardProcess(options(custom_rm_path="reward_functions.limited"))) as process:
         for _ in range(2):
             samples = [answered("x"), answered("y")]
@@ -247,7 +247,7 @@ runpy.run_module("trainer_hooks.trainer", run_name="__main__")
 
 
 def test_an_interrupted_run_ends_although_a_reward_is_stuck_in_a_thread() -> None:
-    """Its worker process too: as long as that one lives, the output does not end."""
+    """The reward process must exit too, because it keeps the output pipe open."""
     here = str(Path(__file__).parents[1] / "support")
     ended = subprocess.run(
         [sys.executable, "-c", f"import sys; sys.path.insert(0, {here!r})\n{_INTERRUPTED}"],

@@ -31,7 +31,7 @@ def random_samples(lengths: list[int], seed: int, masked: float = 0.3):
 
 
 def plain_gae(rewards, values, mask, gamma, lambd):
-    """One token after the other, from the end."""
+    """Compute reference GAE with a plain backward loop over the tokens."""
     advantages, following, next_value = [0.0] * len(mask), 0.0, 0.0
     for t in reversed(range(len(mask))):
         if mask[t]:
@@ -50,7 +50,7 @@ def test_a_rollout_of_several_segments_counts_once():
     assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # the mean is 0.5 (two rollouts), not 0.25
     normalised = grpo_rewards(rewards, rollouts, [0] * 4)
     torch.testing.assert_close(normalised, torch.tensor([0.5, -0.5, -0.5, -0.5]).double() / (math.sqrt(0.5) + 1e-6))
-    # segments with rewards of their own keep them; B counts once, by their mean of 0.5: the group's is 0.75
+    # Segments keep their own rewards. B counts once with its mean of 0.5, so the group's mean is 0.75.
     own = grpo_rewards([1.0, 0.0, 0.5, 1.0], rollouts, [0] * 4, std_normalization=False)
     assert own.tolist() == [0.25, -0.75, -0.25, 0.25]
 

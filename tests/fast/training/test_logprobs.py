@@ -102,7 +102,7 @@ def test_impossible_tokens():
 
 
 def test_no_second_copy_of_the_logits_is_kept():
-    """What forward leaves for backward, beside the logits themselves, is a few numbers per token."""
+    """Besides the logits, the forward pass saves only a few numbers per token."""
     logits = torch.randn(64, 4096, requires_grad=True)
     saved: list[torch.Tensor] = []
 

@@ -19,7 +19,7 @@ TOLERANCE = 1e-5
 
 
 def _other_experts(trainer: Any, data: dict[str, Any]) -> dict[str, Any]:
-    """`data` with experts drawn at random, as if the rollout had sent its tokens through them."""
+    """Return `data` with random routed experts for routing replay."""
     import numpy as np
 
     rng, experts = np.random.default_rng(7), trainer.architecture.experts
@@ -29,7 +29,7 @@ def _other_experts(trainer: Any, data: dict[str, Any]) -> dict[str, Any]:
 
 
 def _cells_case(rank: int, world: int, checkpoint: str, samples: int, cuts: list[dict[str, Any]]) -> list[Any]:
-    """Relative gradient error and loss difference of every cut against one cell with one micro-batch."""
+    """Return each split's relative gradient error and loss difference against a single micro-batch."""
     from argparse import Namespace
     from dataclasses import replace
 
@@ -109,7 +109,7 @@ def _layout_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any])
 
 @pytest.fixture(scope="module")
 def on_one_rank(one_rank: RankPool, checkpoints: dict[str, Path]) -> Callable[[str], dict[str, Any]]:
-    """What a family gives there, computed once."""
+    """Provide each family's cached single-rank result."""
     return functools.cache(lambda family: one_rank.run(_layout_case, str(checkpoints[family]), {})[0])
 
 
@@ -147,7 +147,7 @@ def test_layouts_take_the_same_step(
 ) -> None:
     alone = on_one_rank(family)
     for result in two_ranks.run(_layout_case, str(checkpoints[family]), LAYOUTS[name]):
-        # Adam makes a whole step of a gradient that is zero but for rounding, of which GLM's biases have some
+        # Adam turns a gradient of pure rounding noise into a full step, which affects some of GLM's biases.
         for key, bound in (("logprobs", 1e-4), ("after", 1e-3 if family == "glm4_moe" else 1e-4)):
             pairs = [(a, b) for x, y in zip(alone[key], result[key], strict=True) for a, b in zip(x, y, strict=True)]
             assert max(abs(a - b) for a, b in pairs) <= bound, key
@@ -202,7 +202,7 @@ def test_training_recomputes_the_rollouts_logprobs(
 
 @pytest.mark.parametrize("family", ["qwen3", "qwen3_moe"])
 def test_the_built_in_model_agrees_to_a_millionth(one_rank: RankPool, tmp_path: Path, family: str) -> None:
-    """In float32; it has the usual small weights, those of the other tests are ten times as large."""
+    """This uses float32 and the usual small weights. The other tests' weights are ten times as large."""
     from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
     characters = "".join(map(chr, range(200, 340)))
@@ -212,7 +212,7 @@ def test_the_built_in_model_agrees_to_a_millionth(one_rank: RankPool, tmp_path: 
 
 
 def _experts_case(rank: int, world: int, checkpoint: str, dtype: str) -> tuple[int, int]:
-    """(tokens of a rollout, how many of them training sends through other experts)."""
+    """Return the number of rollout tokens, and how many of them training routes to different experts."""
     import torch
     from megatron_ranks import drain
     from refit_ranks import Layout, rollout_of
@@ -252,7 +252,7 @@ def test_training_sends_tokens_through_the_rollouts_experts(
 
 
 def _replay_case(rank: int, world: int, checkpoint: str) -> tuple[list[float], float]:
-    """Replayed are the routers' own choices: (what they would have changed, the gradient's relative error)."""
+    """Replay the routers' own choices, and return the routing mismatch and the relative gradient error."""
     import torch
 
     from megatron_rollout.model.layers.moe import Router
@@ -295,7 +295,7 @@ def _send_through(model: Any, experts: Any) -> None:
 
 
 def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, replay: bool) -> dict[str, float]:
-    """{tensor: relative error of its gradient against transformers'}, of those that have one."""
+    """Return the relative error of each tensor's gradient against transformers."""
     import torch
     from safetensors.torch import load_file
     from tiny_models import load_reference
@@ -328,7 +328,7 @@ def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, repla
             (-(scores[-length:] * torch.tensor(weights) * torch.tensor(advantages)).sum()).backward()
     for parameter in model.parameters():
         parameter.data = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-    model.save_pretrained(directory)  # under the names of a checkpoint, each expert on its own
+    model.save_pretrained(directory)  # This writes checkpoint names, with one tensor per expert.
     theirs = load_file(f"{directory}/model.safetensors")
     assert ours.keys() <= theirs.keys() and len(theirs) - len(ours) <= 2, "all but the bias of each layer's router"
     return {name: float((g - theirs[name]).norm() / theirs[name].norm()) for name, g in ours.items() if g.any()}
@@ -338,7 +338,7 @@ def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, repla
 def test_moe_gradients_match_transformers(
     one_rank: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str, replay: bool
 ) -> None:
-    """replay: the rollout had sent the tokens through other experts."""
+    """With `replay`, the recorded experts differ from those that the routers would choose."""
     (errors,) = one_rank.run(_gradient_case, str(checkpoints[family]), str(tmp_path), replay)
     assert any("gate.weight" in name for name in errors), "the router's too"
     assert max(errors.values()) <= 1e-4, max(errors, key=lambda name: errors[name])
@@ -376,7 +376,9 @@ def test_a_resumed_trainer_continues_bitwise(one_rank: RankPool, checkpoints: di
 
 
 def _other_rate_case(rank: int, world: int, checkpoint: str) -> dict[str, float]:
-    """Learning rates of trainers with another --lr that take a state over; how far a new reference is from the policy."""
+    """Return the learning rates after loading a state with another --lr, and a new reference's distance from the
+    policy.
+    """
     from trainer_hooks.training.group import OptimizerSpec
 
     data = _batch(3, per_token=False)
@@ -439,7 +441,7 @@ def test_save_hf_gives_back_what_was_loaded(
 
 
 def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
-    """How often each operation runs that a GPU would launch a kernel for, in a step on one pack; attention counts as one."""
+    """Count the operations that would launch a GPU kernel in one packed step. Attention counts as one."""
     from collections import Counter
 
     import torch
@@ -448,7 +450,7 @@ def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
     from megatron_rollout.model.layers import attention
 
     class Attention(torch.autograd.Function):
-        """In its shapes, with one operation each way."""
+        """A fake attention with the right shapes, and one operation each in forward and backward."""
 
         @staticmethod
         def forward(ctx: Any, q: Any, k: Any, v: Any) -> Any:
@@ -487,8 +489,10 @@ def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
 
 
 def test_a_pack_takes_few_kernels_and_waits_for_none(one_rank: RankPool, tmp_path: Path) -> None:
-    """68 sequences and 16 k tokens through 24 layers, forward and backward: nothing runs once a sequence, and nothing reads
-    a number back, for which a GPU would have to finish first."""
+    """No operation runs per sequence, and none synchronizes with the GPU.
+
+    The step takes 68 sequences with 16k tokens forward and backward through 24 layers.
+    """
     (launches,) = one_rank.run(_launches_case, str(make_model("qwen2", tmp_path / "deep", layers=24)))
     assert 1000 < sum(launches.values()) <= 3500, launches
     assert not launches.keys() & {"_local_scalar_dense", "nonzero", "masked_select"}

@@ -62,7 +62,7 @@ def _against_transformers(rank: int, world: int, checkpoint: str) -> dict[str, A
 
 @pytest.mark.parametrize("family", ["qwen3", "qwen3-tied", "llama"])
 def test_values_are_the_state_before_each_token(one_rank: RankPool, checkpoints: dict[str, Path], family: str) -> None:
-    """Against transformers' hidden states: shifted right by one, no temperature."""
+    """Values match transformers' hidden states, shifted right by one and without temperature."""
     import torch
 
     (found,) = one_rank.run(_against_transformers, str(checkpoints[family]))
@@ -78,7 +78,7 @@ def test_values_are_the_state_before_each_token(one_rank: RankPool, checkpoints:
 
 @pytest.fixture(scope="module")
 def one_critic(one_rank: RankPool, checkpoints: dict[str, Path]) -> dict[str, Any]:
-    """Of one rank, in one micro-batch."""
+    """Provide the critic's reference result from one rank and one micro-batch."""
     return one_rank.run(measure, str(checkpoints["qwen3-tied"]), {}, [{"micro_batch_size": 12}], "critic")[0][0]
 
 
@@ -118,7 +118,7 @@ def test_four_ranks_give_equal_values_and_gradients(
 
 @pytest.fixture(scope="module")
 def one_policy(one_rank: RankPool, checkpoints: dict[str, Path]) -> dict[str, Any]:
-    """Of one rank: packed, which is the same as padded."""
+    """Provide the policy's packed single-rank result, which must equal the padded ones."""
     cuts = [PACKED, PADDED, DYNAMIC_PADDED]
     (packed, *padded) = one_rank.run(measure, str(checkpoints["qwen3"]), {}, cuts, "actor")[0]
     for other in padded:
@@ -140,7 +140,7 @@ def test_the_policy_packed_and_padded(
 
 
 def _cut_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any], role: str) -> list[Any]:
-    """The step as 1, 2 and 4 micro-batches of 1, 2 and 3 cells: (cut, loss, gradient), cells summed."""
+    """Return (split, loss, gradient) for 1, 2 and 4 micro-batches on 1, 2 and 3 cells, summed over the cells."""
     from argparse import Namespace
     from dataclasses import replace
 
@@ -203,7 +203,7 @@ def _autograd(rank: int, world: int, checkpoint: str, layout: dict[str, Any]) ->
 def test_the_gradient_is_that_of_the_logged_loss(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], layout: dict[str, Any]
 ) -> None:
-    """Against autograd through transformers: a factor on gradients that the reported loss lacks would show here."""
+    """Comparing with autograd through transformers exposes any gradient scale that the logged loss lacks."""
     pool = two_ranks if layout else one_rank
     logged, loss, difference = pool.run(_autograd, str(checkpoints["llama"]), layout)[0]
     assert logged == pytest.approx(loss, rel=1e-5)
