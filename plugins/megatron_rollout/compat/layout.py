@@ -67,12 +67,12 @@ class ParallelLayout:
 
     @property
     def nvlink_span(self) -> int:
-        """Ranks of the largest group that talks inside every layer: max(TP·CP, ETP·EP)."""
+        """The size of the largest group that communicates in every layer: max(TP·CP, ETP·EP)."""
         return max(self.tp * self.cp, self.etp * self.ep)
 
     @property
     def frontend_ranks(self) -> list[int]:
-        """Ranks with tp_rank 0 and pp_rank 0: one a data- and context-parallel replica. They host the HTTP servers."""
+        """The ranks that serve HTTP: TP rank 0 and PP rank 0 of each data- and context-parallel replica."""
         return [rank for rank in range(self.world_size) if (c := self.coordinates(rank)).tp == 0 and c.pp == 0]
 
     def coordinates(self, rank: int) -> Coordinates:

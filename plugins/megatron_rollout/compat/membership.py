@@ -63,9 +63,9 @@ class RefitMembership:
         return self.train_world_size + self.generation_rank(shard, local_rank)
 
     def rank_offset(self, shard: int) -> int:
-        """What a rank of `shard` adds to its original rank to get its rank in the group: train world + new - original.
+        """Return the offset from a `shard` rank's original number to its number in the refit group.
 
-        Original ranks number all ranks of all shards, dead ones included, shard by shard.
+        Original numbers count the ranks of all shards in order, including dead ones.
         """
         return self.group_rank(shard, 0) - shard * self.ranks_per_shard
 

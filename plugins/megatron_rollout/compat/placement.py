@@ -130,7 +130,7 @@ def adapt(placement: Any) -> None:
 
 
 def check_room(bundles: Sequence[Bundle], grid: CellGrid) -> None:
-    """Raises ValueError unless there is exactly one bundle a rank."""
+    """Raise ValueError unless there is exactly one bundle per rank."""
     if len(bundles) != grid.world_size:
         raise ValueError(
             f"{grid.num_cells} rollout cells of {grid.ranks_per_cell} ranks need {grid.world_size} bundles, "
@@ -139,13 +139,13 @@ def check_room(bundles: Sequence[Bundle], grid: CellGrid) -> None:
 
 
 def rank_placement(bundles: Sequence[Bundle], grid: CellGrid) -> list[tuple[int, int]]:
-    """(placement group, bundle) of each rollout rank. bundles: in slot order (`Cluster.bundles`)."""
+    """Return the (placement group, bundle) of each rollout rank, given `bundles` in slot order."""
     check_room(bundles, grid)
     places = [bundles[grid.slot_of_rank(rank)] for rank in range(grid.world_size)]
     return [(bundle.group, bundle.index) for bundle in places]
 
 
 def cell_bundles(bundles: Sequence[Bundle], grid: CellGrid, cell: int) -> list[Bundle]:
-    """The bundles of a cell, by local rank. bundles: in slot order."""
+    """Return a cell's bundles by local rank, given `bundles` in slot order."""
     check_room(bundles, grid)
     return [bundles[grid.slot(cell, local)] for local in range(grid.ranks_per_cell)]

@@ -1,4 +1,4 @@
-"""Requests over rollout cells: contiguous shards of a batch, and their results merged again."""
+"""Split a batch of requests into contiguous shards for rollout cells, and merge their results."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def _join(name: str, values: Sequence[Any], pad: int) -> Any:
 
 
 def _widen(value: Any, shape: tuple[int, ...], pad: int) -> Any:
-    """`value` with its trailing dimensions filled up to `shape` at their ends."""
+    """Right-pad the trailing dimensions of `value` to `shape`."""
     if tuple(value.shape[1:]) == shape:
         return value
     rows = int(value.shape[0])

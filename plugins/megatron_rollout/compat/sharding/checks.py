@@ -85,7 +85,7 @@ def _total_problems(totals: Any, tokens: Any, tokens_of: list[int] | None, num_s
     if row_count(totals) != num_samples:
         yield f"column 'total_lengths' has {row_count(totals)} rows, the batch has {num_samples} samples"
         return
-    padded = not isinstance(tokens, list | tuple)  # one width for all: a sample may be shorter
+    padded = not isinstance(tokens, list | tuple)  # Rows of an array share one width, so a sample may be shorter.
     for i, total in enumerate(as_list(totals)):
         if total < 0:
             yield f"column 'total_lengths', sample {i}: negative length {int(total)}"

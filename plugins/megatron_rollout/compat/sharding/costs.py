@@ -1,4 +1,4 @@
-"""What a sample costs a training step: its tokens, or its floating-point operations."""
+"""Estimate the training cost of a sample in tokens or FLOPs."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ class FlopsCost:
     quadratic: float
 
     def __call__(self, lengths: Sequence[int] | Any) -> NDArray[np.float64]:
-        """lengths: [n] tokens. Returns [n] FLOPs."""
+        """Return the FLOPs [n] of sequences with `lengths` [n] tokens."""
         tokens = np.asarray(lengths, dtype=np.float64)
         return self.linear * tokens + self.quadratic * tokens * tokens
 
     @classmethod
     def from_args(cls, args: Any) -> FlopsCost:
-        """From Megatron's own options. Raises ValueError that lists the ones that are missing."""
+        """Build the cost model from Megatron's options. Raise ValueError listing any that are missing."""
         needed = ("hidden_size", "num_layers", "num_attention_heads")
         missing = [f"--{name.replace('_', '-')}" for name in needed if not getattr(args, name, None)]
         if missing:

@@ -1,8 +1,8 @@
-"""Micro-batches of one cell: which samples go through the model together, and on which of its ranks.
+"""Pack one cell's samples into micro-batches, and assign those to its ranks.
 
-Ranks of one cell meet in collectives within a micro-batch, so they all run the same number of them. An *empty*
-micro-batch (no samples) fills up where samples don't suffice. Whoever runs it feeds one padding sequence with an
-all-zero loss mask: the collectives take place, loss and gradient are zero.
+A cell's ranks share collectives, so all run the same number of micro-batches. Empty micro-batches make up any
+shortfall. Each runs one padding sequence with an all-zero loss mask, which joins the collectives but adds no loss or
+gradient.
 """
 
 from __future__ import annotations
@@ -96,9 +96,10 @@ def pack_micro_batches(lengths: Sequence[int], options: MicroBatchOptions) -> li
 def split_to_multiple(
     packed: list[MicroBatch], lengths: Sequence[int], options: MicroBatchOptions, multiple: int
 ) -> list[MicroBatch]:
-    """With a token cap: halve the largest micro-batches until their number is a multiple of `multiple`, as far as they
-    hold two samples. Smaller pieces balance better than empty ones, and no piece is above the cap. Of a fixed size they
-    stay as they are."""
+    """Halve the largest micro-batches until their count is a multiple of `multiple`, or none can be split.
+
+    Smaller micro-batches balance better than empty ones. Without a token cap, nothing is split.
+    """
     if options.max_tokens is None:
         return packed
     missing = -len(packed) % multiple
@@ -130,8 +131,7 @@ def distribute(
 
 
 def align(by_rank: list[list[MicroBatch]], options: MicroBatchOptions) -> list[list[MicroBatch]]:
-    """Empty micro-batches at the end of each rank, until all have the same number: at least one, a multiple of
-    `options.group`."""
+    """Append empty micro-batches until all ranks have the same positive multiple of `options.group`."""
     count = max(1, *map(len, by_rank)) if by_rank else 1
     count = -(-count // options.group) * options.group
     return [rank + [[] for _ in range(count - len(rank))] for rank in by_rank]
@@ -145,7 +145,7 @@ def schedule_packed(
     costs: Sequence[float],
     balance: bool,
 ) -> list[list[MicroBatch]]:
-    """Micro-batches of one cell distributed over its ranks, in even numbers: [ranks][count]."""
+    """Distribute a cell's micro-batches so that all ranks get the same count, and return them by rank."""
     packed = split_to_multiple(packed, lengths, options, options.ranks * options.group)
     return align(distribute(packed, costs, options.ranks, balance=balance, sizes="equal"), options)
 
@@ -172,7 +172,7 @@ def schedule_cell(
 def schedule_ranks(
     parts: Sequence[Sequence[int]], lengths: Sequence[int], options: MicroBatchOptions
 ) -> list[list[MicroBatch]]:
-    """The same where it is decided already which rank has which samples (parts[rank]: positions)."""
+    """Schedule micro-batches when `parts[rank]` already fixes the sample positions of each rank."""
     by_rank = []
     for part in parts:
         packed = pack_micro_batches([lengths[i] for i in part], options)

@@ -37,7 +37,7 @@ class StepSchedule:
 
     @property
     def num_microbatches(self) -> list[int]:
-        """[cells]: micro-batches that every rank of the cell runs."""
+        """The number of micro-batches per rank, indexed by cell."""
         return [len(cell[0]) for cell in self.micro_batches]
 
 
@@ -56,22 +56,22 @@ class DpSchedule:
 
     @property
     def global_batch_sizes(self) -> list[int]:
-        """[steps]: rollouts in each step."""
+        """The number of rollouts in each step."""
         return [step.num_rollouts for step in self.steps]
 
     @property
     def num_microbatches(self) -> list[list[int]]:
-        """[steps][cells]."""
+        """The number of micro-batches per rank, indexed by step and cell."""
         return [step.num_microbatches for step in self.steps]
 
     @property
     def partitions(self) -> list[list[int]]:
-        """[parts]: global sample indices in the order in which the part runs them, all steps."""
+        """Each part's global sample indices over all steps, in execution order."""
         return [[i for micro_batch in part for i in micro_batch] for part in self._parts()]
 
     @property
     def micro_batch_indices(self) -> list[list[list[int]]]:
-        """[parts][micro-batches of all steps]: rows of the part; flattened, they count from 0 up."""
+        """Each part's micro-batches over all steps, as consecutive row numbers within the part."""
         indices = []
         for part in self._parts():
             start, rows = 0, []
@@ -171,7 +171,7 @@ def _pack_in_place(
     balance: BalanceOptions,
     placed: list[list[set[int]]],
 ) -> list[list[list[MicroBatch]]]:
-    """placed[cell]: the samples of each rank, or one set for the whole cell."""
+    """Pack preassigned samples. `placed[cell]` has one set per rank, or one for the whole cell."""
     schedules = []
     for cell in placed:
         parts = [[i for i in samples if i in part] for part in cell]

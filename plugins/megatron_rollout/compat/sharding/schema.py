@@ -87,7 +87,7 @@ HOST_COLUMNS = frozenset(
     }
 )
 
-#: Frozen before a rollout's first step, kept by sample.
+# These per-sample columns are computed once, before a rollout's first step.
 FROZEN_COLUMNS = frozenset({"log_probs", "ref_log_probs", "values", "advantages", "returns"})
 
 #: Requests to rollout cells and their results.
@@ -102,7 +102,7 @@ GENERATION_COLUMNS = frozenset(
     }
 )
 
-#: Whole in every shard.
+# Every shard gets a full copy of these columns.
 BATCH_COLUMNS = frozenset(
     {
         "raw_reward",

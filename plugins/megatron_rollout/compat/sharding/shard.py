@@ -1,4 +1,4 @@
-"""What one cell gets of a batch, and what its columns are."""
+"""One cell's shard of a batch, and the classification of its columns."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ PARTITION = "partition"
 
 
 class Shard(dict[str, Any]):
-    """What one cell gets of a batch: a plain mapping of columns for whoever reads it, which also remembers what
-    `merge_shards` needs to undo the split exactly. Pickles as such; a copy made with `dict(shard)` forgets.
+    """One cell's columns of a batch, with the metadata that `merge_shards` needs to undo the split. Pickling keeps the
+    metadata, but `dict(shard)` drops it.
 
-    num_rows: samples in all shards of this split together. kinds: the kind of each column. derived: columns that the
-    split added (they aren't part of the batch).
+    Attributes:
+        num_rows: The total number of samples in all shards of this split.
+        kinds: The kind of each column.
+        derived: The columns that the split added.
     """
 
     num_rows: int

@@ -1,5 +1,4 @@
-"""Which samples make which optimizer step: decided on the whole batch, before any split, so that it doesn't depend on
-how many cells do the work."""
+"""Assign samples to optimizer steps before the split, so that steps do not depend on the number of cells."""
 
 from __future__ import annotations
 
@@ -15,8 +14,14 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class StepPlan:
-    """steps[s]: positions of the samples of step s, ascending; num_rollouts[s]: rollouts in it; dropped: positions of
-    samples in no step; note: what became of a trailing partial step ("" if there was none)."""
+    """The assignment of samples to optimizer steps.
+
+    Attributes:
+        steps: The ascending sample positions of each step.
+        num_rollouts: The number of rollouts in each step.
+        dropped: The positions of samples that are in no step.
+        note: How a trailing partial step was handled, or "" if there was none.
+    """
 
     steps: tuple[tuple[int, ...], ...]
     num_rollouts: tuple[int, ...]
