@@ -24,12 +24,14 @@ _ACCEPTED = {
     "r", "lora_alpha", "use_rslora", "lora_dropout", "target_modules", "target_parameters", "exclude_modules",
     "layers_to_transform", "layers_pattern", "task_type", "inference_mode", "auto_mapping", "base_model_name_or_path",
     "revision", "peft_version", "megatron_core", "megatron_config", "runtime_config", "eva_config", "qalora_group_size",
+    "ensure_weight_tying", "fan_in_fan_out", "velora_config", "monteclora_config",
+    "loftq_config", "corda_config", "astra_config", "lora_ga_config",  # These act only through init_lora_weights.
 }  # fmt: skip
 #: Keys that are accepted with these values only. Other initializations, such as PiSSA, change the base weights.
 _ACCEPTED_VALUES = {
     "peft_type": ("LORA",),
     "bias": ("none",),
-    "init_lora_weights": (True, "gaussian", "eva", "orthogonal"),
+    "init_lora_weights": (True, "gaussian", "eva", "orthogonal", "mica", "nora"),
 }
 #: Ranks are padded with zeros to the smallest tile of the matrix kernels.
 _RANK_MULTIPLE = 16
@@ -56,7 +58,7 @@ def adapter_scale(config: Mapping[str, Any]) -> float:
 def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ...]]) -> Pairs:
     """Group an adapter's matrices by the weight that they adapt, given the model's `expected` shapes.
 
-    Raises BadWeights with every matrix that belongs to no linear layer or has the wrong shape.
+    Raises BadWeights with every matrix that belongs to no linear layer or embedding, or has the wrong shape.
     """
     found: dict[str, dict[str, torch.Tensor]] = {}
     unknown, wrong = [], []
@@ -75,8 +77,8 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
             unknown.append(name)
     for name, both in found.items():
         shapes = {which: list(matrix.shape) for which, matrix in both.items()}
-        if len(expected[name]) != 2 or name.endswith("embed_tokens.weight"):
-            wrong.append(f"{name} cannot take an adapter, only linear layers can")
+        if len(expected[name]) != 2:
+            wrong.append(f"{name} cannot take an adapter, only linear layers and the embedding can")
             continue
         rows, columns = expected[name]
         rank = (shapes.get("A") or [0])[0]
@@ -157,4 +159,10 @@ class Adapter:
             owner, _, attribute = parameter.rpartition(".")
             self._attachments.enter_context(attached(self._model.get_submodule(owner), attribute, buffers))
             self._buffers[parameter] = buffers
+        embedding, head = (
+            self._buffers.get("embedding.word_embeddings.weight"),
+            getattr(self._model, "output_layer", None),
+        )
+        if embedding is not None and head is not None and head.weight is None:  # It borrows the embedding's weight.
+            self._attachments.enter_context(attached(head, "weight", embedding))
         self._ranks = ranks

@@ -159,7 +159,7 @@ def test_a_matrix_may_belong_to_all_experts_of_a_layer(one_rank: RankPool) -> No
     assert one_rank.run(_shared_by_experts) == [[True] * 3]
 
 
-def _generation(rank, world, checkpoint, layout):
+def _generation(rank, world, checkpoint, layout, embedding=False):
     from lora_support import load_adapter, random_adapter
     from megatron_ranks import build_rank, drain
     from refit_payloads import _payload
@@ -174,14 +174,15 @@ def _generation(rank, world, checkpoint, layout):
         return output.prompt_logprobs[1:] + output.logprobs
 
     rollout, read = build_rank(checkpoint, **layout), HFReader(checkpoint)
-    pairs = random_adapter(rollout, 0)
+    pairs = random_adapter(rollout, 0, embedding=embedding)
+    assert ("model.embed_tokens.weight" in pairs) == embedding
     merged = [(name, read(name, 0, 0, len(b)) + 2 * b @ a) for name, (a, b) in pairs.items()]
     rollout.do_update_weights_from_tensor([_payload(merged)])
     expected = pytest.approx(logprobs(), abs=2e-4)
     rollout.do_update_weights_from_disk(checkpoint)
     with mock.patch.object(rollout.engine, "recapture_graphs") as recapture:
         load_adapter(rollout, dict([list(pairs.items())[-1]]))  # Some ranks hold no part of it, yet all recapture.
-        load_adapter(rollout, random_adapter(rollout, 1))
+        load_adapter(rollout, random_adapter(rollout, 1, embedding=embedding))
         assert logprobs() != expected
         rollout.do_unload_lora_adapter("adapter")
         load_adapter(rollout, pairs)
@@ -199,6 +200,14 @@ def _generation(rank, world, checkpoint, layout):
 )
 def test_generation_equals_merged_float32_weights(two_ranks, checkpoints, family, layout):
     two_ranks.run(_generation, str(checkpoints[family]), layout)
+
+
+@pytest.mark.parametrize(
+    ("family", "layout"),
+    [("qwen3", {"tp": 2}), ("qwen3-tied", {"tp": 2, "sequence_parallel": True}), ("qwen3-tied", {"pp": 2})],
+)
+def test_an_adapted_embedding_equals_merged_weights(two_ranks, checkpoints, family, layout):
+    two_ranks.run(_generation, str(checkpoints[family]), layout, True)
 
 
 def _young_adapter(rank, world, directory):
@@ -231,6 +240,19 @@ def _variants(rank, world):
 
 def test_lora_variants_are_rejected_by_name(one_rank):  # L2
     one_rank.run(_variants)
+
+
+def _harmless_keys(rank, world):
+    from megatron_rollout.refit.lora import adapter_scale
+
+    miles = CONFIG | {"lora_dropout": 0.05, "task_type": "CAUSAL_LM"}
+    peft = json.loads(Path(__file__).with_name("peft_adapter_config.json").read_text())  # Written by PEFT 0.22.0.
+    options = {"ensure_weight_tying": True, "init_lora_weights": "mica", "corda_config": {"corda_method": "ipm"}}
+    return [adapter_scale(config) for config in (miles, peft, peft | options)]
+
+
+def test_the_configs_of_miles_and_peft_are_accepted(one_rank):
+    assert one_rank.run(_harmless_keys) == [[2, 2, 2]]
 
 
 @pytest.mark.slow

@@ -5,11 +5,13 @@ import pickle
 import torch
 
 
-def random_adapter(rollout, seed, std=0.1):
+def random_adapter(rollout, seed, std=0.1, embedding=False):
     """Return {weight: (A, B)} of rank 4 for four in five matrices, so that fused parameters have gaps."""
     generator = torch.Generator().manual_seed(seed)
     shapes = [
-        (name, shape) for name, shape in rollout.loader.expected.items() if len(shape) == 2 and "embed" not in name
+        (name, shape)
+        for name, shape in rollout.loader.expected.items()
+        if len(shape) == 2 and (embedding or "embed" not in name)
     ]
     return {
         name: tuple(torch.randn(size, generator=generator) * std for size in ((4, columns), (rows, 4)))

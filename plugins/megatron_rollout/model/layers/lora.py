@@ -12,7 +12,14 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
-from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear, gather_from_sequence_parallel_region
+from megatron.core.tensor_parallel import (
+    ColumnParallelLinear,
+    RowParallelLinear,
+    VocabParallelEmbedding,
+    gather_from_sequence_parallel_region,
+    reduce_from_tensor_model_parallel_region,
+    reduce_scatter_to_sequence_parallel_region,
+)
 from torch import Tensor
 
 from megatron_rollout.patches import patched
@@ -50,9 +57,19 @@ def add_lora(output: Tensor, x: Tensor, adapter: LowRank | None) -> Tensor:
     return output if adapter is None else output + x @ adapter.a.t() @ adapter.b.t()
 
 
+def _lora_embedding(module: Any, tokens: Tensor, adapter: LowRank) -> Tensor:
+    """Look up rows of W + B A. Like W, B holds only this TP rank's part of the vocabulary."""
+    elsewhere = (tokens < module.vocab_start_index) | (tokens >= module.vocab_end_index)
+    rows = (tokens - module.vocab_start_index).masked_fill_(elsewhere, 0)
+    output = (module.weight[rows] + adapter.b[rows] @ adapter.a).masked_fill_(elsewhere[..., None], 0)
+    if module.reduce_scatter_embeddings:
+        return reduce_scatter_to_sequence_parallel_region(output.transpose(0, 1).contiguous(), group=module.tp_group)
+    return reduce_from_tensor_model_parallel_region(output, group=module.tp_group)
+
+
 @contextmanager
 def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
-    """Attach an adapter. Linear modules then apply it; code that reads a parameter directly calls `adapter_of`."""
+    """Attach an adapter. Linear and embedding modules apply it; code that reads a parameter calls `adapter_of`."""
 
     def product(input: Tensor, weight: Tensor, bias: Tensor | None, sequence_parallel: bool, **_: Any) -> Tensor:
         if sequence_parallel:
@@ -78,6 +95,16 @@ def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
                     "forward",
                     lambda x: product(x, module.weight, module.bias, False),
                     reason="Add a LoRA adapter inside torch's linear layers, before rounding.",
+                )
+            )
+        elif isinstance(module, VocabParallelEmbedding):
+            stack.enter_context(
+                patched(
+                    module,
+                    "forward",
+                    lambda input_: _lora_embedding(module, input_, adapter),
+                    reason="Add a LoRA adapter inside megatron-core's embedding, before the all-reduce.",
+                    params=("input_",),
                 )
             )
         setattr(module, f"{parameter}_lora", adapter)
