@@ -14,10 +14,12 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.cells.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank_state, migrate_run_state
 from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.log import iter_events
+from trainer_hooks.trainer.checkpoint_shapes import weight_mismatches
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.spill import Spill
 
@@ -130,17 +132,36 @@ def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
     if changed := [f"{k} {v} (now {getattr(args, k)})" for k, v in settings.items() if v != getattr(args, k)]:
         raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
+    for role in ("actor", "critic") if args.use_critic else ("actor",):
+        if files := state["files"].get(role):
+            _check_weights(args, checkpoint / role, sorted(files), critic=role == "critic")
     if goes_on(args):
         deque(iter_events(Path(args.output_dir) / "events.jsonl"), maxlen=0)  # Reading verifies the log.
         Spill(Path(args.output_dir) / "spill", args).check_formats()
+
+
+def _check_weights(args: argparse.Namespace, directory: Path, files: list[str], *, critic: bool) -> None:
+    """Raise ValueError if the weights in a role's rank files do not fit this run's model."""
+    source, tp, pp = args.hf_checkpoint, args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    if critic:
+        source = args.critic_load or source
+        tp, pp = args.critic_tensor_model_parallel_size, args.critic_pipeline_model_parallel_size
+    # The ranks of a pipeline stage are consecutive.
+    stages = [_mapped_rank(directory / files[stage * len(files) // pp])["model"] for stage in range(pp)]
+    if mismatch := next(weight_mismatches(stages, read_architecture(source), tp, critic=critic), None):
+        raise ValueError(f"--load: {directory} was saved with {mismatch}; use its model and options")
+
+
+def _mapped_rank(path: Path) -> dict[str, Any]:
+    """Return the training state in a rank file, with memory-mapped tensors."""
+    return migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True, mmap=True))[1]
 
 
 def _settings_of_ranks(checkpoint: Path, state: dict[str, Any]) -> dict[str, Any]:
     """Infer the model size and the optimizer from the first rank file, without loading its tensors."""
     if not (files := state["files"].get("actor")):
         return {}
-    path = checkpoint / "actor" / min(files)
-    _, rank = migrate_rank_state(torch.load(path, map_location="cpu", weights_only=True, mmap=True))
+    rank = _mapped_rank(checkpoint / "actor" / min(files))
     return {
         "hidden_size": rank["model"]["embedding.word_embeddings.weight"].shape[1],
         "use_distributed_optimizer": "inner" in rank["optimizer"][0],

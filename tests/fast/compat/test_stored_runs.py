@@ -159,6 +159,27 @@ def test_a_failed_load_gives_one_message_and_changes_nothing(release, pattern, c
     assert "\n" not in str(raised.value) and files() == before
 
 
+@pytest.mark.parametrize(
+    ("option", "change", "message"),
+    [
+        ("--hf-checkpoint", {"layers": 2}, r"num_layers 1 \(now 2\)"),
+        ("--hf-checkpoint", {"characters": "abcd>efghijkl"}, "128 values per rank in embedding"),
+        ("--hf-checkpoint", {"ffn": 32}, r"512 values .*linear_fc1.weight \(now 1024\)"),
+        ("--hf-checkpoint", {"kv_heads": 2}, "linear_qkv"),
+        ("--hf-checkpoint", {"tied": False}, "no lm_head.weight"),
+        ("--hf-checkpoint", {"kind": "llama"}, "layernorm.weight, which this model lacks"),
+        ("--critic-load", {"ffn": 32}, "critic was saved with 512 values"),
+    ],
+)
+def test_loading_into_another_model_changes_nothing(release, option, change, message):
+    saved = dict(characters="abcd>", layers=1, hidden=16, heads=2, kv_heads=1, head_dim=8, ffn=16)
+    make_checkpoint("other", **saved | change)
+    before = files()
+    with pytest.raises(ValueError, match=message):
+        prepare(parse_args([*resume_options("ppo"), option, "other"]))
+    assert files() == before
+
+
 def test_a_failed_load_does_not_write_the_built_in_task(release):
     before = files()
     with pytest.raises(ValueError, match="--prompt-data was 7 prompts"):
