@@ -16,9 +16,7 @@ TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")
 _LAYOUT_FIELDS = dict(
     data_parallel_size=1, expert_model_parallel_size=1, expert_tensor_parallel_size=None, transformer_impl="local"
 )
-_ENGINE_FIELDS = dict(
-    inference_cuda_graph_scope="block", use_cuda_graphs_for_non_decode_steps=False, async_sched_mode="async"
-)
+_ENGINE_FIELDS = dict(inference_cuda_graph_scope="block", use_cuda_graphs_for_non_decode_steps=False)
 _ROLLOUT_FIELDS = dict(
     trainer_num_ranks=None,
     update_weight_disk_dir=None,
@@ -67,6 +65,12 @@ class _LayoutMembers:
             for name, remedy in remedies.items()
             if (size := getattr(self, name)) not in (1, None)
         ]
+
+
+class _EngineMembers:
+    @property
+    def async_sched_mode(self: Any) -> str:
+        return "legacy" if self.async_scheduling is False else "async"
 
 
 class _RolloutMembers:
@@ -125,6 +129,15 @@ def adapt(config: Any) -> None:
             )
         config.raise_if(problems)
 
+    @wrap(config.EngineConfig, "__init__")
+    def init_engine(original: Any, self: Any, *args: Any, async_sched_mode: str | None = None, **kwargs: Any) -> None:
+        if async_sched_mode is not None:
+            warn("EngineConfig(async_sched_mode=...)")
+            config.raise_if(config.one_of("async_sched_mode", async_sched_mode, ("async", "legacy")))
+            # "async" took effect only on a GPU, which is what None means today.
+            kwargs["async_scheduling"] = None if async_sched_mode == "async" else False
+        original(self, *args, **kwargs)
+
     accept_removed_fields(config.LayoutConfig, _LAYOUT_FIELDS)
     accept_removed_fields(config.EngineConfig, _ENGINE_FIELDS)
     accept_removed_fields(config.RolloutConfig, _ROLLOUT_FIELDS)
@@ -132,4 +145,5 @@ def adapt(config: Any) -> None:
     accept_old_order(config.EngineConfig, _ENGINE_ORDER, "inference_cuda_graph_scope", (str,))
     accept_old_order(config.RolloutConfig, _ROLLOUT_ORDER, "trainer_num_ranks", (int, type(None)))
     add_members(config.LayoutConfig, _LayoutMembers)
+    add_members(config.EngineConfig, _EngineMembers)
     add_members(config.RolloutConfig, _RolloutMembers)

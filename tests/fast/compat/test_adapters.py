@@ -32,10 +32,19 @@ def test_removed_config_fields_are_accepted_and_the_warning_names_the_caller():
     with pytest.raises(ConfigError, match="data_parallel_size of a rollout cell must be 1, got 4"):
         RolloutConfig(layout=layout)
     old = dict(async_sched_mode="legacy", inference_cuda_graph_scope="none", use_cuda_graphs_for_non_decode_steps=True)
-    assert EngineConfig.for_device("cpu", **old) == EngineConfig.for_device("cpu")
+    assert EngineConfig.for_device("cpu", **old) == EngineConfig.for_device("cpu", async_scheduling=False)
     old = dict(trainer_num_ranks=4, keep_prefix_cache_on_refit=True, release_weights_on_sleep="discard")
     rollout = RolloutConfig(LayoutConfig(2), rollout_num_gpus=4, colocate=True, train_layout=LayoutConfig(4), **old)
     assert (rollout.grid.frontend_ranks, rollout.nvlink_span, rollout.transport) == ([0, 2], 4, "colocated")
+
+
+def test_async_sched_mode_sets_async_scheduling():
+    with pytest.warns(DeprecationWarning, match="async_sched_mode"):
+        legacy = replace(EngineConfig(async_sched_mode="legacy"), max_requests=8)
+    assert (legacy.async_scheduling, legacy.async_sched_mode) == (False, "legacy")
+    assert replace(legacy, async_sched_mode="async") == EngineConfig(max_requests=8)
+    with pytest.raises(ConfigError, match="async_sched_mode"):
+        EngineConfig(async_sched_mode="fast")
 
 
 def test_positional_arguments_keep_the_meaning_of_their_release():
