@@ -82,11 +82,16 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
     ours = "--rollout-backend megatron"
     add = option_group(parser, "Megatron rollouts")
     add("--rollout-backend", BACKENDS, "Inference engine for rollouts", "sglang")
-    add("--rollout-tensor-model-parallel-size", count, "TP size of a rollout cell (default: the trainer's)", needs=ours)
+    add(
+        "--rollout-tensor-model-parallel-size",
+        count,
+        "TP size of a rollout cell in the built-in trainer (default: that of training)",
+        needs=ours,
+    )
     add(
         "--rollout-pipeline-model-parallel-size",
         count,
-        "PP size of a rollout cell (default: the trainer's)",
+        "PP size of a rollout cell in the built-in trainer (default: that of training)",
         needs=ours,
     )
     add("--rollout-max-requests", count, "Maximum concurrent requests per engine", needs=ours)

@@ -64,7 +64,7 @@ def test_each_call_of_miles_client_is_answered_or_refused(dense: Path) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_an_adapter_from_miles_own_sender_is_merged(dense: Path) -> None:
+def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
     """The second adapter must replace the first, and each must match transformers with merged weights."""
     sender = host_module("backends.megatron_utils.update_weight.update_weight_from_tensor")
     model, name = (
