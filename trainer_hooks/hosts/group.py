@@ -96,6 +96,7 @@ class HostCells:
         self.run.groups[self.role] = self.cells
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_heal = functools.partial(self.run.faults.healing, self.side)
+        self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
             self.run.steer(args)
@@ -107,6 +108,11 @@ class HostCells:
         if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
         return starts
+
+    def _stop_if_state_is_lost(self) -> None:
+        """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
+        if not self.cells.live:
+            self.cells.close()
 
     def _hardware(self) -> Hardware:
         group, bundles, gpus = self._pg
