@@ -242,6 +242,8 @@ class Heartbeat:
             beat: Beat | None = ray.get(done[0], timeout=_BEAT_S) if done else None
         except ray.exceptions.GetTimeoutError:
             beat = None
+        except ray.exceptions.ActorUnavailableError:  # A broken connection counts as a missed heartbeat.
+            beat, self._asked = None, self._actors[self._turn].beat.remote()
         except Exception as error:  # The cell can no longer be monitored.
             return death_of(error) or DeathCause(DeathKind.EXCEPTION, first_line(error))
         if gone:

@@ -479,8 +479,8 @@ class TrainGroup(Fleet):
         """Kill cells with diverged weights or faulty GPUs, and return `causes` with the resulting objections."""
         if any([vote.position for vote in cast] != [step.position] * len(cell.actors) for cell, cast in votes.items()):
             return causes  # The step is discarded anyway, and the next attempt is checked.
-        oldest_first = sorted(votes, key=lambda cell: cell.ready_at)
-        wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in oldest_first})
+        by_trust = sorted(votes, key=lambda cell: (any(vote.nonfinite for vote in votes[cell]), cell.ready_at))
+        wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust})
         deaths = dict.fromkeys(wrong, DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}"))
         flagged = [cell for cell, cast in votes.items() if any(vote.nonfinite for vote in cast)]
         for cell in () if wrong else self._nonfinite.observe(flagged, votes):

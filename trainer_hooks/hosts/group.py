@@ -22,7 +22,7 @@ import ray
 
 from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
-from trainer_hooks.cells.fleet import RestartPolicy
+from trainer_hooks.cells.fleet import Cell, RestartPolicy
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.memory import report_memory
@@ -70,6 +70,7 @@ class HostCells:
         RayWithThreads.limit_s = self.timeouts.start_s
         self._starts: dict[int, list[Any]] = {}
         self._places: dict[int, list[Slot]] = {}
+        self._saver: Cell | None = None
         self.next_rollout = 0
 
     def create(self, rollout_manager: Any = None) -> list[Any]:
@@ -278,7 +279,16 @@ class HostCells:
         return begin if inside else self.size
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
-        return self._one("save_model", rollout_id, force_sync=force_sync)
+        def save(actor: Any) -> Any:
+            return actor.save_model.remote(rollout_id, force_sync=force_sync)
+
+        # A cell finalizes an asynchronous save only at its next one. After a change of cells, that stale save could
+        # move the checkpoint tracker backward.
+        previous = [cell for cell in self.cells.live if cell is self._saver and getattr(self.args, "async_save", False)]
+        if found := self.cells.work(previous, lambda _, actor: save(actor), self.timeouts.checkpoint_s):
+            return found[previous[0].index]
+        self._saver, results = self.cells.on_one(save, self.timeouts.checkpoint_s)
+        return results
 
     def onload(self) -> Any:
         return self._all("wake_up")

@@ -3,10 +3,12 @@
 import random
 import threading
 import time
+from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import ray
 from cells_threads import batches, split
 from dist_utils import wait_for
 from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
@@ -21,6 +23,7 @@ from trainer_hooks.cells.health import CellTimeouts, DeathKind, Pulse
 from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.stragglers import Stragglers
+from trainer_hooks.hosts.group import HostCells
 from trainer_hooks.log import read_events
 
 
@@ -204,3 +207,30 @@ def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkey
         assert stuck.wait(20)
         whole(group)
         wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
+
+
+def test_a_fingerprint_tie_trusts_the_cell_with_finite_gradients(tmp_path):
+    with group_of(2, tmp_path / "log") as (group, log):
+        amend_votes(group.cells[0].actors[0].worker, lambda _: {"fingerprint": 99, "nonfinite": True})
+        train(group, log, 0, batches(1, 5))
+        assert logged(log, "cell_dead", "cell") == [(0,)]
+
+
+def test_a_connection_reset_is_only_a_missed_heartbeat(tmp_path):
+    with group_of(1, tmp_path / "log") as (group, _):
+        group.close()
+        heartbeat = group.cells[0].heartbeat
+        heartbeat._asked = Future()
+        heartbeat._asked.set_exception(ray.exceptions.ActorUnavailableError("reset", None))
+        assert [(heartbeat.check(), heartbeat.responsive) for _ in range(2)] == [(None, False), (None, True)]
+
+
+def test_asynchronous_saves_stay_on_one_cell(tmp_path):
+    with group_of(2, tmp_path / "log") as (group, _):
+        host = SimpleNamespace(cells=group, timeouts=PATIENT, args=SimpleNamespace(async_save=True), _saver=None)
+        group.cells[1].actors[0].worker.save_model = lambda rollout, force_sync: "cell 1"
+        group.suspend(0)
+        assert HostCells.save_model(host, 0) == ["cell 1"]
+        group.resume(0)
+        whole(group)
+        assert HostCells.save_model(host, 1) == ["cell 1"]
