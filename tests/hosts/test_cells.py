@@ -286,9 +286,15 @@ def test_experts(
 
 
 @slime
-@pytest.mark.parametrize(("hook", "more", "cells"), [("bias", BIASES, 2), ("parts", AUXILIARY, 3)])
-def test_hooks_for_experts_are_needed(
-    experts: Path, tmp_path: Path, hook: str, more: tuple[str, ...], cells: int
-) -> None:
-    run = train_in_cells(experts, tmp_path, *more, cells=cells, without=hook)
-    assert off(run, experts, more) > 1e-3
+def test_the_auxiliary_loss_needs_its_hook(experts: Path, tmp_path: Path) -> None:
+    run = train_in_cells(experts, tmp_path, *AUXILIARY, cells=3, without="parts")
+    assert off(run, experts, AUXILIARY) > 1e-3
+
+
+@slime
+def test_router_biases_diverge_without_their_hook(experts: Path, tmp_path: Path) -> None:
+    """The weight fingerprint catches the divergence, so one cell redoes each step alone and the result stays right."""
+    run = train_in_cells(experts, tmp_path, *BIASES, without="bias")
+    events = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    assert {event["cause"] for event in events if event["kind"] == "cell_dead"} == {"diverged"}
+    assert off(run, experts, BIASES) < 1e-5
