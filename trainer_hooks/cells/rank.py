@@ -41,6 +41,8 @@ class CellRank(CellProcess):
     #: A value for the driver that is sent with the next vote.
     result: Any = None
     _watched_models: tuple[torch.nn.Module, ...] = ()
+    _lockstep = False
+    _early_stop: EarlyStop | None = None
 
     # Methods that the trainer implements.
 
@@ -93,8 +95,6 @@ class CellRank(CellProcess):
         self._error: Exception | None = None
         self._nonfinite = False
         self._compute_began = time.monotonic()
-        self._lockstep = False
-        self._early_stop: EarlyStop | None = None
         self._ballot, self._attempt = Ballot(), 0
         self._ballot_lock = threading.Lock()
         link: dict[str, Any] = dict(device=device, host=host, timeouts=timeouts)
