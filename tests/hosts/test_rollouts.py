@@ -67,7 +67,7 @@ def _waiting(saved: Path) -> Path:
 def _version(server: psutil.Process) -> int | None:
     """Return the server's weight version, or None if it is unreachable or has had no update."""
     with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
-        words = server.cmdline()
+        words = server.info["cmdline"]  # A process that has begun to exit since has an empty command line.
         url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/get_weight_version"
         name = httpx.get(url, trust_env=False).json()["weight_version"]
         return int(name) if name.isdecimal() else 0
