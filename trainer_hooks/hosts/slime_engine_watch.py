@@ -166,6 +166,10 @@ def with_engine_watch(manager: Any) -> Any:
             self.engine_watch = EngineWatch([group for one in self.servers.values() for group in one.server_groups])
             _stop_aborting_dead_engines(self.engine_watch)
 
+        def recover_updatable_engines(self) -> Any:
+            self.engine_watch.check()  # A server may have died since the last periodic check.
+            return super().recover_updatable_engines()
+
         def dispose(self) -> None:
             self.engine_watch.stopped.set()
             super().dispose()
