@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -22,6 +23,8 @@ from trainer_hooks.log import iter_events
 from trainer_hooks.trainer.checkpoint_shapes import weight_mismatches
 from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.spill import Spill
+
+logger = logging.getLogger(__name__)
 
 #: The driver's state. It is written last, so its presence marks a checkpoint as complete.
 STATE = "run.json"
@@ -96,6 +99,36 @@ def goes_on(args: argparse.Namespace) -> bool:
     with open(log) as file, suppress(ValueError, KeyError):
         return bool(json.loads(file.readline())["run"] == loaded_state(args)["run"])
     return False
+
+
+def resume_interrupted(args: argparse.Namespace) -> None:
+    """If an explicit `--output-dir` holds an unfinished run, point `--load` at that run's checkpoints.
+
+    This applies only to a command that would otherwise be rejected for saving among them. If the run has no checkpoint,
+    a warning says what is lost.
+    """
+    log, own = Path(args.output_dir) / "events.jsonl", copy(args)
+    own.load = str(save_directory(args))
+    if "output_dir" not in args.given or not log.exists() or goes_on(args):
+        return
+    finished, last = False, -1
+    with suppress(ValueError):  # A resume reports a damaged log later, and a new run sets it aside.
+        for event in iter_events(log):
+            if event.kind in ("run_started", "run_finished"):
+                finished = event.kind == "run_finished"
+            elif event.kind == "committed":
+                last = event["rollout_id"]
+    if finished:
+        return
+    if (args.save or args.save_interval) and goes_on(own):
+        logger.warning("Resuming the unfinished run in %s from %s.", args.output_dir, own.load)
+        args.load = own.load
+    elif last >= 0 and not complete(Path(own.load)):
+        logger.warning(
+            "The unfinished run in %s has no checkpoint, so its training up to rollout %d cannot be resumed. "
+            "Set or lower --save-interval to prevent this.",
+            args.output_dir, last,
+        )  # fmt: skip
 
 
 def first_day(args: argparse.Namespace) -> datetime:

@@ -16,7 +16,13 @@ from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.checkpoint_files import check_checkpoints, first_day, goes_on, loaded_state
+from trainer_hooks.trainer.checkpoint_files import (
+    check_checkpoints,
+    first_day,
+    goes_on,
+    loaded_state,
+    resume_interrupted,
+)
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
@@ -50,6 +56,7 @@ def prepare(args: argparse.Namespace) -> Job:
         OSError, ValueError: An input is unusable. The message names the option, file and line.
     """
     validate(args)
+    resume_interrupted(args)
     with ExitStack() as opened, tempfile.TemporaryDirectory() as scratch:
         # With --load, nothing is written to the run's directories until every check has passed.
         if args.load is None:

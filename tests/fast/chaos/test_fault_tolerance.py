@@ -80,7 +80,7 @@ def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_run_resumes_with_load_after_the_driver_dies(tmp_path: Path) -> None:
+def test_the_same_command_resumes_after_the_driver_dies(tmp_path: Path) -> None:
     output = tmp_path / "run"
     options = [*RUN.split(), *Setup(2).options, *PATIENT, "--num-rollout", "8"]
     # A rollout separates the checkpoint from the failure, however fast the save is.
@@ -97,7 +97,7 @@ def test_run_resumes_with_load_after_the_driver_dies(tmp_path: Path) -> None:
         first.process.wait()
         wait_for(lambda: not first.left_behind())
     before = read_events(log)
-    with TrainerRun(output, [*options, "--load", str(output / "checkpoints")]) as second:
+    with TrainerRun(output, options) as second:
         second.finish(SESSION_S)
     events = read_events(log)
     assert audit(events).problems == []
