@@ -18,6 +18,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.args import common_problems, group_problems
 from trainer_hooks.hosts.auth import authorize_rollout_functions, token_of
+from trainer_hooks.hosts.data_position import with_early_position
 from trainer_hooks.hosts.launch import Host, derive_actor, launch
 
 #: THUDM/slime, 2026-08-21
@@ -62,6 +63,13 @@ def _prepared(owner: Any) -> Any:
             check_engines(engines, getattr(self, "args", None))
 
     return Prepared
+
+
+def use_trainer_cells(args: Any) -> None:
+    """Make slime train in cells, and keep the dataset position in step with its checkpoints."""
+    if not keeps_engines():
+        derive_actor("slime.ray.rollout", "RolloutManager", with_early_position)
+    importlib.import_module("trainer_hooks.hosts.slime_cells").use_trainer_cells(args)
 
 
 def problems(args: Any) -> list[str]:
@@ -130,8 +138,9 @@ HOST = Host(
     problems=problems,
     submit=submit,
     parsers=_parsers,
-    cells="trainer_hooks.hosts.slime_cells",
+    cells="trainer_hooks.slime",
     tested=TESTED,
+    keeps_gpus=keeps_engines,
 )
 
 if __name__ == "__main__":

@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -43,16 +43,35 @@ class Hardware:
 
 
 class SharedHardware(Hardware):
-    """A read-only view of hardware that another fleet manages."""
+    """One role's view of GPUs that several roles share. What one role excludes is excluded for all.
 
-    def __init__(self, owner: Hardware) -> None:
-        self._owner = owner
+    Args:
+        table: The run's GPUs.
+        started_on: The slots on which the role last started each cell. The caller keeps this up to date.
+    """
+
+    def __init__(self, table: SlotTable, started_on: Mapping[int, list[Slot]]) -> None:
+        self._table, self._started_on = table, started_on
+
+    def refresh(self) -> None:
+        self._table.refresh()
 
     def available(self, cell: int) -> bool:
-        return self._owner.available(cell)
+        return self._table.available(cell)
 
     def describe(self, cell: int, ranks: Sequence[int]) -> str:
-        return self._owner.describe(cell, ranks)
+        slots = self._slots(cell)
+        return describe_gpus([slots[rank] for rank in ranks] or slots)
+
+    def exclude(self, cell: int) -> bool:
+        # If another role has already moved the cell, the table holds the spare, which is not at fault.
+        return self._slots(cell) != self._table.of_cell(cell) or self._table.exclude(cell)
+
+    def readmit(self, cell: int) -> None:
+        self._table.readmit(cell)
+
+    def _slots(self, cell: int) -> list[Slot]:
+        return self._started_on.get(cell) or self._table.of_cell(cell)
 
 
 @dataclass(frozen=True)

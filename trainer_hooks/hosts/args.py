@@ -55,6 +55,12 @@ def add_host_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPars
             help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager",
         )
         group.add_argument(
+            "--restart-gpu-wait",
+            type=natural,
+            default=120,
+            help="Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and engines",
+        )
+        group.add_argument(
             "--cell-start-timeout",
             type=positive,
             default=3600.0,

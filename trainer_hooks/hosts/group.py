@@ -78,7 +78,7 @@ class HostCells:
         self._manager = rollout_manager
         args = self.args
         self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
-        load_own_checkpoint(args, self.run.history)  # A role may have its own --load and --save.
+        load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
         self.run.may_start.set()
         self.cells = TrainGroup(
             self.role,
@@ -108,6 +108,7 @@ class HostCells:
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
         if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
+            self.run.request_gpus(args)
         return starts
 
     def _stop_if_state_is_lost(self) -> None:
@@ -119,11 +120,10 @@ class HostCells:
         group, bundles, gpus = self._pg
         if group is None:
             return Hardware()
-        if self.run.slots is not None:  # The critic runs on the actor's GPUs.
-            return SharedHardware(self.run.slots)
-        slots = [Slot(group, bundle, gpu=int(gpu)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-        self.run.slots = SlotTable(slots, self.size)
-        return self.run.slots
+        if self.run.slots is None:  # The critic runs on the actor's GPUs.
+            slots = [Slot(group, bundle, gpu=int(gpu)) for bundle, gpu in zip(bundles, gpus, strict=True)]
+            self.run.slots = SlotTable(slots, self.size)
+        return SharedHardware(self.run.slots, self._places)
 
     def _lost_place(self, index: int) -> bool:
         """Return whether the GPUs on which a cell was started have since been lost or excluded."""
@@ -279,6 +279,10 @@ class HostCells:
         return begin if inside else self.size
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
+        with self.run.saving(self.args, self.role, rollout_id) as restarts:
+            return self._save(rollout_id, force_sync or restarts)
+
+    def _save(self, rollout_id: int, force_sync: bool) -> Any:
         def save(actor: Any) -> Any:
             return actor.save_model.remote(rollout_id, force_sync=force_sync)
 

@@ -31,7 +31,8 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.hosts.args import add_host_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.hosts.auth import choose_token
-from trainer_hooks.hosts.restart import fatal_loss, restart
+from trainer_hooks.hosts.resize import MoreGpus, fit_to_cluster
+from trainer_hooks.hosts.restart import fatal_loss, grow, restart
 from trainer_hooks.hosts.resume import prepare_resume
 
 logger = logging.getLogger(__name__)
@@ -66,6 +67,8 @@ class Host:
     read: Callable[[Callable[[], Any]], tuple[Any, Any]] = lambda parse: (args := parse(), args)
     #: Further tested commits or versions.
     also_tested: tuple[str, ...] = ()
+    #: Returns whether the framework's GPUs stay reserved when its driver restarts.
+    keeps_gpus: Callable[[], bool] = lambda: False
 
 
 def launch(host: Host, argv: Sequence[str]) -> None:
@@ -96,10 +99,17 @@ def launch(host: Host, argv: Sequence[str]) -> None:
         runpy.run_path(argv[0], run_name="__main__")
     except Exception as error:
         # A program that calls `launch` itself gets the exception instead of being run again.
-        is_command = ("-m", f"trainer_hooks.{host.name}") in itertools.pairwise(sys.orig_argv)
-        if _cell_runs and is_command and fatal_loss(error):
-            restart(_cell_runs[-1], error)
+        if _cell_runs and _is_command(host):
+            if isinstance(error, MoreGpus):
+                grow()
+            if fatal_loss(error):
+                restart(_cell_runs[-1], error)
         raise
+
+
+def _is_command(host: Host) -> bool:
+    """Return whether this process is the launcher's own command, which can be run again."""
+    return ("-m", f"trainer_hooks.{host.name}") in itertools.pairwise(sys.orig_argv)
 
 
 def install(host: Host) -> None:
@@ -153,8 +163,9 @@ def use_trainer_cells(host: Host, args: Any) -> None:
         problems = [f"{host.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{host.name}-{time.strftime('%Y%m%d-%H%M%S')}"
-    prepare_resume(args)
     _cell_runs.append(copy.copy(args))
+    if prepare_resume(args) and _is_command(host) and not host.keeps_gpus():
+        fit_to_cluster(args)
     with _explained(host):
         cells: Any = importlib.import_module(str(host.cells))
         cells.use_trainer_cells(args)

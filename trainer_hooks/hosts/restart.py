@@ -74,6 +74,12 @@ def restart(args: Any, error: Exception) -> NoReturn:
     _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}"})
 
 
+def grow() -> NoReturn:
+    """Run the command of a reduced run again, so that it resumes on more GPUs. This does not count as a restart."""
+    print("Ray has more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
+    _replace_process([sys.executable, *sys.orig_argv[1:]], {})
+
+
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
     atexit._run_exitfuncs()  # Stop the cells, flush the trackers and disconnect from Ray.
     sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections import defaultdict
 from collections.abc import Iterable
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse
 
@@ -16,6 +18,14 @@ logger = logging.getLogger(__name__)
 
 #: Megatron writes this file after a checkpoint is complete. The frameworks store the rollout ID in it.
 _TRACKER = "latest_checkpointed_iteration.txt"
+_SHARED_SAVE = (
+    "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
+    "`save` in --megatron-config-path."
+)
+#: The options that select the checkpoint of a role.
+_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
+#: Their values for the run that this process resumes, by output directory and role.
+_resumed: dict[tuple[str, str], dict[str, Any]] = {}
 
 
 class History:
@@ -54,24 +64,54 @@ class History:
         """Return the role's last committed step before a rollout, if any."""
         return max((step for step in self.steps[role].items() if step[0] < before_rollout), default=None)
 
-    def saved(self, directory: str | None) -> int | None:
-        """Return the rollout of the latest checkpoint in `directory`, unless another run wrote it."""
-        rollout = _latest(directory)
-        if self.first is None or rollout not in self.trained:
-            return None
-        return rollout if Path(str(directory), _TRACKER).stat().st_mtime >= self.first.time else None
+    def saved(self, directory: str | None) -> set[int]:
+        """Return the rollouts of the complete checkpoints that this run has written to `directory`."""
+        latest, trained = _latest(directory), self.trained
+        if self.first is None or directory is None or latest is None or latest not in trained:
+            return set()
+        if Path(directory, _TRACKER).stat().st_mtime < self.first.time:
+            return set()
+        earlier = _complete(directory).items()
+        return {latest} | {one for one, time in earlier if one < latest and one in trained and time >= self.first.time}
+
+    def started_from(self, args: Any) -> set[int]:
+        """Return the rollouts of the training checkpoints in --load that this run continues."""
+        loaded = None if getattr(args, "finetune", False) else _latest(getattr(args, "load", None))
+        if loaded is None:
+            return set()
+        if not self.accepted:
+            return {loaded}
+        if not {loaded, loaded + 1} & self.accepted:
+            return set()
+        if self.saved(args.load):  # The run has since moved the tracker.
+            return {min(self.accepted) - 1} & _complete(args.load).keys()
+        return {loaded}
 
     def resume_point(self, args: Any) -> int | None:
-        """Return the rollout of the checkpoint to resume from: the run's own, or else the one that it started from."""
-        if (saved := self.saved(getattr(args, "save", None))) is not None:
-            return saved
-        loaded = None if getattr(args, "finetune", False) else _latest(getattr(args, "load", None))
-        return loaded if loaded is not None and (not self.accepted or {loaded, loaded + 1} & self.accepted) else None
+        """Return the latest rollout after which every role can be restored, or None if there is none.
+
+        The roles save one after the other, so a failure can leave one of them ahead. An actor needs no checkpoint while
+        only the critic trains.
+        """
+        roles = _roles(args)
+        saved = {role: self.saved(getattr(own, "save", None)) for role, own in roles.items()}
+        if _overwrite_each_other(roles) and saved["actor"]:
+            return None
+        found = {role: saved[role] | self.started_from(own) for role, own in roles.items()}
+        if "critic" in found:
+            found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
+        return max(set.intersection(*found.values()), default=None)
 
     def explain_loss(self, args: Any) -> str:
         """Say what is lost without a checkpoint, and which options prevent that."""
         trained = self.trained
         lost = f"the training of rollouts {min(trained)} to {max(trained)} is lost" if trained else "no step was taken"
+        roles = _roles(args)
+        if _overwrite_each_other(roles):
+            return f"There is no usable checkpoint, and {lost}. {_SHARED_SAVE}"
+        if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
+            directories = " and ".join(str(own.save) for own in roles.values())
+            return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
         if getattr(args, "save", None) and getattr(args, "save_interval", None):
             remedy = f"Lower --save-interval (now {args.save_interval}) to save earlier"
             return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
@@ -80,15 +120,20 @@ class History:
         )
 
 
-def prepare_resume(args: Any) -> None:
+def prepare_resume(args: Any) -> bool:
     """If `args.output_dir` holds an earlier run, make the framework load that run's last checkpoint.
+
+    Returns:
+        Whether the run resumes from a checkpoint.
 
     Raises:
         ConfigError: That run is still active, its log is damaged, or it has trained but has no checkpoint.
     """
-    path = Path(args.output_dir) / "events.jsonl"
+    path, roles = Path(args.output_dir) / "events.jsonl", _roles(args)
     if not path.exists():
-        return
+        if _overwrite_each_other(roles):
+            logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
+        return False
     prefix, remedy = f"--output-dir {args.output_dir} cannot be resumed", "To start over, name a new directory."
     try:
         with EventLog(path) as log:
@@ -97,19 +142,72 @@ def prepare_resume(args: Any) -> None:
         raise ConfigError([f"{prefix}: {error}. {remedy}"]) from None
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
-    if (rollout := history.resume_point(args)) is not None:
-        load_own_checkpoint(args, history)
-        logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
-    elif history.trained:
-        raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+    if (rollout := history.resume_point(args)) is None:
+        if history.trained:
+            raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+        return False
+    for role, own in roles.items():
+        _select_checkpoint(own, history, rollout)
+        _resumed[args.output_dir, role] = {name: value for name, value in vars(own).items() if name in _LOAD_OPTIONS}
+    # The rollout manager saves and loads the dataset position by the command line's options, not by a role's.
+    is_own = any(rollout in history.saved(own.save) for own in roles.values())
+    position = args.save if is_own and args.save else args.load
+    load_own_checkpoint(args, "actor")
+    logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
+    args.load = position
+    return True
 
 
-def load_own_checkpoint(args: Any, history: History) -> None:
-    """If the run has saved a checkpoint, load it in full instead of what the run was initialized from."""
-    if history.saved(getattr(args, "save", None)) is None:
+def load_own_checkpoint(args: Any, role: str) -> None:
+    """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
+    vars(args).update(_resumed.get((args.output_dir, role), {}))
+
+
+def _select_checkpoint(args: Any, history: History, rollout: int) -> None:
+    """Make one role load its state after `rollout`.
+
+    If the role has saved since, its tracker file is moved back. --ckpt-step would also apply to the reference model, and
+    would leave the tracker on a checkpoint that the resumed run overwrites.
+    """
+    saved = history.saved(getattr(args, "save", None))
+    in_place = bool(saved) and _same_directory(args.load, args.save)
+    if rollout in saved or (in_place and rollout in history.started_from(args)):
+        if max(saved) > rollout:
+            write_atomically(Path(args.save, _TRACKER), str(rollout))
+        args.load, args.ckpt_step, args.start_rollout_id, args.finetune = args.save, None, None, False
+        args.no_load_optim, args.no_load_rng = args.no_save_optim, args.no_save_rng
         return
-    args.load, args.ckpt_step, args.start_rollout_id, args.finetune = args.save, None, None, False
-    args.no_load_optim, args.no_load_rng = args.no_save_optim, args.no_save_rng
+    if saved:
+        set_aside(Path(args.save, _TRACKER))
+    if in_place:  # This is what slime does when --load has no checkpoint.
+        args.load, args.ckpt_step = args.ref_load, args.ref_ckpt_step
+        args.finetune = args.no_load_optim = args.no_load_rng = True
+    if rollout not in history.started_from(args):  # Only the critic has trained so far.
+        args.start_rollout_id = rollout + 1
+
+
+def _roles(args: Any) -> dict[str, Any]:
+    """Return a copy of the options for each role. In slime, a role can have its own --load and --save."""
+    names = ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",)
+    if not getattr(args, "megatron_config_path", None):
+        return {role: copy.copy(args) for role in names}
+    from slime.utils.arguments import parse_megatron_role_args
+
+    return {role: parse_megatron_role_args(args, args.megatron_config_path, role=role) for role in names}
+
+
+def _overwrite_each_other(roles: dict[str, Any]) -> bool:
+    return "critic" in roles and _same_directory(roles["actor"].save, roles["critic"].save)
+
+
+def _same_directory(one: str | None, other: str | None) -> bool:
+    return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()
+
+
+def _complete(directory: str) -> dict[int, float]:
+    """Return when each checkpoint was finished, by rollout. A distributed checkpoint gets its metadata file last."""
+    marks = [mark for name in ("metadata.json", "mp_rank_00*") for mark in Path(directory).glob(f"iter_*/{name}")]
+    return {int(mark.parent.name[5:]): mark.stat().st_mtime for mark in marks if mark.parent.name[5:].isdigit()}
 
 
 def _latest(directory: str | None) -> int | None:

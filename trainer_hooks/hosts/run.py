@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
+from trainer_hooks.hosts.resize import GpuRequest, MoreGpus
 from trainer_hooks.hosts.resume import History
 from trainer_hooks.log import EventLog
 
@@ -49,6 +51,27 @@ class Run:
         self.may_start.set()
         self.steering: Any = None
         self._rollout_id = 0
+        self._growth: GpuRequest | None = None
+        self._grows_after: int | None = None
+
+    def request_gpus(self, args: Any) -> None:
+        """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
+        if gpus := getattr(args, "gpus_to_grow", 0):
+            self._growth = GpuRequest(gpus)
+
+    @contextlib.contextmanager
+    def saving(self, args: Any, role: str, rollout_id: int) -> Iterator[bool]:
+        """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
+
+        Raises:
+            MoreGpus: The requested GPUs have arrived, and all roles have saved.
+        """
+        is_first = role == "actor" or rollout_id < args.num_critic_only_steps
+        if is_first and self._growth is not None and rollout_id + 1 < args.num_rollout and self._growth.granted():
+            self._grows_after = rollout_id
+        yield self._grows_after == rollout_id
+        if self._grows_after == rollout_id and (role == "critic" or "critic" not in self.groups):
+            raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")
 
     def roll_back(self, next_rollout: int) -> None:
         """In a resumed run, log that the steps from `next_rollout` on are void and will be taken again."""

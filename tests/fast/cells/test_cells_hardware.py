@@ -1,11 +1,14 @@
-"""The slot table on a real Ray cluster with simulated GPUs."""
+"""Excluding GPUs and moving cells to spares."""
+
+from types import SimpleNamespace
 
 import pytest
 import ray
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
-from trainer_hooks.cells.hardware import Slot, SlotTable
+from trainer_hooks.cells import hardware
+from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable
 
 
 @pytest.mark.slow
@@ -32,3 +35,22 @@ def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node():
             assert [(slot.node, slot.gpu) for slot in table.of_cell(0)] == [(spare.node_id, 0), (spare.node_id, 1)]
             cluster.remove_node(spare, allow_graceful=False)
             wait_for(lambda: not available(), 120)
+
+
+def test_gpus_that_the_critic_excludes_are_excluded_for_the_actor(monkeypatch):
+    placed = {"first": {0: "a"}, "spare": {}}
+    first, spare = (SimpleNamespace(id=name, bundle_specs=[{"GPU": 1}]) for name in placed)
+    monkeypatch.setattr(hardware, "live_nodes", lambda: {"a": "node-a", "b": "node-b"})
+    monkeypatch.setattr(SlotTable, "_probe", lambda self, slot: 0)
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray.util, "placement_group", lambda *_: spare)
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda group: {"bundles_to_node_id": placed[group.id]})
+    table = SlotTable([Slot(first, 0, gpu=3)], 1)
+    actor, critic = (SharedHardware(table, {0: table.of_cell(0)}) for _ in range(2))
+    assert critic.exclude(0) and not actor.available(0)
+    placed["spare"][0] = "b"
+    table.refresh(force=True)
+    # The actor's cell still runs on the old GPU, so its failure says nothing about the spare.
+    assert actor.describe(0, []) == "GPU 3 of node-a"
+    assert actor.exclude(0) and actor.available(0) and critic.available(0)
+    assert table.describe(0, []) == "GPU 0 of node-b"

@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+from copy import copy
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +16,7 @@ from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.hosts import restart
+from trainer_hooks.hosts import restart, resume
 from trainer_hooks.hosts import run as host_run
 from trainer_hooks.hosts.resume import prepare_resume
 from trainer_hooks.log import EventLog, read_events
@@ -54,7 +56,93 @@ def drive(args, rollouts):
 def save(args, rollout, mtime=4e9):
     with open(f"{args.save}/latest_checkpointed_iteration.txt", "w") as tracker:
         tracker.write(str(rollout))
-    os.utime(tracker.name, (mtime, mtime))
+    metadata = Path(args.save, f"iter_{rollout:07d}", "metadata.json")
+    metadata.parent.mkdir(exist_ok=True)
+    metadata.touch()
+    for path in (tracker.name, metadata):
+        os.utime(path, (mtime, mtime))
+
+
+@pytest.fixture
+def critic(args, tmp_path, monkeypatch):
+    """The options of a critic that saves to a directory of its own."""
+    vars(args).update(use_critic=True, num_critic_only_steps=0, ref_load="initial", ref_ckpt_step=None)
+    (tmp_path / "critic").mkdir()
+    critic = SimpleNamespace(**vars(args) | {"save": str(tmp_path / "critic")})
+    monkeypatch.setattr(resume, "_roles", lambda args: {"actor": copy(args), "critic": copy(critic)})
+    return critic
+
+
+def loaded(args, role):
+    """Return the rollout of the checkpoint that Megatron would load for a role."""
+    resume.load_own_checkpoint(own := copy(args), role)
+    return "initial" if own.finetune else int(Path(own.load, "latest_checkpointed_iteration.txt").read_text())
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(
+    ("of_actor", "of_critic", "critic_only", "expected"),
+    [
+        ((1, 3), (1, 3), 0, (3, 3)),
+        ((1, 3), (1,), 0, (1, 1)),
+        ((1,), (1, 3), 0, (1, 1)),
+        ((1, 5), (1, 3), 0, (1, 1)),  # An asynchronous save died with its cell.
+        ((), (1,), 2, ("initial", 1)),
+        ((3,), (1,), 2, ("initial", 1)),
+    ],
+)
+def test_actor_and_critic_resume_from_one_rollout(args, critic, of_actor, of_critic, critic_only, expected, in_place):
+    args.num_critic_only_steps = critic_only
+    drive(args, range(6))
+    for own, rollouts in ((args, of_actor), (critic, of_critic)):
+        for rollout in rollouts:
+            save(own, rollout)
+            if in_place:
+                own.load, own.finetune = own.save, False
+    assert prepare_resume(args)
+    assert (loaded(args, "actor"), loaded(critic, "critic")) == expected
+    assert args.load == args.save, "the dataset position is there"
+    assert args.start_rollout_id in (None, expected[1] + 1)
+
+
+def test_both_roles_return_to_the_checkpoint_that_the_run_started_from(args, critic):
+    for own in (args, critic):
+        own.load, own.finetune = own.save, False
+        save(own, 1, mtime=0)
+    drive(args, (2, 3))
+    save(args, 3)
+    prepare_resume(args)
+    assert (loaded(args, "actor"), loaded(critic, "critic")) == (1, 1)
+
+
+def test_a_critic_does_not_resume_from_the_actors_checkpoint(args, critic):
+    drive(args, (0, 1))
+    save(args, 1)
+    critic.load, critic.finetune = args.save, False
+    with pytest.raises(ConfigError, match="no checkpoint of the same rollout"):
+        prepare_resume(args)
+
+
+def test_roles_that_save_to_one_directory_are_warned_and_not_resumed(args, critic, caplog):
+    critic.save = args.save
+    assert not prepare_resume(args)
+    assert "will not be able to resume" in caplog.text
+    drive(args, (0, 1))
+    save(args, 1)
+    with pytest.raises(ConfigError, match="critic overwrites the actor's checkpoints"):
+        prepare_resume(args)
+
+
+def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
+    args.num_critic_only_steps, args.num_rollout = 0, 6
+    run = host_run.Run(args.output_dir, 1, False, ())
+    run.groups, run._growth = dict.fromkeys(("actor", "critic")), SimpleNamespace(granted=lambda: bool(synchronous))
+    synchronous = []
+    with run.log, pytest.raises(host_run.MoreGpus, match="after rollout 3"):
+        for role, rollout in (("actor", 1), ("critic", 1), ("actor", 3), ("critic", 3)):
+            with run.saving(args, role, rollout) as restarts:
+                synchronous.append(restarts)
+    assert synchronous == [False, False, True, True]
 
 
 @pytest.mark.parametrize("drivers", [[(0, 1, 2), (2, 3), (2, 3, 4), (4, 5)], [(4, 5), (4,), (4, 5)]])

@@ -1,0 +1,64 @@
+"""Save the dataset position of a checkpoint as soon as its rollout has been generated.
+
+The frameworks save the position after the model. A failure in between leaves a checkpoint without one, and in
+`train_async.py` the next rollout has already drawn its prompts by then, so that a resume would skip them.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from megatron_rollout.patches import patch, require
+
+
+class _EarlySaver:
+    """Saves a data source ahead of the framework, whose own save of the same rollout then does nothing."""
+
+    def __init__(self, data_source: Any) -> None:
+        self._saved: set[int] = set()
+        self._save = patch(data_source, "save", self.save_once, reason="Keep the position saved after generation.")
+
+    def save_once(self, rollout_id: int) -> None:
+        if rollout_id not in self._saved:
+            self._save(rollout_id)
+            self._saved.add(rollout_id)
+
+
+def _may_checkpoint(manager: Any, rollout_id: int) -> bool:
+    """Return whether the training script may save a checkpoint after this rollout."""
+    args, done = manager.args, rollout_id + 1
+    if not (args.save and args.rollout_global_dataset):
+        return False
+    if getattr(args, "save_trigger_sentinel", None):  # Miles then saves on request, after any rollout.
+        return True
+    if not args.save_interval:
+        return False
+    return bool(done % args.save_interval == 0 or done % (args.num_rollout or manager.get_num_rollout_per_epoch()) == 0)
+
+
+def with_early_position(manager: Any) -> Any:
+    """Derive a class from the framework's rollout manager that saves the dataset position after generation."""
+    generate = require(manager, "_get_rollout_data", reason="Save the dataset position after generation.")
+
+    class Saving(manager):
+        _early_saver: _EarlySaver | None = None
+
+        def _save_position(self, rollout_id: int) -> None:
+            if _may_checkpoint(self, rollout_id):
+                self._early_saver = self._early_saver or _EarlySaver(self.data_source)
+                self._early_saver.save_once(rollout_id)
+
+    class SyncManager(Saving):
+        def _get_rollout_data(self, rollout_id: int) -> Any:
+            data = super()._get_rollout_data(rollout_id)
+            self._save_position(rollout_id)
+            return data
+
+    class AsyncManager(Saving):
+        async def _get_rollout_data(self, rollout_id: int, **options: Any) -> Any:
+            data = await super()._get_rollout_data(rollout_id, **options)
+            self._save_position(rollout_id)
+            return data
+
+    return AsyncManager if inspect.iscoroutinefunction(generate) else SyncManager

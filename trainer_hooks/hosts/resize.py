@@ -1,0 +1,132 @@
+"""Resume a slime or Miles run on fewer GPUs than its options ask for, and grow it back later.
+
+The frameworks reserve all GPUs before they start anything. A checkpoint does not depend on the number of cells or
+engines, so a resumed run leaves some of them out. Once Ray has more GPUs, it restarts right after its next checkpoint.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+
+class MoreGpus(RuntimeError):
+    """A reduced run has just saved a checkpoint and should restart on more GPUs."""
+
+
+@dataclass(frozen=True)
+class Size:
+    """A run's number of trainer cells, its --rollout-num-gpus, and the GPUs that it reserves in total."""
+
+    cells: int
+    rollout_gpus: int
+    gpus: int
+
+
+def sizes(args: Any) -> list[Size]:
+    """List the sizes at which the run can work, from the full one down to one cell and one engine.
+
+    Each step removes a cell or an engine from the side that then keeps the larger fraction of its GPUs.
+    """
+    all_cells, all_rollout = args.num_trainer_cells, args.rollout_num_gpus or 0
+    cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
+    has_engines = not (args.debug_train_only or args.rollout_external)
+    # These options give each group of engines a fixed number of GPUs.
+    fixed = any(getattr(args, name, None) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
+    engine_gpus = args.rollout_num_gpus_per_engine if has_engines and not fixed else all_rollout
+    found: dict[int, Size] = {}
+    cells, rollout = all_cells, all_rollout
+    while cells:
+        generating = rollout + (getattr(args, "eval_num_gpus", 0) or 0) if has_engines else 0
+        gpus = max(cells * cell_gpus, generating) if args.colocate else cells * cell_gpus + generating
+        # Colocated engines leave together with the cell whose GPUs they share.
+        if not args.colocate or gpus == cells * cell_gpus or all_rollout > all_cells * cell_gpus or not found:
+            found.setdefault(gpus, Size(cells, rollout, gpus))
+        if args.colocate:
+            drops_engine = rollout > (cells - 1) * cell_gpus
+        else:
+            drops_engine = (rollout - engine_gpus) * all_cells >= (cells - 1) * all_rollout
+        if drops_engine and rollout > engine_gpus:
+            rollout -= engine_gpus
+        else:
+            cells -= 1
+    return list(found.values())
+
+
+def fit_to_cluster(args: Any) -> None:
+    """Wait --restart-gpu-wait seconds for the run's GPUs, and then reduce `args` to those that are free.
+
+    If not even the smallest size fits within --cell-start-timeout, `args` stays unchanged and the framework waits.
+    """
+    options = sizes(args)
+    if len(options) == 1 or args.on_cell_failure == "wait":
+        return
+    with _connected():
+        size = _await_gpus(options, args.restart_gpu_wait, args.cell_start_timeout)
+    if size == (full := options[0]):
+        return
+    logger.warning(
+        "The run resumes on %d of its %d GPUs, with %d of %d trainer cells and %d of %d rollout GPUs. It will grow at "
+        "the first checkpoint after Ray has more GPUs.",
+        size.gpus, full.gpus, size.cells, full.cells, size.rollout_gpus, full.rollout_gpus,
+    )  # fmt: skip
+    args.gpus_to_grow = options[options.index(size) - 1].gpus - size.gpus
+    for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
+        per_node = getattr(args, f"{role}_num_gpus_per_node")
+        gpus = getattr(args, f"{role}_num_nodes") * per_node // full.cells * size.cells
+        per_node = math.gcd(gpus, per_node)
+        vars(args).update({f"{role}_num_nodes": gpus // per_node, f"{role}_num_gpus_per_node": per_node})
+    args.world_size = args.world_size // full.cells * size.cells
+    args.data_parallel_size = args.data_parallel_size // full.cells * size.cells
+    args.num_trainer_cells, args.rollout_num_gpus = size.cells, size.rollout_gpus
+
+
+class GpuRequest:
+    """A pending reservation of GPUs, which also makes an autoscaler add nodes."""
+
+    def __init__(self, gpus: int) -> None:
+        import ray
+
+        self.group = ray.util.placement_group([{"GPU": 1, "CPU": 1}] * gpus)
+
+    def granted(self) -> bool:
+        """Return whether Ray has reserved all the GPUs."""
+        import ray
+
+        return bool(ray.util.placement_group_table(self.group)["state"] == "CREATED")
+
+
+def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
+    import ray
+
+    full, began = options[0], time.monotonic()
+    logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", patience_s, full.gpus)
+    request = GpuRequest(full.gpus)
+    try:
+        while time.monotonic() - began < patience_s + limit_s:
+            time.sleep(1.0)
+            # The cluster's total would include other jobs' GPUs, and those of a dead node that Ray has not noticed yet.
+            free = ray.available_resources().get("GPU", 0)
+            if request.granted():
+                break
+            if time.monotonic() - began >= patience_s and free >= options[-1].gpus:
+                return next(size for size in options if size.gpus <= free)
+        return full
+    finally:
+        ray.util.remove_placement_group(request.group)
+
+
+@contextlib.contextmanager
+def _connected() -> Iterator[None]:
+    """Connect to Ray only temporarily, because the training script may call `ray.init` itself."""
+    import ray
+
+    with contextlib.nullcontext() if ray.is_initialized() else ray.init():
+        yield
