@@ -33,7 +33,7 @@ def lock(directory: Path) -> IO[bytes]:
     except BlockingIOError:
         file.close()
         raise
-    except OSError:  # this file system has no locks
+    except OSError:  # This file system does not support locks.
         pass
     return file
 
@@ -107,6 +107,7 @@ _NUMBER = re.compile(r"v0*(\d+)$")
 
 
 def directory_of(root: str | Path, version: int) -> Path:
+    """Return the directory of a weight version under `root`."""
     return Path(root) / f"v{version:09d}"
 
 
@@ -127,6 +128,6 @@ def remove_old(root: str | Path, kept: int = _KEPT) -> None:
         shutil.rmtree(hidden, ignore_errors=True)
         try:
             os.rename(path, hidden)
-        except FileNotFoundError:  # another writer of this directory was faster
+        except FileNotFoundError:  # Another process has already removed it.
             continue
         shutil.rmtree(hidden, ignore_errors=True)

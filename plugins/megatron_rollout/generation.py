@@ -140,7 +140,13 @@ class Generation:
     # -- samples --------------------------------------------------------------------------------------------------
 
     def run(self, requests: Sequence[GenerationRequest]) -> list[GenerationOutput]:
-        """Generate and return one output per request, in order. A failed sample has the finish reason "error".
+        """Generate a response for each request, and block until all have finished.
+
+        Args:
+            requests: The samples to generate, each with a unique `request_id`.
+
+        Returns:
+            One output per request, in order. A failed sample has the finish reason "error" (see `check_failures`).
 
         Raises:
             IllegalState: No cell is serving.
@@ -227,8 +233,9 @@ class Generation:
         self._paused = False
 
     def suspend_for_refit(self) -> None:
-        """Stop the engines between steps. Running requests wait, and `kv_cache_management_mode` applies to their KV
-        cache.
+        """Stop the engines between two steps, until `resume_after_refit`.
+
+        Running requests wait, and `kv_cache_management_mode` decides what happens to their KV cache.
         """
         if self._requested is State.AWAKE:
             self._requested = State.SUSPENDED
@@ -240,7 +247,7 @@ class Generation:
             self._serve()
 
     def shutdown(self) -> bool:
-        """Kill all cells and wait for their processes to exit. Colocated trainer processes keep running."""
+        """Kill all cells, wait for their processes to exit, and return True. Colocated trainers keep running."""
         if (dispatcher := getattr(self, "dispatcher", None)) is not None:
             dispatcher.close()
             dispatcher.fail_all("the generation was shut down")
@@ -337,7 +344,16 @@ class Generation:
         return _in_parallel(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
 
     def replace(self, index: int, actors: Sequence[Any], *, pids: Sequence[int] = ()) -> RolloutCell:
-        """Register running `actors` as cell `index` and return its handle. It gets requests after its first refit."""
+        """Register a replacement for a cell. It receives requests after its first refit.
+
+        Args:
+            index: The index of the cell.
+            actors: The new cell's running actors, with the leader first.
+            pids: The pids of those that run on this machine.
+
+        Returns:
+            The handle of the new cell.
+        """
         self.cells[index] = cell = RolloutCell(index, actors)
         cell.pids = list(pids)
         self.dispatcher.attach(cell)

@@ -181,7 +181,13 @@ class MegatronGeneration(Generation):
     async def generate_async(
         self, data: Mapping[str, Any], greedy: bool = False
     ) -> AsyncIterator[tuple[int, dict[str, Any]]]:
-        """Like `generate`, but yield (row index, one-row batch) as rows finish. Closing the iterator aborts the rest."""
+        """Generate one response per row, and yield each as soon as it finishes.
+
+        The arguments and errors are those of `generate`. Closing the iterator aborts the unfinished rows.
+
+        Yields:
+            The row's index in `data`, and an output batch with that one row.
+        """
         requests = self._requests(data, greedy)
         rows = {r.request_id: i for i, r in enumerate(requests)}
         if not requests:
@@ -233,6 +239,7 @@ class MegatronGeneration(Generation):
 
     @property
     def worker_group(self) -> WorkerGroup:
+        """The actors of all rollout cells, in the form that NeMo RL expects."""
         return WorkerGroup([actor for _, cell in sorted(self.cells.items()) for actor in cell.actors], len(self.cells))
 
     def shard_liveness_ref(self, shard_idx: int) -> Any:
@@ -344,7 +351,12 @@ class MegatronGeneration(Generation):
         return self._join(shards, ip, port, train_world_size)
 
     def rebuild_collective(self, membership: Any, ip: str, port: int) -> list[Any]:
-        """Like `init_collective`, but join only the shards in `membership`."""
+        """Join only some cells to a new process group with the trainer, and return one Ray reference per cell.
+
+        Args:
+            membership: A NeMo RL `RefitMembership`, with `shard_prefixes` and `train_world_size`.
+            ip, port: The address of the trainer's rendezvous store.
+        """
         return self._join(membership.shard_prefixes, ip, port, membership.train_world_size)
 
     def init_nccl_reshard_comm_group(self, **stages: Any) -> list[Any]:
@@ -363,10 +375,15 @@ class MegatronGeneration(Generation):
     ) -> list[Any]:
         """Like `rebuild_collective`, for a trainer that counts its ranks per pipeline stage.
 
-        All stages share one process group, whose rendezvous is at the first stage's address.
+        Args:
+            membership: A NeMo RL `RefitMembership`, or None for the current one.
+            pp_ips, pp_ports: The store address of each stage. All stages share one group, at the first address.
+            pp_size: Number of the trainer's pipeline stages.
+            train_ranks_per_stage: Number of trainer ranks in a stage.
+            sub_world_size: That number plus the number of rollout ranks.
 
         Raises:
-            ValueError: `sub_world_size` is not the size of one stage plus all rollout ranks.
+            ValueError: `sub_world_size` does not match.
         """
         shards = self._shards() if membership is None else membership.shard_prefixes
         ranks = len(shards) * self.config.ranks_per_cell

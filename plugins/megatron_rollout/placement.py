@@ -28,11 +28,11 @@ def start_ray(**options: Any) -> None:
     Without `address`, the new node listens only on the loopback interface. It gets the GPU count from torch, because
     Ray's own detection fails on some virtual machines.
     """
-    os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # else every worker runs uv again
+    os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
     os.environ.setdefault("RAY_worker_niceness", "0")  # At the default of 15, other processes would starve the cells.
     import ray
 
-    from megatron_rollout.device import gpu_count  # loads torch
+    from megatron_rollout.device import gpu_count  # Imported late, because it loads torch.
 
     if local := "address" not in options:
         options["address"] = "local"  # Otherwise Ray joins any cluster that is running on this machine.
@@ -163,7 +163,12 @@ def give_back(groups: Iterable[Any], timeout_s: float = 30.0) -> None:
 
 
 class Cluster:
-    """The resources that a trainer gives to rollout cells. A bundle is one CPU and, with `use_gpus`, one GPU."""
+    """The Ray resources that a trainer gives to rollout cells. Nothing is reserved before `place`.
+
+    Args:
+        bundles_per_node: The number of bundles on each node, one per rank. Only the total is used.
+        use_gpus: Whether a bundle has one GPU in addition to its CPU.
+    """
 
     def __init__(self, bundles_per_node: Sequence[int], *, use_gpus: bool) -> None:
         self.world_size = sum(bundles_per_node)
@@ -171,7 +176,19 @@ class Cluster:
         self._places: list[list[Any]] = []
 
     def place(self, cells: Cells, timeout_s: float = 120.0) -> list[list[Any]]:
-        """Reserve the cells on the first call. Raises ValueError unless they need exactly this cluster's bundles."""
+        """Reserve placement groups for the cells. Later calls return the same reservation.
+
+        Args:
+            cells: The number and size of the cells.
+            timeout_s: How long to wait for free resources.
+
+        Returns:
+            Ray's scheduling strategies, nested as [cell][rank].
+
+        Raises:
+            ValueError: The cells do not need exactly this cluster's bundles.
+            TimeoutError: Some cell found no room in time.
+        """
         if (needed := cells.count * cells.ranks) != self.world_size:
             raise ValueError(
                 f"{cells.count} rollout cells of {cells.ranks} ranks need {needed} bundles, the cluster has "

@@ -88,7 +88,7 @@ class CrossWorldGroup:
         self._backend = backend or ("cpu:gloo,cuda:nccl" if on_gpu() else "gloo")
         self._address = address
         self._lock = threading.Lock()
-        self._end: Future[str] = Future()  # Holds the reason.
+        self._end: Future[str] = Future()  # Resolves with the reason why the group ended.
         self._abort: threading.Thread | None = None  # Runs NCCL's abort.
         self._group: Any = None
         self._has_broadcast = False

@@ -105,9 +105,11 @@ class NcclCommunicator:
         self._run(_library().ncclAllReduce, tensor, tensor.data_ptr(), tensor.numel(), _DTYPES[tensor.dtype], _SUM)
 
     def send(self, tensor: torch.Tensor, peer: int) -> None:
+        """Send the bytes of `tensor` to rank `peer`."""
         self._run(_library().ncclSend, tensor, tensor.nbytes, _DTYPES[torch.uint8], peer)
 
     def receive(self, tensor: torch.Tensor, peer: int) -> None:
+        """Receive bytes from rank `peer` into `tensor`."""
         self._run(_library().ncclRecv, tensor, tensor.nbytes, _DTYPES[torch.uint8], peer)
 
     def check(self) -> None:

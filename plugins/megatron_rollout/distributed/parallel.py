@@ -102,10 +102,12 @@ def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeo
 
 
 def second_layout(*, tp: int, pp: int) -> Any:
-    """Split the world into rollout cells of TP x PP consecutive ranks, leaving megatron-core's global groups as they
-    are.
+    """Create process groups for rollout cells of TP x PP consecutive ranks. All ranks must call this.
 
-    All ranks must call this. It returns this rank's `ProcessGroupCollection`, whose `mp` group spans its rollout cell.
+    megatron-core's global groups, which training uses, are not changed.
+
+    Returns:
+        This rank's `ProcessGroupCollection`, whose `mp` group spans its rollout cell.
     """
     from megatron.core.inference.shards import build_inference_pg_collection
 

@@ -79,14 +79,14 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
         OSError: The address cannot be bound.
         ValueError: `port` is out of range.
     """
-    if not 0 <= port < 2**16:  # getaddrinfo would take it modulo 2**16
+    if not 0 <= port < 2**16:  # getaddrinfo would silently wrap it modulo 2**16.
         raise ValueError(f"port must be in [0, 65535], got {port}")
     family, kind, proto, _, address = socket.getaddrinfo(
         host.strip("[]"), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV
     )[0]
     sock = socket.socket(family, kind, proto)
     try:
-        if reserved and answers(address):  # the kernel would let two servers share the port
+        if reserved and answers(address):  # SO_REUSEPORT would let two servers share the port.
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, reserved)
         if family == socket.AF_INET6:
@@ -108,6 +108,7 @@ def bind_socket(host: str, port: int = 0, *, reserved: bool = False) -> socket.s
 
 
 def answers(address: tuple[object, ...]) -> bool:
+    """Return whether a server accepts TCP connections at the socket address `address`."""
     try:
         socket.create_connection((str(address[0]), address[1]), timeout=1.0).close()  # type: ignore[arg-type]
     except OSError:

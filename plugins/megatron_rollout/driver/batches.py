@@ -79,9 +79,15 @@ def requests_of(
 
 
 def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[list[int], dict[str, Any]]:
-    """Return the indices of the aborted rows, and an input batch that resumes them.
+    """Select the aborted rows of a batch, so that `generate` can resume them.
 
-    The rows keep their token budget, sampling seed, logprobs and weight versions.
+    Args:
+        data: The batch that was passed to `generate`.
+        output: The batch that it returned.
+
+    Returns:
+        The indices of the aborted rows, and an input batch with those rows. They keep their token budget, sampling
+        seed, logprobs and weight versions.
     """
     rows = [i for i, reason in enumerate(output["finish_reasons"]) if reason == "abort"]
     batch = take_rows(data, rows, of=len(data["input_lengths"]))

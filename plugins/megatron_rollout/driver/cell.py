@@ -38,6 +38,7 @@ class RolloutCell:
 
     @property
     def leader(self) -> Any:
+        """The actor of rank 0."""
         return self.actors[0]
 
     def start(self, spec: RolloutSpec, *, timeout_s: float, seed: int = 1) -> None:
@@ -62,6 +63,7 @@ class RolloutCell:
         return self.leader.call.remote(command, deadline_s, **arguments)
 
     def abort(self, request_ids: list[str] | None = None) -> None:
+        """Abort the given requests, or all of them for None, without blocking."""
         self.leader.abort.remote(request_ids)
 
     def captured(self, timeout_s: float, media: bool = False) -> list[GenerationOutput]:

@@ -58,6 +58,7 @@ class ExternalEngine:
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def identity(self) -> tuple[str, int]:
+        """Return the hostname and pid of this proxy."""
         return socket.gethostname(), os.getpid()
 
     def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:
@@ -65,6 +66,7 @@ class ExternalEngine:
         return "", 0
 
     def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
+        """Do nothing, because the server has its own process group."""
         pass
 
     def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:

@@ -1,4 +1,4 @@
-"""Adds the images in a batch of `MegatronGeneration.generate` to its requests."""
+"""Attach the images in a batch of `MegatronGeneration.generate` to its requests."""
 
 from __future__ import annotations
 

@@ -69,8 +69,15 @@ def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the `megatron_cfg` used for generation: the trainer's if they share a model, else the merged
-    one.
+    """Return a copy of the `megatron_cfg` that generation uses.
+
+    This is the trainer's if training and generation share one model, and `merged_megatron_cfg(config)` otherwise.
+
+    Args:
+        config: A NeMo RL policy configuration.
+
+    Raises:
+        ConfigError: The generation options request context parallelism or an invalid layout.
     """
     merged, training = merged_megatron_cfg(config), config["megatron_cfg"]
     if is_colocated(config) and layout_of(merged).shares_model_with(layout_of(training)):
@@ -85,7 +92,12 @@ def nvlink_domain_span(config: RolloutConfig | Mapping[str, Any]) -> int:
 
 
 def init_cluster_placement_groups(cluster: Cluster, config: RolloutConfig | Mapping[str, Any]) -> None:
-    """Reserve the placement groups for the cells, unless they already exist."""
+    """Reserve placement groups in `cluster` for the cells of `config`, unless they already exist.
+
+    Raises:
+        ValueError: The cells do not need exactly the cluster's bundles.
+        TimeoutError: Ray found no room within `timeouts.reserve_s`.
+    """
     places_of(cluster, config_of(cluster, config))
 
 
@@ -258,9 +270,13 @@ def reserve_http_server_addresses(
 ) -> tuple[list[str], dict[int, int], list[Any]]:
     """Reserve an HTTP address for each cell before any rollout process starts.
 
+    Args:
+        cluster: The resources of the rollout cells. Its placement groups are reserved if necessary.
+        policy_config: A `RolloutConfig` or a NeMo RL policy configuration.
+
     Returns:
         (base URLs, {leader rank: port}, holder actors), in cell order. The caller must `ray.kill` the holders once the
-            leaders are serving.
+        leaders are serving.
 
     Raises:
         TimeoutError: The reservation took longer than `timeouts.reserve_s`.

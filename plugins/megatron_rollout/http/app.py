@@ -33,9 +33,9 @@ from megatron_rollout.http.errors import RequestError, as_answer, error_body
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.wire import JSONReply
 
-#: Longer than clients keep idle connections (reqwest: 90 s), so that they never reuse one that we have just closed.
+#: This is longer than clients keep idle connections (reqwest: 90 s), so they never reuse one that we have just closed.
 KEEP_ALIVE_S = 120
-#: The time allowed for a request's headers.
+#: Seconds that a client may take to send a request's headers.
 HEADERS_S = 20
 #: Read-only routes that need no token. slime reads the server info without one.
 OPEN = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
@@ -121,9 +121,11 @@ class _Metrics(Collector):
         )
 
     async def scrape(self, frontend: Frontend, request: Request) -> Response:
+        """Handle `/metrics` in the Prometheus text format."""
         return Response(generate_latest(self._registry), media_type=CONTENT_TYPE_LATEST)
 
     def collect(self) -> Iterator[Metric]:
+        """Yield the engine's current gauges and counters."""
         frontend, status = self._frontend, self._frontend.client.status()
         version = -1 if status.weight_version is None else status.weight_version
         for name, text, value in (
@@ -163,7 +165,7 @@ def serve(app: Starlette, sock: socket.socket) -> ServerHandle:
 
 
 class ServerHandle(threading.Thread):
-    """A running server."""
+    """The thread that runs uvicorn. `host`, `port` and `url` say where it listens."""
 
     def __init__(self, app: Starlette, sock: socket.socket) -> None:
         self.host, self.port = sock.getsockname()[:2]

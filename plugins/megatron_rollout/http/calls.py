@@ -49,10 +49,18 @@ _SAMPLING = {field.name for field in fields(SamplingParams)}
 
 @dataclass(eq=False)
 class Sample:
-    """One sample of a call: its request, its text options (`shown`) and its progress.
+    """One sample of an HTTP call, and its progress.
 
-    `tops` has each token's top logprobs, and `output` is set when it finishes. A streamed sample has a `decoder`;
-    `begun`, `sent_tokens` and `sent_characters` track what its events have carried.
+    Attributes:
+        index: The sample's position in the call.
+        request: The request that the engine runs.
+        shown: The client's sampling fields, which also control detokenization.
+        ids, logprobs, tops: The id, logprob and top logprobs of each generated token.
+        output: The engine's result, once the sample has finished.
+        decoder: The incremental detokenizer of a streamed sample.
+        begun, sent_tokens, sent_characters: Whether a stream has sent an event, and how much it has sent.
+        nuclei, nucleus_logprobs: Each token's top-p nucleus as int32 bytes, and its logprob within that nucleus.
+        deltas: Streamed tokens that `decode` has not processed yet.
     """
 
     index: int
@@ -115,7 +123,7 @@ def choice_seed(seed: int | None, index: int) -> int | None:
 
 
 class Frontend:
-    """What every handler of one app shares: the engine, the limits, and the calls in flight."""
+    """The state that the handlers of one app share: the engine client, the limits and the calls in flight."""
 
     max_body_bytes = 64 << 20
     body_timeout_s = 60.0
@@ -124,7 +132,7 @@ class Frontend:
     max_prompt_logprobs_per_call = 1 << 25  # About 1 GB of JSON.
     request_timeout_s = 3600.0
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
-    ping_timeout_s = 20.0  # for /health_generate
+    ping_timeout_s = 20.0  # This applies to /health_generate.
 
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
         self.client, self.settings = client, settings
@@ -132,14 +140,14 @@ class Frontend:
         self.images = ImageLoader(client.spec)
         self.model_name = os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
         self.started = int(time.time())
-        #: {call id: {sample id: its future}}
+        #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
         self.samples_in_flight = 0
         self._streamed_samples = 0
         if settings.request_timeout_s is not None:
             self.request_timeout_s = settings.request_timeout_s
-        # totals, for /metrics
-        self.finished: collections.Counter[str] = collections.Counter()  # samples by finish reason
+        # These totals are exported by /metrics.
+        self.finished: collections.Counter[str] = collections.Counter()  # The keys are finish reasons.
         self.finished_tokens = 0
         self.disconnects = 0
 
@@ -167,6 +175,7 @@ class Frontend:
         return await wire.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
 
     async def body[M: wire.WireModel](self, request: Request, model: type[M]) -> M:
+        """Read the request's JSON body and validate it as `model`, or raise RequestError."""
         return wire.parse(model, await self.json(request))
 
     async def control(self, name: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:
@@ -208,11 +217,21 @@ class Frontend:
         return_nucleus: bool = False,
         images: tuple[PromptImage, ...] = (),
     ) -> None:
-        """Append the `shown.n` samples of one prompt to `samples`. Raises ValueError for invalid parameters.
+        """Append the `shown.n` samples of one prompt to `samples`.
 
-        `limit` is the token budget, capped by the context; None means as many as fit. A prompt that fills the context
-        still gets one token. With `own_seed`, seeds are derived per prompt; otherwise every sample of the call gets a
-        different one.
+        Args:
+            samples: The samples of the call so far.
+            name: The request id, or its prefix if there are several samples.
+            ids: The prompt's token ids.
+            shown: The client's sampling fields.
+            limit: The token budget, or None for as many tokens as fit. It is capped by the context length, but a prompt
+                that fills the context still gets one token.
+            top_logprobs, prompt_logprobs, scoring, return_nucleus: The extra outputs. See `SamplingParams`.
+            own_seed: Derive the seeds from this prompt's seed alone, instead of numbering them across the call.
+            images: The prompt's images.
+
+        Raises:
+            ValueError: A sampling parameter is invalid.
         """
         room = max(self.client.spec.engine.max_sequence_length - len(ids), 1)
         if limit is None:
@@ -299,10 +318,13 @@ class Frontend:
     async def _generate(
         self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None
     ) -> AsyncGenerator[list[Sample]]:
-        """Submit the samples and yield those with news until all have finished. Any exit aborts the rest.
+        """Submit the samples, and yield those that have progressed until all have finished.
 
-        Raises a sample's error, or RequestError: 400 for an id in use, 503 if the cell is full or not serving, 504
-        after the timeout.
+        If the generator exits early, the unfinished samples are aborted.
+
+        Raises:
+            RequestError: The call id is in use (400), a sample failed (500), the cell is full or not serving (503), or
+                the request timed out (504).
         """
         self.check_serving()
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight

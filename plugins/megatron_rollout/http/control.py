@@ -20,7 +20,7 @@ from megatron_rollout.http.sglang import version_name
 from megatron_rollout.http.wire import JSONReply, WireModel
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
-# (HTTP methods, paths, handler)
+# A route is (HTTP methods, paths, handler). Several methods or paths are separated by spaces.
 Endpoint = tuple[str, str, Handler]
 
 #: The polling interval of a flush with a timeout.
@@ -65,7 +65,7 @@ async def facts(frontend: Frontend, request: Request) -> Response:
         "dtype": spec.engine.dtype,
         "disaggregation_mode": "null",
         "encoder_only": False,
-        "enable_memory_saver": spec.releasable_weights,  # slime compares it with its own options
+        "enable_memory_saver": spec.releasable_weights,  # slime compares this with its own options.
         "context_length": spec.engine.max_sequence_length,
         "max_total_num_tokens": status.kv_capacity_tokens,
         "max_running_requests": spec.engine.max_requests,
@@ -79,6 +79,7 @@ async def facts(frontend: Frontend, request: Request) -> Response:
 
 
 async def get_weight_version(frontend: Frontend, request: Request) -> Response:
+    """Report the version of the served weights."""
     return JSONReply({"weight_version": version_name(frontend.client.status().weight_version)})
 
 
@@ -152,6 +153,8 @@ Tags = list[Literal["weights", "kv_cache", "cuda_graph"]] | None
 
 
 class InitGroup(WireModel):
+    """The body of `/init_weights_update_group`. The cell's ranks join the trainer's group from `rank_offset` on."""
+
     master_address: str
     master_port: int = Field(ge=0, le=65535)
     rank_offset: int = Field(ge=0)
@@ -199,6 +202,8 @@ class Payloads(WireModel):
 
 
 class AdapterName(WireModel):
+    """The field that names a LoRA adapter."""
+
     lora_name: str = Field(min_length=1)
 
 
@@ -209,6 +214,8 @@ class NewAdapter(AdapterName):
 
 
 class Profile(WireModel):
+    """The body of `/start_profile`."""
+
     output_dir: Annotated[str, AfterValidator(_below_working_directory)] | None = None
     start_step: int | None = Field(None, ge=0)
     num_steps: int | None = Field(None, ge=1)
@@ -237,11 +244,14 @@ def command(path: str, *parts: type[WireModel], name: str = "", **fields: Any) -
 
 
 class AbortRequest(WireModel):
+    """The body of `/abort_request`."""
+
     rid: str = ""
     abort_all: bool = False
 
 
 async def abort_request(frontend: Frontend, request: Request) -> Response:
+    """Abort the call or sample `rid`, or all requests. Their clients receive the partial responses."""
     body = await frontend.body(request, AbortRequest)
     if body.abort_all:
         frontend.client.abort(None)
@@ -271,6 +281,8 @@ async def flush_cache(frontend: Frontend, request: Request) -> Response:
 
 
 class CheckWeights(WireModel):
+    """The body of `/weights_checker`."""
+
     action: str = "checksum"
 
 
@@ -290,6 +302,7 @@ async def nothing_to_do(frontend: Frontend, request: Request) -> Response:
 
 
 async def refuse(frontend: Frontend, request: Request) -> Response:
+    """Answer 400 for an SGLang route that this server does not implement."""
     raise RequestError(400, f"{request.url.path} is not supported by the Megatron engine")
 
 

@@ -22,6 +22,7 @@ class RequestError(HTTPException):
 
 
 def bad_field(name: str, problem: str) -> RequestError:
+    """Return a 400 error for the request field `name`."""
     return RequestError(400, f"{name}: {problem}", name)
 
 

@@ -1,4 +1,4 @@
-"""Finds the images in `/generate` and chat requests, and decodes them outside the event loop."""
+"""Find the images in `/generate` and chat requests, and decode them outside the event loop."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ def images_per_prompt(image_data: Any, prompts: int, batched: bool) -> list[list
 
 
 def is_image_part(part: Any) -> bool:
+    """Return whether a part of a chat message's content is an image."""
     return isinstance(part, dict) and part.get("type") == "image_url"
 
 

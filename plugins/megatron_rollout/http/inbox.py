@@ -1,4 +1,4 @@
-"""Hands a call's results from the step loop to the event loop with few wake-ups, because both share the GIL."""
+"""Pass a call's results from the step loop to the event loop with few wake-ups, because both share the GIL."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Inbox[T]:
         self._starved = False  # The consumer's pause is over and it waits for any item.
 
     def put(self, item: T, *, urgent: bool) -> None:
-        """Add an item. Only an urgent one ends the consumer's pause; any other costs just an append meanwhile."""
+        """Add an item. While the consumer pauses, only an `urgent` item wakes it."""
         self._items.append(item)
         if urgent or self._starved:
             self._starved = False

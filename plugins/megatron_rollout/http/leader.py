@@ -1,4 +1,4 @@
-"""A cell's step loop as its HTTP server sees it: non-blocking calls and a status snapshot."""
+"""The HTTP server's interface to a cell's step loop: non-blocking calls and a status snapshot."""
 
 from __future__ import annotations
 

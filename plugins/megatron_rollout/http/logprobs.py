@@ -1,4 +1,7 @@
-"""Prompt logprobs and nuclei on the SGLang API: the request fields, their validation and their part of `meta_info`."""
+"""Prompt logprobs and top-p nuclei in the SGLang API: request fields, validation and `meta_info` entries.
+
+A token's *nucleus* is the set of tokens that remained after top-k and top-p filtering when it was sampled.
+"""
 
 from __future__ import annotations
 

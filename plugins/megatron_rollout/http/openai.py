@@ -32,6 +32,8 @@ MAX_TOP_LOGPROBS = 20
 
 
 class StreamOptions(WireModel):
+    """OpenAI's `stream_options`."""
+
     include_usage: bool = False
 
 
@@ -59,17 +61,23 @@ class CompletionRequest(_Body):
 
 
 class Parameters(WireModel):
+    """The JSON schema of a tool's parameters."""
+
     model_config = ConfigDict(extra="allow")  # Keeps `$defs`.
 
     properties: dict[str, Any] = Field(default_factory=dict)
 
 
 class Function(WireModel):
+    """The name and parameters of a tool."""
+
     name: str = Field(min_length=1)
     parameters: Parameters = Field(default_factory=Parameters)
 
 
 class Tool(WireModel):
+    """One entry of a chat request's `tools`."""
+
     function: Function
 
 
@@ -100,6 +108,7 @@ Body = CompletionRequest | ChatRequest
 
 
 async def models(frontend: Frontend, request: Request) -> Response:
+    """Handle `/v1/models` and `/v1/models/{model}`."""
     card = {
         "id": frontend.model_name,
         "object": "model",
@@ -118,6 +127,7 @@ async def models(frontend: Frontend, request: Request) -> Response:
 
 
 async def completions(frontend: Frontend, request: Request) -> Response:
+    """Handle `/v1/completions`."""
     body = await frontend.body(request, CompletionRequest)
     if body.prompt is None:
         raise bad_field("prompt", "is required")
@@ -131,6 +141,7 @@ async def completions(frontend: Frontend, request: Request) -> Response:
 
 
 async def chat_completions(frontend: Frontend, request: Request) -> Response:
+    """Handle `/v1/chat/completions`."""
     body = await frontend.body(request, ChatRequest)
     if body.top_logprobs and not body.logprobs:
         raise bad_field("top_logprobs", "needs logprobs to be true")
@@ -327,7 +338,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         raise bad_field("messages", "is required")
     if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
-    # The prompt itself may describe the tools.
+    # This is only a warning, because the messages themselves may describe the tools.
     if body.tools and "tools" not in str(template or tokenizer.chat_template):
         warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
     # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.

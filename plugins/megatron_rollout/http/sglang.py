@@ -82,6 +82,7 @@ class GenerateRequest(WireModel):
 
 
 async def generate(frontend: Frontend, request: Request) -> Response:
+    """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
     call = parse(GenerateRequest, body)
     frontend.check_adapter(call.lora_path)

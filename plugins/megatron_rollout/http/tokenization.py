@@ -26,7 +26,7 @@ class TokenText:
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
-        #: what `skip_special_tokens` leaves out
+        #: The token ids that `skip_special_tokens` omits.
         self.special: frozenset[int] = frozenset()
         if tokenizer is not None:
             added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}

@@ -22,7 +22,7 @@ from typing import Any
 
 from megatron_rollout.http.tool_arguments import STRICT_JSON, escape_surrogates, typed_value, unique_keys
 
-#: {tool: {parameter: its JSON schema}}
+#: The JSON schema of each parameter, by tool name and parameter name.
 Tools = Mapping[str, Mapping[str, Any]]
 
 
@@ -49,6 +49,7 @@ class _Scanner:
         return match
 
     def expect(self, pattern: str) -> None:
+        """Consume optional whitespace and `pattern`, which must come next."""
         if not self.accept(pattern):
             raise ValueError(f"expected {pattern}")
 
@@ -61,6 +62,7 @@ class _Scanner:
         return self.text[start : match.start()]
 
     def json_object(self) -> dict[str, Any]:
+        """Consume a JSON object and return it."""
         self.expect(r"(?=\{)")
         value, self.position = STRICT_JSON.raw_decode(self.text, self.position)
         return value
@@ -109,7 +111,7 @@ _GLM_KEY = r"<arg_key>([^<]*)</arg_key>\s*<arg_value>"
 
 
 def _runs_on(value: str, first: str, then: str) -> bool:
-    """Return whether a value holds the tag `first` and later `then`, as when it has swallowed what followed it."""
+    """Return whether `value` contains the tag `first` and later `then`, which suggests a missing closing tag."""
     return first in value and then in value.partition(first)[2]
 
 

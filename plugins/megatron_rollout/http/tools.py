@@ -1,7 +1,9 @@
-"""Splits a chat response into reasoning content, content and tool calls, whole or streamed.
+"""Split a complete or streamed chat response into reasoning content, content and tool calls.
 
-Reasoning and content stream as they arrive. From the first tag that can start a tool call, the text is held back and parsed
-when the response ends, because only the rest shows whether a closing tag was part of a value. The result therefore does not
+Reasoning and content stream as they arrive. From the first tag that can start a tool call, the text is held back and
+parsed
+when the response ends, because only the rest shows whether a closing tag was part of a value. The result therefore does
+not
 depend on how the response was chunked. The formats are in `tool_formats.py`.
 """
 
@@ -76,7 +78,7 @@ class MessageReader:
             if mark not in self._marks():  # A leading mark that came after content.
                 self._add_text(mark)
             elif mark in (_THINK, _END_THINK):
-                self._add_text(self._take_held())  # The model only thought about that call.
+                self._add_text(self._take_held())  # A call inside reasoning is plain text.
                 self._thinking = mark == _THINK
             else:
                 self._held.append(mark)

@@ -1,4 +1,4 @@
-"""What both HTTP APIs share: JSON bodies, their validation, the sampling fields and server-sent events."""
+"""The protocol that both HTTP APIs share: JSON bodies, their validation, sampling fields and server-sent events."""
 
 from __future__ import annotations
 
@@ -38,6 +38,8 @@ def finite(logprob: float | None) -> float | None:
 
 
 class JSONReply(Response):
+    """A JSON response that is serialized with orjson."""
+
     media_type = "application/json"
 
     def render(self, content: Any) -> bytes:
@@ -77,7 +79,7 @@ class WireModel(BaseModel):
     """
 
     model_config = ConfigDict(strict=True, extra="ignore", protected_namespaces=())
-    #: Whether this model has all the fields by which its JSON object can ask for output.
+    #: Set this on a model that declares every supported output field, so that it rejects the unsupported ones.
     asks_for_output: ClassVar[bool] = False
 
     @model_validator(mode="before")

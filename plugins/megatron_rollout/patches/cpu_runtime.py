@@ -19,7 +19,7 @@ _FACTORIES = (
     "zeros_like", "ones_like", "empty_like", "full_like", "empty_strided",
 )
 # fmt: on
-_KV_BUFFER_BYTES_ASSUMED_FREE = 8 << 30  # megatron-core only compares its KV buffer with the free memory
+_KV_BUFFER_BYTES_ASSUMED_FREE = 8 << 30  # megatron-core only checks that its KV buffer fits.
 
 
 class Event(torch.cpu.Event):
@@ -105,7 +105,7 @@ def _literals() -> None:
         return original_to(self, *args, **kwargs)
 
     def type_(self: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        # megatron-core's optimizers tell parameters apart by the string 'torch.cuda.FloatTensor'
+        # megatron-core's optimizers classify parameters by type names such as "torch.cuda.FloatTensor".
         kind = original_type(self, *args, **kwargs)
         return kind.replace("torch.", "torch.cuda.", 1) if isinstance(kind, str) and "cuda" not in kind else kind
 
