@@ -64,7 +64,7 @@ def claim(directory: Path) -> None:
         raise ValueError(
             f"{directory} is neither empty nor written by a run: {', '.join(found[:3])} … would be mixed up"
         )
-    _note(directory, [])
+    _write_record(directory, [])
 
 
 def stage(directory: Path) -> None:
@@ -87,16 +87,16 @@ def publish(directory: Path, *, last: str) -> None:
     before = json.loads((directory / _RECORD).read_text())
     for name in set(names).difference(before):
         set_aside(directory / name)
-    _note(directory, {*before, *names})
+    _write_record(directory, {*before, *names})
     for name in names:
         os.replace(path / name, directory / name)
     for name in set(before).difference(names):
         (directory / name).unlink(missing_ok=True)
-    _note(directory, names)
+    _write_record(directory, names)
     path.rmdir()
 
 
-def _note(directory: Path, files: Iterable[str]) -> None:
+def _write_record(directory: Path, files: Iterable[str]) -> None:
     write_atomically(directory / _RECORD, json.dumps(sorted(files)))
 
 

@@ -40,7 +40,7 @@ def start_ray(**options: Any) -> None:
     handler = signal.getsignal(signal.SIGTERM)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            with _alone() if local else contextlib.nullcontext():
+            with _loopback_only() if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)  # Restore the caller's handler, which Ray replaced.
@@ -54,7 +54,7 @@ def start_ray(**options: Any) -> None:
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
+def _loopback_only() -> Iterator[None]:
     """Bind a starting node to the loopback address. By default, Ray accepts work on every interface."""
     from ray._private import ray_constants
 

@@ -27,7 +27,7 @@ _CONTROL_S = 600.0
 #: Seconds without a finished sample before a busy server gets a health check, and the timeout of that check.
 _QUIET_S, _HEALTH_S = 60.0, 30.0
 #: Maximum concurrent requests, with one thread each. `Generation` sends fewer than this.
-_SAMPLES = 4096
+_MAX_CONCURRENT_REQUESTS = 4096
 
 
 class ServerRefused(RuntimeError):
@@ -47,7 +47,7 @@ class ExternalEngine:
         headers = {"Authorization": f"Bearer {token}"} if token else {}
         limits = httpx.Limits(max_connections=None)
         self._client = httpx.Client(base_url=self.url, headers=headers, trust_env=False, limits=limits)
-        self._samples = ThreadPoolExecutor(_SAMPLES)
+        self._samples = ThreadPoolExecutor(_MAX_CONCURRENT_REQUESTS)
         self._outbox: SimpleQueue[Item] = SimpleQueue()
         self._directory = ""
         self._completed = 0

@@ -29,16 +29,16 @@ from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
 from megatron_rollout.http import control, openai, sglang
 from megatron_rollout.http.calls import Frontend
-from megatron_rollout.http.errors import RequestError, as_answer, error_body
+from megatron_rollout.http.errors import RequestError, error_body, to_http_error
 from megatron_rollout.http.leader import LeaderClient
-from megatron_rollout.http.wire import JSONReply
+from megatron_rollout.http.protocol import JSONReply
 
 #: This is longer than clients keep idle connections (reqwest: 90 s), so they never reuse one that we have just closed.
 KEEP_ALIVE_S = 120
 #: Seconds that a client may take to send a request's headers.
 HEADERS_S = 20
 #: Read-only routes that need no token. slime reads the server info without one.
-OPEN = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
+PUBLIC_ROUTES = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
 #: Routes are matched in order, so the busiest come first.
 ROUTES: tuple[control.Endpoint, ...] = (
     ("POST PUT", "/generate", sglang.generate),
@@ -72,8 +72,8 @@ def _endpoint(
 ) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a handler with the token check, error responses and metrics."""
     settings = frontend.settings
-    token = (path in control.CHANGES and settings.admin_token) or settings.token
-    expected = b"Bearer " + token.encode() if token and path not in OPEN else None
+    token = (path in control.ADMIN_ROUTES and settings.admin_token) or settings.token
+    expected = b"Bearer " + token.encode() if token and path not in PUBLIC_ROUTES else None
 
     async def endpoint(request: Request) -> Response:
         started = time.perf_counter()
@@ -83,7 +83,7 @@ def _endpoint(
                 raise RequestError(401, "a valid bearer token is required (Authorization: Bearer ...)")
             response = await handler(frontend, request)
         except Exception as error:  # Every error becomes a response.
-            response = _refusal(as_answer(error))
+            response = _error_response(to_http_error(error))
         metrics.requests.labels(path, response.status_code).inc()
         metrics.seconds.labels(path).observe(time.perf_counter() - started)
         return response
@@ -91,7 +91,7 @@ def _endpoint(
     return endpoint
 
 
-def _refusal(error: HTTPException) -> Response:
+def _error_response(error: HTTPException) -> Response:
     headers = {401: {"www-authenticate": "Bearer"}, 503: {"retry-after": "1"}}.get(error.status_code, error.headers)
     return JSONReply(error_body(error), status_code=error.status_code, headers=headers)
 
@@ -99,7 +99,7 @@ def _refusal(error: HTTPException) -> Response:
 async def _no_such_route(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     error.detail = f"{request.method} {request.url.path}: {error.detail.lower()}"
-    return _refusal(error)
+    return _error_response(error)
 
 
 class _Metrics(Collector):
@@ -220,7 +220,7 @@ def _guarded(app: Starlette, *, loopback: bool) -> ASGIApp:
             if not admit_token_holder(scope, getattr(app.state, "tokens", ())):
                 check_sender(Headers(scope=scope), loopback=loopback)
         except RequestError as error:
-            await _refusal(error)(scope, receive, send)
+            await _error_response(error)(scope, receive, send)
         else:
             await app(scope, receive, send)
 

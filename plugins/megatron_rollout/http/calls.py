@@ -23,12 +23,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.distributed.ports import FrontendSettings
-from megatron_rollout.http import errors, tokenization, wire
+from megatron_rollout.http import errors, protocol, tokenization
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
-from megatron_rollout.http.wire import finite
+from megatron_rollout.http.protocol import json_logprob
 from megatron_rollout.types import (
     GenerationOutput,
     GenerationRequest,
@@ -65,7 +65,7 @@ class Sample:
 
     index: int
     request: GenerationRequest
-    shown: wire.Sampled
+    shown: protocol.SamplingFields
     ids: list[int] = field(default_factory=list)
     logprobs: list[float | None] = field(default_factory=list)
     tops: list[list[tuple[int, float | None]]] = field(default_factory=list)
@@ -105,10 +105,10 @@ class Sample:
 
     def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], start: int) -> None:
         self.ids += [token for part in parts for token in part.output_ids][start:]
-        self.logprobs += [finite(logprob) for part in parts for logprob in part.logprobs][start:]
+        self.logprobs += [json_logprob(logprob) for part in parts for logprob in part.logprobs][start:]
         if self.request.sampling.top_logprobs:
             tops = [top for part in parts for top in part.top_logprobs][start:]
-            self.tops += [[(token, finite(logprob)) for token, logprob in top] for top in tops]
+            self.tops += [[(token, json_logprob(logprob)) for token, logprob in top] for top in tops]
         if self.request.sampling.return_nucleus:
             self.nuclei += [nucleus for part in parts for nucleus in part.nucleus][start:]
             self.nucleus_logprobs += [logprob for part in parts for logprob in part.nucleus_logprobs][start:]
@@ -162,7 +162,7 @@ class Frontend:
         there = self.client.status().adapter
         if any((name or "") != there for name in (wanted if isinstance(wanted, list) else [wanted])):
             raise bad_field(
-                "lora_path", f"this cell generates with {there or 'no adapter'}, not with {errors.short(wanted)}"
+                "lora_path", f"this cell generates with {there or 'no adapter'}, not with {errors.short_repr(wanted)}"
             )
 
     def version_of(self, sample: Sample) -> int | None:
@@ -172,11 +172,11 @@ class Frontend:
 
     async def json(self, request: Request) -> dict[str, Any]:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
-        return await wire.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
+        return await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
 
-    async def body[M: wire.WireModel](self, request: Request, model: type[M]) -> M:
+    async def body[M: protocol.RequestModel](self, request: Request, model: type[M]) -> M:
         """Read the request's JSON body and validate it as `model`, or raise RequestError."""
-        return wire.parse(model, await self.json(request))
+        return protocol.parse(model, await self.json(request))
 
     async def control(self, name: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:
         """Run a command in the step loop. After the timeout it raises RequestError 504, but the command may still run."""
@@ -207,7 +207,7 @@ class Frontend:
         samples: list[Sample],
         name: str,
         ids: list[int],
-        shown: wire.Sampled,
+        shown: protocol.SamplingFields,
         limit: int | None,
         *,
         top_logprobs: int,
@@ -263,7 +263,7 @@ class Frontend:
             matched = sample.output.matched_stop if sample.output is not None else None
             sample.text = tokenization.response_text(self.tokens, sample.ids, matched, sample.shown)
         # Formatting large tables takes seconds, during which health checks must still be answered.
-        return wire.JSONReply(await asyncio.to_thread(reply) if tables else reply())
+        return protocol.JSONReply(await asyncio.to_thread(reply) if tables else reply())
 
     def _check_prompt_tables(self, samples: list[Sample]) -> int:
         """Count the top and chosen-token prompt logprobs of a call. Raises RequestError 400 if they are too many."""
@@ -313,7 +313,7 @@ class Frontend:
             yield end()
 
         events = make_events()
-        return wire.EventStream(await anext(events), events)  # An early failure still sets the status.
+        return protocol.EventStream(await anext(events), events)  # An early failure still sets the status.
 
     async def _generate(
         self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None

@@ -15,9 +15,9 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from megatron_rollout.http.calls import Frontend
-from megatron_rollout.http.errors import RequestError, bad_field, short
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
+from megatron_rollout.http.protocol import JSONReply, RequestModel
 from megatron_rollout.http.sglang import version_name
-from megatron_rollout.http.wire import JSONReply, WireModel
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
 # A route is (HTTP methods, paths, handler). Several methods or paths are separated by spaces.
@@ -43,7 +43,7 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
 
 
-async def facts(frontend: Frontend, request: Request) -> Response:
+async def server_info(frontend: Frontend, request: Request) -> Response:
     """Describe the model and the server with SGLang's field names."""
     from megatron_rollout.device import nccl_version  # Imported late so that this module loads without torch.
 
@@ -88,7 +88,7 @@ async def parallelism_config(frontend: Frontend, request: Request) -> Response:
     spec, given = frontend.client.spec, request.query_params.get("rank", "0")
     world = spec.tp * spec.pp
     if not (given.isascii() and given.isdecimal() and int(given) < world):
-        raise bad_field("rank", f"must be one of the cell's {world} ranks, got {short(given)}")
+        raise bad_field("rank", f"must be one of the cell's {world} ranks, got {short_repr(given)}")
     rank = int(given)
     place = {"world_size": world, "global_rank": rank, "local_rank": rank}
     for name, size, own in (("tp", spec.tp, rank % spec.tp), ("pp", spec.pp, rank // spec.tp), ("ep", 1, 0)):
@@ -152,7 +152,7 @@ Version = Annotated[int, BeforeValidator(_version)]
 Tags = list[Literal["weights", "kv_cache", "cuda_graph"]] | None
 
 
-class InitGroup(WireModel):
+class InitGroup(RequestModel):
     """The body of `/init_weights_update_group`. The cell's ranks join the trainer's group from `rank_offset` on."""
 
     master_address: str
@@ -169,7 +169,7 @@ class InitGroup(WireModel):
         return self
 
 
-class Update(WireModel):
+class Update(RequestModel):
     """The common fields of weight updates. `flush_cache` is ignored because the prefix cache is always dropped."""
 
     load_format: str | None = None
@@ -177,7 +177,7 @@ class Update(WireModel):
     weight_version: Version | None = None
 
 
-class Bucket(WireModel):
+class Bucket(RequestModel):
     """Tensors by Hugging Face names, broadcast over `group_name` in this order."""
 
     names: list[str]
@@ -195,13 +195,13 @@ class Bucket(WireModel):
         return self
 
 
-class Payloads(WireModel):
+class Payloads(RequestModel):
     """Pickled tensors, as one base64 string per TP rank."""
 
     serialized_named_tensors: list[Annotated[bytes, BeforeValidator(_decoded)]]
 
 
-class AdapterName(WireModel):
+class AdapterName(RequestModel):
     """The field that names a LoRA adapter."""
 
     lora_name: str = Field(min_length=1)
@@ -213,7 +213,7 @@ class NewAdapter(AdapterName):
     config_dict: dict[str, Any]
 
 
-class Profile(WireModel):
+class Profile(RequestModel):
     """The body of `/start_profile`."""
 
     output_dir: Annotated[str, AfterValidator(_below_working_directory)] | None = None
@@ -225,13 +225,13 @@ class Profile(WireModel):
     record_shapes: bool | None = None
 
 
-def command(path: str, *parts: type[WireModel], name: str = "", **fields: Any) -> Endpoint:
+def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any) -> Endpoint:
     """Create an endpoint that passes its body to `RolloutRank.do_<name>`; `name` defaults to the path.
 
     The body has the fields of all `parts`, plus `fields` given as (type, default).
     """
     name = name or path.removeprefix("/")
-    model = create_model(name, __base__=parts or (WireModel,), **fields)
+    model = create_model(name, __base__=parts or (RequestModel,), **fields)
 
     async def handler(frontend: Frontend, request: Request) -> Response:
         arguments = (await frontend.body(request, model)).model_dump()
@@ -243,7 +243,7 @@ def command(path: str, *parts: type[WireModel], name: str = "", **fields: Any) -
     return "POST", path, handler
 
 
-class AbortRequest(WireModel):
+class AbortRequest(RequestModel):
     """The body of `/abort_request`."""
 
     rid: str = ""
@@ -280,7 +280,7 @@ async def flush_cache(frontend: Frontend, request: Request) -> Response:
     return PlainTextResponse("Cache flushed.\n")
 
 
-class CheckWeights(WireModel):
+class CheckWeights(RequestModel):
     """The body of `/weights_checker`."""
 
     action: str = "checksum"
@@ -296,12 +296,12 @@ async def check_weights(frontend: Frontend, request: Request) -> Response:
     return JSONReply({"success": True, "message": f"check_weights: {action} done", **found})
 
 
-async def nothing_to_do(frontend: Frontend, request: Request) -> Response:
+async def post_process_weights(frontend: Frontend, request: Request) -> Response:
     """Acknowledge SGLang's post-processing of quantized weights, which are already dequantized here."""
     return JSONReply({"success": True, "message": "weights are not quantized: nothing to process"})
 
 
-async def refuse(frontend: Frontend, request: Request) -> Response:
+async def unsupported_route(frontend: Frontend, request: Request) -> Response:
     """Answer 400 for an SGLang route that this server does not implement."""
     raise RequestError(400, f"{request.url.path} is not supported by the Megatron engine")
 
@@ -309,7 +309,7 @@ async def refuse(frontend: Frontend, request: Request) -> Response:
 ROUTES: tuple[Endpoint, ...] = (
     ("GET", "/health", health),
     ("GET", "/health_generate", health_generate),
-    ("GET", "/server_info /get_server_info /model_info /get_model_info", facts),
+    ("GET", "/server_info /get_server_info /model_info /get_model_info", server_info),
     ("GET", "/parallelism_config", parallelism_config),
     ("GET", "/v1/loads", loads),
     ("GET", "/get_load", get_load),
@@ -333,7 +333,7 @@ ROUTES: tuple[Endpoint, ...] = (
         version=(Version, Field(alias="new_version")),
         abort_all_requests=(bool, False),
     ),
-    ("POST", "/post_process_weights", nothing_to_do),
+    ("POST", "/post_process_weights", post_process_weights),
     ("POST", "/weights_checker", check_weights),
     command("/start_profile", Profile),
     command("/stop_profile"),
@@ -341,8 +341,8 @@ ROUTES: tuple[Endpoint, ...] = (
     command("/load_lora_adapter_from_distributed", NewAdapter, Bucket),
     command("/register_lora_adapter", NewAdapter),
     command("/unload_lora_adapter", AdapterName),
-    ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", refuse),
-    ("GET", "/get_remote_instance_transfer_engine_info", refuse),
+    ("POST", "/load_lora_adapter /update_weights_from_ipc /pull_weights /encode /classify", unsupported_route),
+    ("GET", "/get_remote_instance_transfer_engine_info", unsupported_route),
 )
 #: The routes that change the cell, and so need the admin token.
-CHANGES = frozenset(path for methods, paths, _ in ROUTES if "POST" in methods for path in paths.split())
+ADMIN_ROUTES = frozenset(path for methods, paths, _ in ROUTES if "POST" in methods for path in paths.split())

@@ -26,7 +26,7 @@ def bad_field(name: str, problem: str) -> RequestError:
     return RequestError(400, f"{name}: {problem}", name)
 
 
-def as_answer(error: Exception) -> HTTPException:
+def to_http_error(error: Exception) -> HTTPException:
     """Map an exception to an HTTP error: 400 for bad input, 503 or 504 if a retry may help, otherwise 500."""
     if isinstance(error, HTTPException):
         return error
@@ -47,7 +47,7 @@ def error_body(error: HTTPException) -> dict[str, Any]:
     return {"error": about, "message": error.detail}
 
 
-def short(value: Any) -> str:
+def short_repr(value: Any) -> str:
     """Abbreviate a client's value for an error message."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."

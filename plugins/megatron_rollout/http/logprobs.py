@@ -15,15 +15,15 @@ import orjson
 from pydantic import Field
 
 from megatron_rollout.http.errors import bad_field
+from megatron_rollout.http.protocol import RequestModel, json_logprob
 from megatron_rollout.http.tokenization import TokenText
-from megatron_rollout.http.wire import WireModel, finite
 from megatron_rollout.types import GenerationOutput, PromptScoring
 
 #: (token id, logprob) pairs of one position.
 Row = Iterable[tuple[int, float | None]]
 
 
-class LogprobFields(WireModel):
+class LogprobFields(RequestModel):
     """The fields of `/generate` that ask for logprobs.
 
     Attributes:
@@ -86,14 +86,14 @@ def top_rows(output: GenerationOutput, top_k: int) -> Iterator[Row]:
     """Yield the most likely tokens of each scored prompt position."""
     ids, logprobs = array("i", output.prompt_top_ids), array("f", output.prompt_top_logprobs)
     for start in range(0, len(ids), top_k):
-        yield zip(ids[start : start + top_k], map(finite, logprobs[start : start + top_k]), strict=True)
+        yield zip(ids[start : start + top_k], map(json_logprob, logprobs[start : start + top_k]), strict=True)
 
 
 def _chosen_rows(output: GenerationOutput, scoring: PromptScoring) -> Iterator[Row]:
     logprobs, start = array("f", output.prompt_chosen_logprobs), 0
     for position in range(scoring.start, len(output.prompt_ids)):
         ids = scoring.token_ids_at(position)
-        yield zip(ids, map(finite, logprobs[start : start + len(ids)]), strict=True)
+        yield zip(ids, map(json_logprob, logprobs[start : start + len(ids)]), strict=True)
         start += len(ids)
 
 
@@ -109,7 +109,7 @@ def prompt_fields(
 
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
-        own = [None, *map(finite, output.prompt_logprobs[scoring.start :])]
+        own = [None, *map(json_logprob, output.prompt_logprobs[scoring.start :])]
         fields["input_token_logprobs"] = entries(zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts)
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:

@@ -17,27 +17,27 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.errors import RequestError, bad_field, short
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images, is_image_part
 from megatron_rollout.http.logprobs import top_rows
-from megatron_rollout.http.sglang import Asked, Experts, check_experts, meta_info
+from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, json_logprob, parse
+from megatron_rollout.http.sglang import PromptFields, RoutingReplayFields, check_experts, meta_info
 from megatron_rollout.http.tokenization import LONG_TEXT, Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.http.tool_arguments import escape_surrogates, parameter_types
 from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
-from megatron_rollout.http.wire import JSONReply, Sampled, WireModel, finite, parse
 from megatron_rollout.types import PromptScoring
 
 #: OpenAI's limit per token.
 MAX_TOP_LOGPROBS = 20
 
 
-class StreamOptions(WireModel):
+class StreamOptions(RequestModel):
     """OpenAI's `stream_options`."""
 
     include_usage: bool = False
 
 
-class _Body(Sampled):
+class _Body(SamplingFields):
     """The fields of both endpoints. `return_token_ids=false` omits the token ids and logprobs that we add for RL."""
 
     model: str | None = None
@@ -60,7 +60,7 @@ class CompletionRequest(_Body):
     add_special_tokens: bool = False
 
 
-class Parameters(WireModel):
+class Parameters(RequestModel):
     """The JSON schema of a tool's parameters."""
 
     model_config = ConfigDict(extra="allow")  # Keeps `$defs`.
@@ -68,20 +68,20 @@ class Parameters(WireModel):
     properties: dict[str, Any] = Field(default_factory=dict)
 
 
-class Function(WireModel):
+class Function(RequestModel):
     """The name and parameters of a tool."""
 
     name: str = Field(min_length=1)
     parameters: Parameters = Field(default_factory=Parameters)
 
 
-class Tool(WireModel):
+class Tool(RequestModel):
     """One entry of a chat request's `tools`."""
 
     function: Function
 
 
-class ChatRequest(_Body, Experts):
+class ChatRequest(_Body, RoutingReplayFields):
     """The body of `/v1/chat/completions`, with SGLang's extensions.
 
     `input_ids` replaces the rendered messages, `return_meta_info` adds SGLang's `meta_info` to each choice, and
@@ -276,11 +276,11 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
         ]
         choice["logprobs"] = {"content": content, "refusal": None}
     if (body.return_meta_info or body.return_routed_experts) and sample.output is not None:
-        asked = Asked(
+        asked = PromptFields(
             return_logprob=True,
             return_text_in_logprobs=True,
             top_logprobs_num=body.top_logprobs,
-            **body.model_dump(include=set(Experts.model_fields)),
+            **body.model_dump(include=set(RoutingReplayFields.model_fields)),
         )
         choice["meta_info"] = meta_info(frontend, sample, asked)
     return choice
@@ -296,7 +296,7 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
     tops: list[Any] = sample.tops[start:]
     if body.echo and sample.output is not None:  # Without streaming, prompt and response share one logprobs table.
         ids = [*prompt_ids, *ids]
-        logprobs = [*map(finite, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
+        logprobs = [*map(json_logprob, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
         tops = [(), *top_rows(sample.output, body.logprobs), *tops] if body.logprobs else []
     texts = [tokens.text(token) for token in ids]
     tables = [
@@ -399,7 +399,7 @@ def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
     elif isinstance(content, list):
         content = "".join(_part_text(part, f"{where}.content.{i}") for i, part in enumerate(content))
     elif not isinstance(content, str):
-        raise ValueError(f"{where}.content: must be a string or a list of parts, got {short(content)}")
+        raise ValueError(f"{where}.content: must be a string or a list of parts, got {short_repr(content)}")
     plain = {**message, "content": content}
     if isinstance(calls := message.get("tool_calls"), list):
         plain["tool_calls"] = [_parsed_call(call, f"{where}.tool_calls.{i}") for i, call in enumerate(calls)]
@@ -412,14 +412,14 @@ def _part_text(part: Any, where: str) -> str:
         return part["text"]
     if isinstance(kind, str) and kind != "text":
         raise ValueError(f"{where}: {kind} parts are not supported here")
-    raise ValueError(f"{where}: must be a text part, got {short(part)}")
+    raise ValueError(f"{where}: must be a text part, got {short_repr(part)}")
 
 
 def _parsed_call(call: Any, where: str) -> dict[str, Any]:
     """Decode the arguments of a tool call, which clients send back as JSON text."""
     function = call.get("function") if isinstance(call, dict) else None
     if not isinstance(function, dict):
-        raise ValueError(f"{where}.function: must be an object, got {short(function)}")
+        raise ValueError(f"{where}.function: must be an object, got {short_repr(function)}")
     arguments = function.get("arguments")
     if isinstance(arguments, str):
         try:

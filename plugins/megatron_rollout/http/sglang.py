@@ -23,15 +23,15 @@ from megatron_rollout.http.logprobs import (
     sampling_mask_fields,
     top_p_fields,
 )
+from megatron_rollout.http.protocol import RequestModel, SamplingFields, parse
 from megatron_rollout.http.tokenization import Prompt, split_prompts
-from megatron_rollout.http.wire import Sampled, WireModel, parse
 from megatron_rollout.types import GREEDY_BELOW, GenerationOutput
 
 #: How deeply one prompt's value of these fields is nested in lists. A batch adds one level.
 _LIST_DEPTH = {"token_ids_logprob": 1, "token_ids_logprob_positions": 2}
 
 
-class CustomParams(WireModel):
+class CustomParams(RequestModel):
     """`sampling_params.custom_params`, by which slime asks for each token's nucleus."""
 
     model_config = ConfigDict(extra="forbid")
@@ -40,7 +40,7 @@ class CustomParams(WireModel):
     return_top_p_token_ids: bool | None = None
 
 
-class SGLangSampling(Sampled):
+class SGLangSampling(SamplingFields):
     """`sampling_params`. Unknown names are rejected, because a typo would silently change the sampling.
 
     `spaces_between_special_tokens` has no effect with fast tokenizers.
@@ -55,14 +55,14 @@ class SGLangSampling(Sampled):
     custom_params: CustomParams = Field(default_factory=CustomParams)
 
 
-class Experts(WireModel):
+class RoutingReplayFields(RequestModel):
     """The fields of routing replay. Recorded experts are returned by default, as sglang-router 0.3.2 drops the field."""
 
     return_routed_experts: bool | None = None
     routed_experts_start_len: int = 0
 
 
-class Asked(Experts, LogprobFields):
+class PromptFields(RoutingReplayFields, LogprobFields):
     """The fields that apply to one prompt. In a batch, each has one value for all prompts or a list of values."""
 
     asks_for_output = True
@@ -71,7 +71,7 @@ class Asked(Experts, LogprobFields):
     return_prompt_token_ids: bool = False
 
 
-class GenerateRequest(WireModel):
+class GenerateRequest(RequestModel):
     """The fields that apply to the whole call. Exactly one of `text` and `input_ids` is required."""
 
     rid: str | list[str] | None = None
@@ -91,10 +91,10 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)
     own_seeds = isinstance(body.get("sampling_params"), list)
     samples: list[Sample] = []
-    asked: list[Asked] = []  # There is one entry per sample.
+    asked: list[PromptFields] = []  # There is one entry per sample.
     for i, fields in enumerate(_per_prompt(body, len(prompts))):
         where = f"{param}[{i}]" if listed else param
-        one = parse(Asked, fields, where if listed else "")
+        one = parse(PromptFields, fields, where if listed else "")
         if len(samples) + one.sampling_params.n > (limit := frontend.max_samples_per_call):
             raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
         ids = await frontend.prompt_ids(prompts[i], where)
@@ -135,7 +135,7 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     return await frontend.answer(request, call_id, samples, whole)
 
 
-def _wants_top_p_ids(frontend: Frontend, asked: Asked) -> bool:
+def _wants_top_p_ids(frontend: Frontend, asked: PromptFields) -> bool:
     """Return whether to answer in slime's top-p format. sglang-router drops `custom_params`, hence the server option."""
     params = asked.sampling_params
     if params.custom_params.return_top_p_token_ids is not None:
@@ -143,7 +143,7 @@ def _wants_top_p_ids(frontend: Frontend, asked: Asked) -> bool:
     return frontend.settings.return_top_p_token_ids and asked.return_logprob and params.top_p < 1
 
 
-def _needs_nucleus(frontend: Frontend, asked: Asked) -> bool:
+def _needs_nucleus(frontend: Frontend, asked: PromptFields) -> bool:
     """Return whether the engine must record nuclei. Raises RequestError 400 if each would be the whole vocabulary."""
     params = asked.sampling_params
     wanted = {
@@ -186,7 +186,9 @@ def _is_batched(value: Any, depth: int) -> bool:
 
 def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
     """Split a batched body into one body per prompt."""
-    lists = {name: body[name] for name in Asked.model_fields if _is_batched(body.get(name), _LIST_DEPTH.get(name, 0))}
+    lists = {
+        name: body[name] for name in PromptFields.model_fields if _is_batched(body.get(name), _LIST_DEPTH.get(name, 0))
+    }
     for name, values in lists.items():
         if len(values) != count:
             raise bad_field(name, f"{len(values)} values for {count} prompts")
@@ -194,12 +196,12 @@ def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
         yield body | {name: values[i] for name, values in lists.items()}
 
 
-def _reply(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
+def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": meta_info(frontend, sample, asked)}
     return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
-def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
+def meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
     `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
@@ -227,7 +229,7 @@ def meta_info(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any
     return meta | _logprob_fields(frontend, sample, asked)
 
 
-def _logprob_fields(frontend: Frontend, sample: Sample, asked: Asked) -> dict[str, Any]:
+def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     logprobs: Iterable[float | None] = sample.logprobs
     if _wants_top_p_ids(frontend, asked):
@@ -249,7 +251,7 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: Asked) -> dict[st
     return fields
 
 
-def check_experts(frontend: Frontend, asked: Experts, prompt_length: int) -> None:
+def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length: int) -> None:
     """Raise RequestError 400 if a request asks for routed experts that are not recorded."""
     start, noted = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
     if asked.return_routed_experts and not noted:

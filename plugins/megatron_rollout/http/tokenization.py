@@ -8,14 +8,14 @@ import functools
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from megatron_rollout.http.errors import RequestError, bad_field, short
-from megatron_rollout.http.tools import held_back
-from megatron_rollout.http.wire import Sampled
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
+from megatron_rollout.http.protocol import SamplingFields
+from megatron_rollout.http.tools import partial_match_length
 
 #: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
 #: An upper estimate, used to size the prefix by which an overlong text is detected.
-_CHARACTERS_A_TOKEN = 8
+_CHARACTERS_PER_TOKEN = 8
 _REPLACEMENT = "\ufffd"
 
 Prompt = str | list[int]
@@ -74,7 +74,7 @@ def _byte_of_character() -> dict[str, int]:
     return {character: byte for byte, character in bytes_to_unicode().items()}
 
 
-def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: Sampled) -> str:
+def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int | None, shown: SamplingFields) -> str:
     """Decode a response, without the stop token or stop string that ended it unless `no_stop_trim` is set."""
     if isinstance(matched_stop, int) and not shown.no_stop_trim and ids and ids[-1] == matched_stop:
         ids = ids[:-1]
@@ -98,7 +98,7 @@ class TextStream:
     and prefixes of stop strings are held back.
     """
 
-    def __init__(self, tokens: TokenText, shown: Sampled, eos_token_ids: Collection[int] = ()) -> None:
+    def __init__(self, tokens: TokenText, shown: SamplingFields, eos_token_ids: Collection[int] = ()) -> None:
         self._tokens, self._shown = tokens, shown
         self._hidden = tokens.special if shown.skip_special_tokens else frozenset()
         self._characters = codecs.getincrementaldecoder("utf-8")("replace")
@@ -113,7 +113,7 @@ class TextStream:
         ids = [*self._pending, *ids]
         self._pending = [ids.pop()] if ids and ids[-1] in self._stop_token_ids else []
         text = self._cut(self._decode(ids))
-        shown = len(text) if self._ended else len(text) - held_back(text, self._shown.stop)
+        shown = len(text) if self._ended else len(text) - partial_match_length(text, self._shown.stop)
         self._tail = text[shown:]
         return text[:shown]
 
@@ -153,7 +153,7 @@ def split_prompts(value: Any, param: str) -> list[Prompt]:
         raise bad_field(param, "is empty")
     for position, item in enumerate(value):
         if not (isinstance(item, str) or is_token_ids(item)):
-            problem = f"must be a string or a non-empty list of token ids, got {short(item)}"
+            problem = f"must be a string or a non-empty list of token ids, got {short_repr(item)}"
             raise RequestError(400, f"{param}[{position}]: {problem}", param)
     return value
 
@@ -171,10 +171,10 @@ async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_
 
     if len(text) <= LONG_TEXT:
         return ids_of(text)
-    size = max(LONG_TEXT, _CHARACTERS_A_TOKEN * limit)
+    size = max(LONG_TEXT, _CHARACTERS_PER_TOKEN * limit)
     while size < len(text):
         # A prefix may end inside a word, which then takes more tokens than it does in the full text.
-        if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_A_TOKEN:
+        if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_PER_TOKEN:
             raise bad_field(where, f"the prompt of {len(text)} characters has more than {limit} tokens")
         size *= 4
     return await asyncio.to_thread(ids_of, text)

@@ -82,7 +82,7 @@ class MessageReader:
                 self._thinking = mark == _THINK
             else:
                 self._held.append(mark)
-        decided = len(text) - (0 if end else held_back(text[position:], marks))
+        decided = len(text) - (0 if end else partial_match_length(text[position:], marks))
         self._add_text(text[position:decided])
         self._pending = text[decided:]
 
@@ -139,7 +139,7 @@ def ends_in_reasoning(prompt: str, continued: str = "") -> bool:
     return prompt.rstrip().removesuffix(continued).rstrip().endswith(_THINK)
 
 
-def held_back(text: str, marks: Iterable[str]) -> int:
+def partial_match_length(text: str, marks: Iterable[str]) -> int:
     """Return the length of the longest suffix of `text` that is a prefix of one of `marks`."""
     longest = 0
     for mark in marks:

@@ -18,7 +18,7 @@ from frontend_support import FakeEngine, byte_level_tokenizer, draw, served
 from prometheus_client.parser import text_string_to_metric_families
 
 from megatron_rollout.distributed.ports import FrontendSettings, bind_socket, is_loopback
-from megatron_rollout.http import wire
+from megatron_rollout.http import protocol
 from megatron_rollout.http.app import build_app, serve
 from megatron_rollout.http.calls import choice_seed
 from megatron_rollout.http.leader import LeaderClient
@@ -347,7 +347,7 @@ def test_choice_seeds_differ_and_depend_on_their_arguments_only():
 def test_logprobs_that_json_can_carry():
     inf = float("inf")
     logprobs = [-1.0, -1e308, None, -inf, inf, float("nan")]
-    sent = json.loads(wire.JSONReply([wire.finite(logprob) for logprob in logprobs]).body)
+    sent = json.loads(protocol.JSONReply([protocol.json_logprob(logprob) for logprob in logprobs]).body)
     assert sent == [-1.0, -1e308, None, -9999.0, None, None]
 
 
@@ -368,7 +368,7 @@ def test_missing_request_body_times_out(caplog):
 
 
 def test_a_stream_that_nobody_reads_ends(monkeypatch):
-    monkeypatch.setattr(wire, "SEND_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(protocol, "SEND_TIMEOUT_S", 0.05)
     ended = []
 
     async def events():
@@ -384,7 +384,7 @@ def test_a_stream_that_nobody_reads_ends(monkeypatch):
 
     async def respond():
         stream = events()
-        response = wire.EventStream(await anext(stream), stream)
+        response = protocol.EventStream(await anext(stream), stream)
         await response({"type": "http"}, None, send)
 
     asyncio.run(respond())

@@ -7,9 +7,9 @@ from frontend_support import byte_fallback_tokenizer, byte_level_tokenizer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from megatron_rollout.http.protocol import SamplingFields
 from megatron_rollout.http.tokenization import TextStream, TokenText, cut_at_stop, response_text
-from megatron_rollout.http.tools import held_back
-from megatron_rollout.http.wire import Sampled
+from megatron_rollout.http.tools import partial_match_length
 
 TOKENIZERS = {"byte-level": byte_level_tokenizer(), "byte-fallback": byte_fallback_tokenizer()}
 BYTE_LEVEL = TOKENIZERS["byte-level"]
@@ -32,7 +32,7 @@ def chunks(ids: list[int], sizes: list[int]) -> list[list[int]]:
 def test_pieces_of_text_add_up_and_never_show_half_a_character(name, text, sizes):
     tokenizer = TOKENIZERS[name]
     ids = tokenizer.encode(text, add_special_tokens=False)
-    decoder = TextStream(TOKENS[name], Sampled())
+    decoder = TextStream(TOKENS[name], SamplingFields())
     pieces = [decoder.push(part) for part in chunks(ids, sizes)] + [decoder.finish(None)]
     assert "".join(pieces) == tokenizer.decode(ids, clean_up_tokenization_spaces=False)
     assert not any("\ufffd" in piece for piece in pieces)
@@ -42,7 +42,7 @@ def test_pieces_of_text_add_up_and_never_show_half_a_character(name, text, sizes
 @given(ids=st.lists(st.integers(0, len(BYTE_LEVEL) - 1), max_size=80), sizes=st.lists(st.integers(1, 4), min_size=1))
 def test_any_ids_stream_to_the_text_of_the_whole(ids, sizes):
     """This includes ids that decode to invalid text, which a model with random weights samples."""
-    decoder = TextStream(TOKENS["byte-level"], Sampled())
+    decoder = TextStream(TOKENS["byte-level"], SamplingFields())
     streamed = "".join([decoder.push(part) for part in chunks(ids, sizes)] + [decoder.finish(None)])
     assert streamed == BYTE_LEVEL.decode(ids, skip_special_tokens=True, clean_up_tokenization_spaces=False)
 
@@ -50,7 +50,7 @@ def test_any_ids_stream_to_the_text_of_the_whole(ids, sizes):
 @pytest.mark.parametrize("name", TOKENIZERS)
 def test_undecodable_output_does_not_pile_up(name):
     bad = next(i for i in range(len(TOKENIZERS[name])) if TOKENS[name].utf8(i) == b"\xff")
-    decoder = TextStream(TOKENS[name], Sampled())
+    decoder = TextStream(TOKENS[name], SamplingFields())
     emitted = "".join(decoder.push([bad]) for _ in range(500))
     assert len(emitted) >= 490 and set(emitted) == {"\ufffd"}
     assert len(decoder.finish(None)) <= 10
@@ -60,27 +60,32 @@ def test_a_hidden_special_token_does_not_cost_the_space_after_it():
     tokenizer = TOKENIZERS["byte-fallback"]
     ids = [*tokenizer.encode("the cat", add_special_tokens=False), tokenizer.eos_token_id]
     ids += tokenizer.encode("the", add_special_tokens=False)
-    decoder = TextStream(TOKENS["byte-fallback"], Sampled())
+    decoder = TextStream(TOKENS["byte-fallback"], SamplingFields())
     assert "".join(decoder.push([i]) for i in ids) + decoder.finish(None) == "the cat the"
 
 
 def test_stop_string_in_the_middle_of_a_token():
     ids = BYTE_LEVEL.encode("the cat sat on")
-    text = response_text(TOKENS["byte-level"], ids, "cat s", Sampled(stop=["cat s"]))
+    text = response_text(TOKENS["byte-level"], ids, "cat s", SamplingFields(stop=["cat s"]))
     assert text == "the "
-    assert response_text(TOKENS["byte-level"], ids, "cat s", Sampled(stop=["cat s"], no_stop_trim=True)) == "the cat s"
+    assert (
+        response_text(TOKENS["byte-level"], ids, "cat s", SamplingFields(stop=["cat s"], no_stop_trim=True))
+        == "the cat s"
+    )
 
 
 def test_stop_token_is_left_out_of_the_text_only_if_it_ended_the_response():
     ids = BYTE_LEVEL.encode("the cat")
     last = ids[-1]
-    assert response_text(TOKENS["byte-level"], ids, last, Sampled()) == BYTE_LEVEL.decode(ids[:-1])
-    assert response_text(TOKENS["byte-level"], ids, None, Sampled()) == "the cat"
-    assert response_text(TOKENS["byte-level"], ids, last, Sampled(no_stop_trim=True)) == "the cat"
+    assert response_text(TOKENS["byte-level"], ids, last, SamplingFields()) == BYTE_LEVEL.decode(ids[:-1])
+    assert response_text(TOKENS["byte-level"], ids, None, SamplingFields()) == "the cat"
+    assert response_text(TOKENS["byte-level"], ids, last, SamplingFields(no_stop_trim=True)) == "the cat"
     eos = BYTE_LEVEL.eos_token_id
-    assert response_text(TOKENS["byte-level"], [*ids, eos], eos, Sampled(skip_special_tokens=False)) == "the cat"
+    assert response_text(TOKENS["byte-level"], [*ids, eos], eos, SamplingFields(skip_special_tokens=False)) == "the cat"
     assert (
-        response_text(TOKENS["byte-level"], [*ids, eos], eos, Sampled(skip_special_tokens=False, no_stop_trim=True))
+        response_text(
+            TOKENS["byte-level"], [*ids, eos], eos, SamplingFields(skip_special_tokens=False, no_stop_trim=True)
+        )
         == "the cat<|im_end|>"
     )
 
@@ -105,14 +110,14 @@ def test_a_stream_shows_what_the_whole_answer_shows(text, stop, sizes, keep, end
     if matched is None and ends_on_token and ids:
         matched = ids[-1]
         stop_ids = (matched,)
-    shown = Sampled(stop=stop, stop_token_ids=list(stop_ids), no_stop_trim=keep)
+    shown = SamplingFields(stop=stop, stop_token_ids=list(stop_ids), no_stop_trim=keep)
     stream = TextStream(TOKENS["byte-level"], shown)
     pieces = [stream.push(part) for part in chunks(ids, sizes)] + [stream.finish(matched)]
     assert "".join(pieces) == response_text(TOKENS["byte-level"], ids, matched, shown)
 
 
 def test_text_that_may_begin_a_stop_string_is_kept_back():
-    stream = TextStream(TOKENS["byte-level"], Sampled(stop=["sat down"]))
+    stream = TextStream(TOKENS["byte-level"], SamplingFields(stop=["sat down"]))
     assert stream.push(BYTE_LEVEL.encode("the cat sat")) == "the cat "
     assert stream.push(BYTE_LEVEL.encode(" on")) == "sat on"
 
@@ -121,9 +126,9 @@ def test_cutting_and_holding_back():
     assert cut_at_stop("abcdef", ["de", "bc"], False) == ("a", True)
     assert cut_at_stop("abcdef", ["b", "bcd"], True) == ("abcd", True)
     assert cut_at_stop("abc", [], False) == ("abc", False)
-    assert held_back("xxST", ["STOP", "T!"]) == 2
-    assert held_back("xx", ["STOP"]) == 0
-    assert held_back("ab", ["ab", "abc"]) == 2
+    assert partial_match_length("xxST", ["STOP", "T!"]) == 2
+    assert partial_match_length("xx", ["STOP"]) == 0
+    assert partial_match_length("ab", ["ab", "abc"]) == 2
 
 
 def test_a_long_stop_string_costs_no_more_than_the_text():
@@ -134,7 +139,7 @@ def test_a_long_stop_string_costs_no_more_than_the_text():
             cuts.append(part)
             return super().__getitem__(part)
 
-    assert held_back("xST", [Stop("ST" * 1000)]) == 2
+    assert partial_match_length("xST", [Stop("ST" * 1000)]) == 2
     assert len(cuts) <= 3
 
 

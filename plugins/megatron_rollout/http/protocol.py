@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from megatron_rollout.http.errors import RequestError, as_answer, error_body, short
+from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ _NOT_SUPPORTED = {
 }  # fmt: skip
 
 
-def finite(logprob: float | None) -> float | None:
+def json_logprob(logprob: float | None) -> float | None:
     """Write -inf as -9999, as OpenAI does. NaN and +inf are serialized as null."""
     return -9999.0 if logprob == -math.inf else logprob
 
@@ -72,7 +72,7 @@ async def read_json_object(request: Request, limit: int, timeout_s: float) -> di
     return content
 
 
-class WireModel(BaseModel):
+class RequestModel(BaseModel):
     """A JSON object in a request. Null means the default.
 
     Unknown fields are ignored, because routers and clients add their own, unless they ask for something unsupported.
@@ -90,25 +90,25 @@ class WireModel(BaseModel):
         present = {name: value for name, value in data.items() if value is not None}
         for name in sorted(present.keys() - cls.model_fields.keys()) if cls.asks_for_output else ():
             if (name in _NOT_SUPPORTED or name.startswith("return_")) and (value := present.pop(name)):
-                raise ValueError(f"{name} is not supported by the Megatron engine (got {short(value)})")
+                raise ValueError(f"{name} is not supported by the Megatron engine (got {short_repr(value)})")
         return present
 
 
-def parse[M: WireModel](model: type[M], data: Any, where: str = "") -> M:
+def parse[M: RequestModel](model: type[M], data: Any, where: str = "") -> M:
     """Validate `data` as `model`. Raises RequestError 400 with every invalid field and its value, in one line."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
         findings = [(".".join(map(str, item["loc"])) or "body", item) for item in error.errors(include_url=False)]
-        message = "; ".join(_finding(name, item) for name, item in findings)
+        message = "; ".join(_describe_error(name, item) for name, item in findings)
         raise RequestError(400, f"{where}: {message}" if where else message, findings[0][0]) from None
 
 
-def _finding(name: str, item: Any) -> str:
+def _describe_error(name: str, item: Any) -> str:
     if item["type"] == "missing":
         return f"{name}: is required"
     message = item["msg"].removeprefix("Value error, ")
-    return f"{name}: {message[:1].lower()}{message[1:]}, got {short(item.get('input'))}"
+    return f"{name}: {message[:1].lower()}{message[1:]}, got {short_repr(item.get('input'))}"
 
 
 def _one_or_many(value: Any) -> Any:
@@ -120,7 +120,7 @@ Strings = Annotated[list[Annotated[str, Field(max_length=1024)]], BeforeValidato
 Integers = Annotated[list[int], BeforeValidator(_one_or_many)]
 
 
-class Sampled(WireModel):
+class SamplingFields(RequestModel):
     """The sampling fields of both APIs. `skip_special_tokens` and `no_stop_trim` affect only the text."""
 
     asks_for_output = True
@@ -163,7 +163,7 @@ class EventStream(StreamingResponse):
             async for group in self._events:
                 yield encode_group(group)
         except Exception as error:  # Every error must reach the client.
-            yield encode_group([error_body(as_answer(error))])
+            yield encode_group([error_body(to_http_error(error))])
         yield b"data: [DONE]\n\n"
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
