@@ -20,6 +20,7 @@ MARKER = ".megatron-rollout"
 
 
 def run(*words: object) -> None:
+    """Print and run a command, and exit if it fails."""
     command = [str(word) for word in words]
     print("+", shlex.join(command), flush=True)
     if status := subprocess.run(command, cwd=SOURCE).returncode:  # In SOURCE, uv applies the pins of pyproject.toml.

@@ -21,6 +21,7 @@ COMMANDS = {
 
 
 def main() -> None:
+    """Replace this process with the module of the chosen subcommand."""
     parser = argparse.ArgumentParser(prog="megatron-rollout")
     parser.add_argument("--version", action="version", version=f"megatron-rollout {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")

@@ -96,6 +96,7 @@ class ControlServer:
         }
 
     def close(self) -> None:
+        """Stop the server and remove control.json."""
         self._handle.stop()
         self._file.unlink(missing_ok=True)
 

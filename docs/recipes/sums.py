@@ -30,12 +30,12 @@ LEARNS = """
 
 
 def right(args: Any, sample: Any) -> bool:
-    """The reward: whether the last number of the response is the sum."""
+    """Reward a response whose last number is the correct sum."""
     return re.findall(r"\d+", sample.response)[-1:] == [sample.label]
 
 
 def write_sums() -> dict[str, Path]:
-    """Sums of two numbers below 100; 256 different ones are held out. Returns the files by option."""
+    """Write sums of two numbers below 100, with 256 held out, and return the files by trainer option."""
     warnings.simplefilter("ignore", SyntaxWarning)  # Raised by a dependency of reasoning-gym.
     import reasoning_gym
 
@@ -58,7 +58,8 @@ def main() -> None:
         options += [option, str(path)]
     command = [sys.executable, "-m", "trainer_hooks.trainer", *options, *sys.argv[1:]]
     print(shlex.join(["python", *command[1:]]), flush=True)
-    paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]  # where `sums.right` is
+    # The trainer imports `sums.right` from here.
+    paths = [str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     os.execv(sys.executable, command)
 

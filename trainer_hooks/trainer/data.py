@@ -224,7 +224,7 @@ def prompt_ids(tokenizer: Any, prompt: str) -> list[int]:
 
 
 def response_text(tokenizer: Any, ids: Sequence[int]) -> str:
-    """Decode a response for the reward: no special tokens, and no clean-up of spaces (Llama 3 asks for one)."""
+    """Decode a response for the reward, without special tokens or the space clean-up that Llama 3 configures."""
     return str(tokenizer.decode(list(ids), skip_special_tokens=True, clean_up_tokenization_spaces=False))
 
 

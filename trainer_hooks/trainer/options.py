@@ -52,6 +52,7 @@ def directory(text: str) -> str:
 
 
 def json_object(text: str) -> dict[str, Any]:
+    """Parse an option's value as a JSON object, or raise ValueError."""
     value = json.loads(text)
     if not isinstance(value, dict):
         raise ValueError("a JSON object is needed")
@@ -65,6 +66,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of the built-in trainer, with the advanced option groups last."""
     parser = _Parser(
         prog="python -m trainer_hooks.trainer",
         usage="%(prog)s --rollout-backend megatron [OPTION ...]",

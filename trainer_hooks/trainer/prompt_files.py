@@ -1,4 +1,4 @@
-"""Reads prompt files: JSON Lines, JSON arrays and Parquet. The format is detected from the content."""
+"""Read prompt files: JSON Lines, JSON arrays and Parquet. The format is detected from the content."""
 
 from __future__ import annotations
 

@@ -78,6 +78,7 @@ class Report:
         self._row[f"seconds/{name}"] = time.monotonic() - start
 
     def add(self, metrics: Mapping[str, float]) -> None:
+        """Add metrics to the current rollout's row."""
         self._row.update(metrics)
 
     def add_steps(self, steps: Sequence[Mapping[str, float]]) -> None:
@@ -127,10 +128,12 @@ class Report:
         return float(row["tokens_per_s"])
 
     def evaluation(self, rollout_id: int, metrics: dict[str, float]) -> None:
+        """Record and print the evaluation that precedes `rollout_id`."""
         self._write({"rollout_id": rollout_id, **metrics})
         self.note(f"evaluation before rollout {rollout_id}: reward {metrics['eval/reward']:.3f} on held-out prompts")
 
     def note(self, text: str) -> None:
+        """Print a line to stderr without disturbing the progress bar."""
         self.console.print(text, highlight=False)
 
     def _keep(self, row: dict[str, Any]) -> None:

@@ -25,7 +25,7 @@ from typing import Any
 from megatron_rollout.process import end_with_parent
 from trainer_hooks.trainer.data import Prompt, Sample
 
-#: (args, sample) → reward, or an awaitable of it
+#: A reward function takes (args, sample), and returns the reward or an awaitable of it.
 Reward = Callable[[argparse.Namespace, Sample], Any]
 
 #: Timeout in seconds for importing the reward module, which may load a model.

@@ -57,7 +57,8 @@ def make_checkpoint(
     import transformers
 
     vocabulary = [PAD, EOS, UNKNOWN, *characters]
-    vocabulary += [f"<unused{i}>" for i in range(-len(vocabulary) % 8)]  # a multiple of 8 leaves room for TP
+    # Pad the vocabulary to a multiple of 8, so that TP can shard it.
+    vocabulary += [f"<unused{i}>" for i in range(-len(vocabulary) % 8)]
     config = transformers.AutoConfig.for_model(
         kind,
         vocab_size=len(vocabulary),
@@ -102,6 +103,7 @@ def _tokenizer(vocabulary: list[str], chat_template: str | None) -> Any:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    """Write the checkpoint that the command line describes, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.trainer.tiny_checkpoint", description=__doc__)
     parser.add_argument("directory", help="where to write the checkpoint")
     parser.add_argument("--kind", choices=KINDS, default="qwen3", help="model family (default: %(default)s)")
