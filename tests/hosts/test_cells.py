@@ -214,6 +214,9 @@ def test_trackers_get_one_log(dense: Path, tmp_path: Path) -> None:
         (((*expected,),),) = call(host.worlds, "metrics")
     run = train_in_cells(dense, tmp_path, "--log-passrate", rollouts=2)
     logged, nothing = run.metrics
+    health = [metrics for metrics in logged if "perf/goodput" in metrics]
+    assert {(metrics["perf/goodput"], metrics["perf/live_trainer_cells"]) for metrics in health} == {(1.0, 2)}
+    logged = [metrics for metrics in logged if "perf/goodput" not in metrics]
     assert nothing == []
     assert [metrics.keys() for metrics in logged] == [metrics.keys() for metrics in expected]
     for metrics, right in zip(logged, expected, strict=True):

@@ -182,6 +182,7 @@ class HostCells:
             (rollout_id, batch),
             lambda actor, data, number: actor.train_cell.remote(number, rollout_id, data, external_data),
         )
+        self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
         self._give_gpus_back()
         return _by_rank(self.cells.results, *_filler(batch))

@@ -15,6 +15,7 @@ import torch
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from trainer_hooks.hosts.rank import HostRank
+from trainer_hooks.hosts.tracking import RankTracker
 
 
 def install(rank: HostRank, model: ModuleType) -> None:
@@ -111,7 +112,10 @@ def log_once(rank: HostRank, trackers: Any) -> None:
     """Let only the first cell call `trackers.log`, and not for skipped steps."""
 
     def log_over_cells(args: Any, metrics: dict[str, Any], step_key: str) -> None:
+        if not rank.passes_over:
+            rank.tracker.record(rank.step[0], metrics, step_key)
         if rank.leads and not rank.passes_over:
             log(args, metrics, step_key)
 
     log = patch(trackers, "log", log_over_cells, reason="Log each step once, from the first cell.")
+    rank.tracker = RankTracker(log)

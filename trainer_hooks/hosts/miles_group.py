@@ -89,6 +89,7 @@ class ManagedCells(HostCells):
     def _push(self, engines: Engines) -> bool:
         """Try the update once, and return whether all sending cells survived it."""
         handles, _, _, counts, offsets = engines
+        self.run.tracker.add_servers(range(len(handles)))
         self.cells.gather(wait=False)
         cells = self.cells.live if self.args.colocate else self.cells.live[:1]
         pairs = self._pairs([cell.index for cell in cells], counts, offsets)

@@ -79,6 +79,7 @@ class MilesCells(ObjectStoreCells):
         """
         if self.args.debug_train_only:
             return None
+        self.run.tracker.compare_servers(info.snapshot_cell_id_to_hashes)
         while True:
             self.wait_until_update_weights_ready()
             cells = self.cells.live if self.args.colocate else self.cells.live[:1]

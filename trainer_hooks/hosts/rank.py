@@ -39,6 +39,7 @@ from trainer_hooks.cells.state import (
     random_states,
     raw_tensor,
 )
+from trainer_hooks.hosts.tracking import RankTracker
 
 logger = logging.getLogger(__name__)
 
@@ -76,6 +77,7 @@ class HostRank(CellRank):
     """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
 
     install: Any
+    tracker: RankTracker
     # Attributes of the framework's actor.
     args: Any
     model: Any
@@ -325,6 +327,10 @@ class HostRank(CellRank):
             self._all_reduce(sums)
             for tensor, total in zip(tensors, sums, strict=True):
                 tensor.copy_(total)
+
+    def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
+        """Log the run's health to the framework's trackers, and return the rollout's mean training metrics."""
+        return self.tracker.exchange(self.args, rollout_id, health)
 
     @property
     def leads(self) -> bool:

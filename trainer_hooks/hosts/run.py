@@ -19,6 +19,7 @@ from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.hosts.resize import GpuRequest, MoreGpus
 from trainer_hooks.hosts.resume import History
+from trainer_hooks.hosts.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
 
@@ -33,6 +34,7 @@ class Run:
         self.slots: SlotTable | None = None
         first = self.history.first
         self.arbiter = Arbiter(self.log)
+        self.tracker = RunTracker(self.log)
         self.log.append(
             "run_started",
             run=uuid.uuid4().hex[:12] if first is None else first["run"],

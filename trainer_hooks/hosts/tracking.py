@@ -1,0 +1,116 @@
+"""Exchange metrics between the driver and the RL framework's trackers, once per rollout.
+
+The driver knows the run's health, and one rank of each cell knows the losses and is connected to the trackers (W&B,
+TensorBoard and others). One call sends the health to the trackers and brings back the losses for the dashboard.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from statistics import fmean
+from typing import Any
+
+from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.log import Event, EventLog
+from trainer_hooks.run_health import RunHealth
+
+logger = logging.getLogger(__name__)
+
+
+class RankTracker:
+    """Keeps the current rollout's training metrics. `log` is the framework's function that writes to its trackers."""
+
+    def __init__(self, log: Callable[[Any, dict[str, Any], str], None]) -> None:
+        self._log = log
+        self._rollout_id: int | None = None
+        self._values: dict[str, list[float]] = defaultdict(list)
+
+    def record(self, rollout_id: int, metrics: Mapping[str, Any], step_key: str) -> None:
+        """Keep the finite numbers that the framework logs for an optimizer step."""
+        if step_key != "train/step":
+            return
+        if rollout_id != self._rollout_id:
+            self._rollout_id = rollout_id
+            self._values.clear()
+        for name, value in metrics.items():
+            with suppress(TypeError, ValueError, RuntimeError):  # A custom metric need not be a scalar.
+                if name != step_key and math.isfinite(value):
+                    self._values[name].append(float(value))
+
+    def exchange(self, args: Any, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
+        """Log `health` and return the rollout's mean metrics. On ranks that do not log, do nothing and return {}."""
+        if rollout_id != self._rollout_id:
+            return {}
+        step = rollout_id
+        if getattr(args, "wandb_always_use_train_step", False):
+            step = rollout_id * args.rollout_batch_size * args.n_samples_per_prompt // args.global_batch_size
+        if health:
+            try:
+                self._log(args, {**health, "rollout/step": step}, "rollout/step")
+            except Exception as error:  # The driver would take an exception for a failure of the cell.
+                logger.warning("Could not send the goodput of rollout %d to the trackers: %s", rollout_id, error)
+        return {name: fmean(values) for name, values in self._values.items()}
+
+
+class RunTracker:
+    """Follows the event log in the driver, and writes one line of `metrics.jsonl` per rollout next to it."""
+
+    def __init__(self, log: EventLog) -> None:
+        self._path = log.path.with_name("metrics.jsonl")
+        self._health = RunHealth()
+        self._lock = threading.Lock()
+        self._row: dict[str, float] = {}
+        self._roles: set[str] = set()
+        self._servers: dict[Any, Any] = {}
+        for event in log.recovered:
+            self._health.see(event)
+        log.listeners.append(self._see)
+        with suppress(FileNotFoundError), open(self._path, "rb+") as file:  # A crash may have left a partial line.
+            file.truncate(file.read().rfind(b"\n") + 1)
+
+    def add_servers(self, numbers: Iterable[int]) -> None:
+        """Count these rollout cells, whose deaths are in the event log but whose refits are not."""
+        with self._lock:
+            self._health.servers.update(numbers)
+
+    def compare_servers(self, live: Mapping[Any, Any]) -> None:
+        """Count rollout cells that are not in the event log at all. `live` maps each live one to its incarnation."""
+        changes = [("cell_dead", cell) for cell, known in self._servers.items() if live.get(cell) != known]
+        for kind, cell in changes + [("cell_restarted", cell) for cell in live]:
+            self._see(Event(-1, time.time(), kind, {"side": "rollout", "cell": cell}))
+        self._servers = dict(live)
+        self.add_servers(live)
+
+    def report(self, group: TrainGroup, rollout_id: int) -> None:
+        """Collect the metrics of a group that has trained a rollout. After the last group, publish them."""
+        self._roles.discard(group.role)
+        with self._lock:
+            health = {} if self._roles else self._health.metrics()
+        for cell in group.live:
+            results, _ = group.by_cell(
+                [cell], lambda _, actor: actor.exchange_metrics.remote(rollout_id, health), group.timeouts.progress_s
+            )
+            if means := next(filter(None, results.get(cell.index, ())), None):
+                self._row.update(means)
+            if results:
+                break
+        if health:
+            try:
+                with open(self._path, "a") as file:
+                    file.write(json.dumps({"rollout_id": rollout_id, **self._row, **health}) + "\n")
+            except OSError as error:
+                logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
+
+    def _see(self, event: Event) -> None:
+        with self._lock:
+            self._health.see(event)
+        if event.kind == "accepted":
+            self._roles = set(event["roles"])
+            self._row = {f"rollout/{key}": event[key] for key in ("reward", "response_length") if key in event.fields}

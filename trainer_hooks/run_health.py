@@ -1,0 +1,158 @@
+"""Derive goodput, live cells, deaths and redone steps from a run's events."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from statistics import fmean
+
+from trainer_hooks.log import Event
+
+#: The number of recent fault-free rollouts whose mean duration is the baseline.
+_BASELINE_ROLLOUTS = 20
+
+
+@dataclass
+class _Rollout:
+    """The time from the last commit of the previous rollout to the last commit of this one.
+
+    Attributes:
+        whole: False for a driver's first rollout, whose time starts only after its generation.
+        disturbed: Whether a cell was down or a step was discarded.
+        discarded_s: Seconds spent on discarded attempts.
+        useful_s: Its contribution to the goodput, once that is final.
+    """
+
+    start: float
+    whole: bool
+    disturbed: bool
+    end: float = 0.0
+    rollout_id: int = -1
+    discarded_s: float = 0.0
+    useful_s: float | None = None
+    steps: int = 0
+
+
+class RunHealth:
+    """Follows the events of a run, in order. It is not thread-safe.
+
+    Goodput is useful time divided by elapsed time. A fault-free rollout is useful in full. A rollout that a failure
+    disturbed counts for the mean duration of the recent fault-free ones, and one that was rolled back counts for
+    nothing. This estimates the run's speed relative to the same run without failures.
+
+    Attributes:
+        servers: The rollout cells of the run, whether live or not.
+    """
+
+    def __init__(self) -> None:
+        self.servers: set[int] = set()
+        self._trainers: set[int] = set()
+        self._down: set[tuple[str, int]] = set()
+        self._deaths = self._redone = 0
+        self._rollouts: list[_Rollout] = []
+        self._next: _Rollout | None = None  # What has happened since the last commit.
+        self._baseline: deque[float] = deque(maxlen=_BASELINE_ROLLOUTS)
+        self._useful_s = self._elapsed_s = self._attempt_start = 0.0
+        self._clock: float | None = None
+        self._in_framework = False
+
+    def see(self, event: Event) -> None:
+        """Account for the next event."""
+        if handler := getattr(self, f"_on_{event.kind}", None):
+            handler(event)
+
+    def metrics(self) -> dict[str, float]:
+        """Return the current values. slime and Miles plot keys that start with `perf/` against the rollout."""
+        useful_s = self._useful_s + sum(self._credit(one) for one in self._rollouts[-1:] if one.useful_s is None)
+        found = {
+            "perf/goodput": round(min(1.0, useful_s / self._elapsed_s), 6) if self._elapsed_s > 0 else 1.0,
+            "perf/live_trainer_cells": sum(("actor", cell) not in self._down for cell in self._trainers),
+            "perf/cell_deaths": self._deaths,
+            "perf/redone_steps": self._redone,
+        }
+        if self.servers:
+            found["perf/live_rollout_cells"] = sum(("rollout", cell) not in self._down for cell in self.servers)
+        return found
+
+    def _on_run_started(self, event: Event) -> None:
+        self._in_framework = not event.get("generates", True)
+        self._trainers, self.servers = set(), set(range(event["rollout_cells"]))
+        self._down.clear()
+        self._next = None
+
+    def _on_run_finished(self, event: Event) -> None:
+        self._clock = None  # The pause before a finished run is extended is not lost time.
+
+    def _on_attempt(self, event: Event) -> None:
+        self._attempt_start = event.time
+        if self._next is None and event["rollout_id"] >= 0:  # The warm-up has negative IDs.
+            self._next = _Rollout(event.time, whole=False, disturbed=bool(self._down))
+            self._clock = event.time if self._clock is None else self._clock
+
+    def _on_decision(self, event: Event) -> None:
+        if event["decision"] == "discard":
+            self._redone += 1
+            if self._next is not None:
+                self._next.disturbed = True
+                self._next.discarded_s += event.time - self._attempt_start
+
+    def _on_committed(self, event: Event) -> None:
+        if self._next is None or self._clock is None:
+            return
+        last = self._rollouts[-1] if self._rollouts else None
+        if last is not None and last.useful_s is None and last.rollout_id == event["rollout_id"]:
+            last.disturbed |= self._next.disturbed
+            last.discarded_s += self._next.discarded_s
+        else:
+            self._settle()
+            self._rollouts.append(last := self._next)
+        last.rollout_id, last.end = event["rollout_id"], event.time
+        last.steps += 1
+        self._elapsed_s, self._clock = self._elapsed_s + event.time - self._clock, event.time
+        self._next = _Rollout(event.time, whole=True, disturbed=bool(self._down))
+
+    def _on_restored(self, event: Event) -> None:
+        self._settle()
+        self._next = None
+        kept = max((step[0] for step in event["steps"].values() if step is not None), default=-1)
+        while self._rollouts and self._rollouts[-1].rollout_id > kept:
+            void = self._rollouts.pop()
+            self._useful_s -= void.useful_s or 0.0
+            self._redone += void.steps
+
+    def _on_cell_dead(self, event: Event) -> None:
+        self._deaths += 1
+        self._on_cell_suspended(event)
+        if self._in_framework and event["side"] == "rollout" and self._rollouts:
+            self._rollouts[-1].disturbed = True  # A framework's dead server is logged only at the next weight update.
+
+    def _on_cell_suspended(self, event: Event) -> None:
+        self._down.add(("rollout" if event["side"] == "rollout" else event.get("role", "actor"), event["cell"]))
+        if self._next is not None:
+            self._next.disturbed = True
+
+    def _on_cell_restarted(self, event: Event) -> None:
+        if self._in_framework and event["side"] == "rollout":  # Not every framework's refits are logged.
+            self._down.discard(("rollout", event["cell"]))
+
+    def _on_heal(self, event: Event) -> None:
+        self._trainers.add(event["cell"])
+        self._down.discard((event.get("role", "actor"), event["cell"]))
+
+    def _on_refit(self, event: Event) -> None:
+        if event["ok"]:
+            self.servers.add(event["rollout_cell"])
+            self._down.discard(("rollout", event["rollout_cell"]))
+
+    def _settle(self) -> None:
+        """Make the useful time of the latest rollout final."""
+        if self._rollouts and (last := self._rollouts[-1]).useful_s is None:
+            last.useful_s = self._credit(last)
+            self._useful_s += last.useful_s
+            if last.whole and not last.disturbed:
+                self._baseline.append(last.useful_s)
+
+    def _credit(self, rollout: _Rollout) -> float:
+        if rollout.whole and rollout.disturbed and self._baseline:
+            return fmean(self._baseline)
+        return max(0.0, rollout.end - rollout.start - rollout.discarded_s)
