@@ -8,6 +8,13 @@ MODULES = {
 
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
+    "trainer_hooks.audit": {
+        "MembershipRules": "trainer_hooks.audit.membership",
+        "Problems": "trainer_hooks.audit.rules",
+        "Rules": "trainer_hooks.audit.rules",
+        "StepRules": "trainer_hooks.audit.steps",
+        "WeightRules": "trainer_hooks.audit.weights",
+    },
     "trainer_hooks.hosts.miles_actor": dict.fromkeys(("MilesRank", "install"), "trainer_hooks.hosts.miles_rank"),
     "trainer_hooks.trainer.checkpoint": dict.fromkeys(
         ("check_checkpoints", "first_day", "goes_on", "loaded_state"), "trainer_hooks.trainer.checkpoint_files"

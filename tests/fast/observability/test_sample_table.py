@@ -3,7 +3,7 @@
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.sample_table import SampleLists, SampleTable, slot_of
+from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
 
 IDS = st.integers(-9000, 9000) | st.integers() | st.text("01.-a", max_size=7)
 

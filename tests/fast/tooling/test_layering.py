@@ -26,7 +26,7 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats sample_table log run_health arguments",
+        "formats log run_health arguments",
         "cells faults",
         "audit view control training",
         "trainer hosts slime miles",

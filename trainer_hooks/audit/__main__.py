@@ -1,0 +1,12 @@
+"""The entry point of `python -m trainer_hooks.audit`."""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+from trainer_hooks.audit.cli import main
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Exit quietly when piped into `head`.
+    sys.exit(main())

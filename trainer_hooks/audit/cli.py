@@ -1,0 +1,43 @@
+"""Verify from a run's event log that no sample was lost or trained twice and that no cell diverged."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+
+from trainer_hooks.audit.report import audit
+from trainer_hooks.formats import UnsupportedFormat
+from trainer_hooks.log import LogCorrupt, iter_events
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__)
+    parser.add_argument("log", help="event log of a run (JSONL)")
+    parser.add_argument("--unfinished", action="store_true", help="accept a run that is still running or was killed")
+    parser.add_argument("--shrinks", type=int, help="require that exactly this many cells left a quorum")
+    parser.add_argument("--heals", type=int, help="require that exactly this many cells were healed by a peer")
+    options = parser.parse_args(argv)
+    try:
+        events = iter_events(options.log)
+        report = audit(events, unfinished=options.unfinished, shrinks=options.shrinks, heals=options.heals)
+        with open(options.log, "rb") as file:
+            file.seek(max(0, os.path.getsize(options.log) - 1))
+            torn = file.read(1) not in (b"", b"\n")
+    except UnsupportedFormat as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    except LogCorrupt as damage:
+        print(f"DAMAGED  {damage}")
+        return 1
+    except OSError as cause:
+        print(f"{options.log}: {cause.strerror or cause}", file=sys.stderr)
+        return 2
+    for problem in report.problems:
+        print(f"PROBLEM  {problem}")
+    if torn:
+        print("note: the last line was cut off while it was written, and was ignored")
+    print("  ".join(f"{name}={count}" for name, count in report.counts.items()))
+    print(f"{options.log}: {f'{len(report.problems)} problem(s)' if report.problems else 'clean'}")
+    return int(bool(report.problems))

@@ -1,0 +1,74 @@
+"""Audit rules for when a trainer cell may leave or join a quorum."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
+from trainer_hooks.cells.quorum import Attempt
+from trainer_hooks.log import Event
+
+
+class MembershipRules(Rules):
+    """The quorums of each role. A member is identified by its cell and incarnation."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        self._quorums: dict[str, tuple[int, set[tuple[CellKey, int]]]] = {}
+        self._restored: set[str] = set()
+        self._dead: set[tuple[CellKey, int]] = set()
+        self._gone: set[tuple[CellKey, int]] = set()  # dead or suspended
+        self._healed: set[tuple[CellKey, int]] = set()
+
+    def on_run_started(self, event: Event) -> None:
+        """A new driver starts new processes, so incarnations may repeat. Quorum ids keep increasing."""
+        for processes in (self._dead, self._gone, self._healed):
+            processes.clear()
+        self._quorums = {role: (quorum_id, set()) for role, (quorum_id, _) in self._quorums.items()}
+
+    def on_quorum(self, event: Event) -> Problems:
+        role, quorum_id = event["role"], event["quorum_id"]
+        members = {((role, cell), incarnation) for cell, incarnation in event["members"]}
+        before_id, before = self._quorums.get(role, (0, set()))
+        if quorum_id <= before_id:
+            yield f"quorum_id of {role} goes from {before_id} to {quorum_id}"
+        if members == before and role not in self._restored:
+            yield f"quorum {quorum_id} of {role} has the members of quorum {before_id}"
+        for processes, problem in (
+            (before - members - self._gone, "left the quorum; nothing happened to it"),
+            (members & self._gone, "is in the quorum after its death"),
+            (members - before - self._healed, "joined the quorum without a heal"),
+        ):
+            for (_, cell), incarnation in sorted(processes):
+                yield f"{role} cell {cell} ({incarnation}) {problem}"
+        if left := before - members:
+            self.counts["shrinks"] += len(left)
+        self._restored.discard(role)
+        self._quorums[role] = quorum_id, members
+
+    def on_attempt(self, event: Event) -> Problems:
+        quorum_id, members = self._quorums.get(event["role"], (0, set()))
+        cells, expected = list(event["cells"]), sorted(cell for (_, cell), _ in members)
+        if (event["quorum_id"], cells) != (quorum_id, expected):
+            yield f"{Attempt.from_dict(event.fields)} is opened to cells {cells}; quorum {quorum_id} is {expected}"
+
+    def on_cell_dead(self, event: Event) -> Problems:
+        process = cell_of(event), event["incarnation"]
+        if process in self._dead:
+            yield f"{event['side']} cell {event['cell']} ({event['incarnation']}) dies a second time"
+        self._dead.add(process)
+        self._gone.add(process)
+
+    def on_cell_suspended(self, event: Event) -> None:
+        self._gone.add((cell_of(event), event["incarnation"]))
+
+    def on_heal(self, event: Event) -> Problems:
+        process = cell_of(event), event["incarnation"]
+        if process in self._healed:
+            yield f"cell {event['cell']} ({event['incarnation']}) is healed a second time"
+        self._healed.add(process)
+        if event["source"] is not None:
+            self.counts["heals"] += 1
+
+    def on_restored(self, event: Event) -> None:
+        self._restored.update(event["steps"])

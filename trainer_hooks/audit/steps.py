@@ -1,0 +1,211 @@
+"""Audit rules that every accepted sample is trained exactly once, and every step is committed exactly once."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from trainer_hooks.audit.rules import Problems, Rules
+from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
+from trainer_hooks.cells.quorum import Attempt, Position, Step
+from trainer_hooks.log import Event
+
+#: A position before all steps, including those of the warm-up.
+_START: Position = (-sys.maxsize, 0)
+
+
+@dataclass
+class _Tried:
+    """One attempt: its cells, their shards, and what was decided."""
+
+    cells: tuple[int, ...]
+    shards: dict[int, list[Any]] = field(default_factory=dict)
+    decision: str | None = None
+
+
+@dataclass
+class _Batch:
+    """The samples of one `accepted` event. `uncommitted` counts, per role, those that it still has to train."""
+
+    rollout_id: int
+    samples: range
+    uncommitted: dict[str, int]
+
+
+class StepRules(Rules):
+    """Samples and optimizer steps."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        self._continues_another_log = False
+        self._lists = SampleLists()
+        self._generated = SampleTable("B")
+        #: Each accepted sample has the key of its batch in `_batches`. Keys start at 1.
+        self._accepted = SampleTable("I")
+        self._batches: dict[int, _Batch] = {}
+        #: How often each role has committed each sample.
+        self._committed: dict[str, SampleTable] = defaultdict(lambda: SampleTable("B"))
+        self._tries: dict[Attempt, _Tried] = {}
+        #: Steps with a decision to commit that have not been committed yet.
+        self._promised: dict[Step, Attempt] = {}
+        #: The committed steps of each role, each with the handle of its samples in `_lists`.
+        self._steps: dict[str, dict[Position, range]] = defaultdict(dict)
+        self._checkpoints: dict[str | None, dict[str, Any]] = {}
+
+    def on_run_started(self, event: Event) -> None:
+        if event.seq == 0:
+            self._continues_another_log = event.get("resumed", False)
+
+    def on_generated(self, event: Event) -> None:
+        for sample in event["samples"]:
+            self._generated[slot_of(sample)] = 1
+
+    def on_accepted(self, event: Event) -> Problems:
+        generates = self.run.get("generates", True) and not self._continues_another_log
+        key, samples = self.counts["accepted"], event["samples"]
+        uncommitted = dict.fromkeys(event["roles"], len(samples))
+        self._batches[key] = _Batch(event["rollout_id"], self._lists.put(samples), uncommitted)
+        for sample in samples:
+            slot = slot_of(sample)
+            if self._accepted[slot] in self._batches:
+                yield f"sample {sample!r} is accepted a second time"
+            if generates and not self._generated[slot]:
+                yield f"sample {sample!r} is accepted but was never generated"
+            self._accepted[slot] = key
+
+    def on_attempt(self, event: Event) -> Problems:
+        attempt = Attempt.from_dict(event.fields)
+        if attempt in self._tries:
+            yield f"{attempt} is opened a second time"
+        if self._stands(attempt.step):
+            yield f"{attempt} is opened after that step, or a later one, was committed"
+        self._tries[attempt] = _Tried(tuple(event["cells"]))
+
+    def _tried(self, event: Event) -> tuple[Attempt, _Tried]:
+        """Look up the event's attempt. An attempt that was never opened has no cells."""
+        attempt = Attempt.from_dict(event.fields)
+        return attempt, self._tries.get(attempt, _Tried(()))
+
+    def on_trained(self, event: Event) -> Problems:
+        attempt, tried = self._tried(event)
+        cell = event["cell"]
+        if cell not in tried.cells:
+            yield f"cell {cell} is no member of {attempt}"
+        elif cell in tried.shards:
+            yield f"cell {cell} trains twice in {attempt}"
+        else:
+            tried.shards[cell] = event["samples"]
+
+    def on_decision(self, event: Event) -> Problems:
+        attempt, tried = self._tried(event)
+        if not tried.cells or tried.decision is not None:
+            yield f"{attempt} is decided {'a second time' if tried.cells else 'but was never opened'}"
+            return
+        tried.decision = event["decision"]
+        if tried.decision == "commit":
+            objections = dict(event["votes"])
+            if missing := [cell for cell in tried.cells if objections.get(cell) != ""]:
+                yield f"{attempt} is decided commit without the vote of cells {missing}"
+            if attempt.step in self._promised or self._stands(attempt.step):
+                yield f"{attempt.step} is decided commit a second time"
+            self._promised[attempt.step] = attempt
+        else:
+            tried.shards.clear()
+
+    def on_committed(self, event: Event) -> Problems:
+        attempt, tried = self._tried(event)
+        step, samples = attempt.step, event["samples"]
+        if tried.decision != "commit":
+            yield f"{attempt} is committed without the decision to commit"
+            return
+        if self._promised.pop(step, None) is None:
+            yield f"{step} is committed a second time"
+        trained = Counter(sample for shard in tried.shards.values() for sample in shard)
+        if twice := [repr(sample) for sample, count in trained.items() if count > 1]:
+            yield f"{attempt}: trained in more than one shard: {', '.join(twice[:5])}"
+        if trained.keys() != set(samples) or len(trained) != len(samples):
+            yield f"{attempt}: {len(samples)} samples are committed, its shards held {len(trained)} distinct ones"
+        for sample in samples:
+            yield from self._commit(sample, step)
+        self._steps[step.role][step.position] = self._lists.put(samples)
+        tried.shards.clear()
+
+    def _commit(self, sample: Any, step: Step) -> Problems:
+        slot, committed = slot_of(sample), self._committed[step.role]
+        batch = self._batches.get(self._accepted[slot])
+        if batch is None:
+            yield f"sample {sample!r} is committed but not accepted"
+            return
+        if step.role not in batch.uncommitted or step.rollout_id != batch.rollout_id:
+            wanted = f"rollout {batch.rollout_id} for {', '.join(batch.uncommitted)}"
+            yield f"sample {sample!r} of {wanted} is committed by {step}"
+        committed[slot] = count = min(committed[slot] + 1, 255)
+        if count > 1:
+            yield f"sample {sample!r} is committed {count} times for {step.role}"
+        elif step.role in batch.uncommitted:
+            batch.uncommitted[step.role] -= 1
+
+    def on_checkpoint(self, event: Event) -> Problems:
+        self._checkpoints[event["checkpoint"]] = event["steps"]
+        for role, at in event["steps"].items():
+            if at is not None and not self._stands(Step(role, *at)):
+                yield f"{event['checkpoint']} holds {role} step {at[0]}.{at[1]}, which was not committed"
+
+    def on_restored(self, event: Event) -> Problems:
+        steps, name = event["steps"], event["checkpoint"]
+        if name is None:
+            self._checkpoints[name] = dict.fromkeys(steps)
+        elif self._continues_another_log and not self._tries:
+            self._checkpoints.setdefault(name, steps)
+        if name not in self._checkpoints:
+            yield f"checkpoint {name!r} is not in the log"
+        elif (known := self._checkpoints[name]) != steps:
+            yield f"checkpoint {name!r} holds steps {known}, restored are {steps}"
+        for role in set(self._steps) | set(steps):
+            self._go_back(role, steps.get(role))
+        for key, batch in list(self._batches.items()):
+            if batch.rollout_id in event["lost_rollouts"]:
+                for sample in self._lists.get(batch.samples):
+                    if any(self._committed[role][slot_of(sample)] for role in batch.uncommitted):
+                        yield f"rollout {batch.rollout_id} is lost, but its sample {sample!r} is committed"
+                del self._batches[key]
+
+    def _go_back(self, role: str, at: Sequence[int] | None) -> None:
+        """Void the steps of `role` after `at`, including decisions that no cell survived to apply."""
+        last = _START if at is None else (at[0], at[1])
+        for position in [p for p in self._steps[role] if p > last]:
+            self.counts["voided commits"] += 1
+            committed = self._committed[role]
+            for slot in map(slot_of, self._lists.get(self._steps[role].pop(position))):
+                count, batch = committed[slot], self._batches.get(self._accepted[slot])
+                committed[slot] = max(0, count - 1)
+                if count == 1 and batch and role in batch.uncommitted:
+                    batch.uncommitted[role] += 1
+        if at is not None:
+            self._steps[role].setdefault(last, self._lists.put([]))  # The run may have begun in another log.
+        for step in [s for s in self._promised if s.role == role and s.position > last]:
+            del self._promised[step]
+
+    def _stands(self, step: Step) -> bool:
+        """Return whether `step` or a later step of its role was committed."""
+        return step.position <= next(reversed(self._steps[step.role]), _START)
+
+    def end(self, unfinished: bool) -> Problems:
+        self.counts["samples committed"] = sum(table.count_nonzero() for table in self._committed.values())
+        if unfinished:
+            return
+        for step, attempt in self._promised.items():
+            yield f"{step} was decided commit ({attempt}) and never committed"
+        missing = [
+            f"{sample!r} for {role}"
+            for batch in self._batches.values()
+            if any(batch.uncommitted.values())
+            for sample in self._lists.get(batch.samples)
+            for role in batch.uncommitted
+            if not self._committed[role][slot_of(sample)]
+        ]
+        if missing:
+            yield f"accepted and not committed: {', '.join(missing[:5])} ({len(missing)} in all)"

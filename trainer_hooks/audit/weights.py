@@ -1,0 +1,56 @@
+"""Audit rules that all cells hold the same weights at each version."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from trainer_hooks.audit.rules import CellKey, Problems, Rules, cell_of
+from trainer_hooks.log import Event
+
+
+class WeightRules(Rules):
+    """Weight checksums and versions of trainer cells and rollout cells."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        #: Maps (model, version) to the first cell that reported it and its checksum.
+        self._checksums: dict[tuple[str, int], tuple[str, str]] = {}
+        #: The latest version that each cell reported, or None if the cell has died since.
+        self._reported: dict[CellKey, int | None] = {}
+        self._sent = -1
+        self._unproven: dict[CellKey, str] = {}
+
+    def on_weights(self, event: Event) -> Problems:
+        model, version, checksum = event["model"], event["version"], event["checksum"]
+        who = f"{event['side']} cell {event['cell']}"
+        first, expected = self._checksums.setdefault((model, version), (who, checksum))
+        if checksum != expected:
+            yield f"{model} version {version}: {who} has checksum {checksum}, {first} has {expected}"
+        self._reported["rollout" if event["side"] == "rollout" else model, event["cell"]] = version
+
+    def on_refit(self, event: Event) -> Problems:
+        version = event["version"]
+        if version < self._sent:
+            yield f"refit to version {version} after version {self._sent}"
+        self._sent = max(self._sent, version)
+        if event["ok"] and self.run.get("checksums", True):
+            for cell in (("actor", event["trainer_cell"]), ("rollout", event["rollout_cell"])):
+                if self._reported.get(cell, -1) not in (version, None):
+                    self._unproven[cell] = f"{cell[0]} cell {cell[1]} did not report its weights of version {version}"
+
+    def on_cell_dead(self, event: Event) -> None:
+        """A dead cell no longer has to report its checksum."""
+        self._reported[cell_of(event)] = None
+        self._unproven.pop(cell_of(event), None)
+
+    on_cell_suspended = on_cell_dead
+
+    def on_restored(self, event: Event) -> None:
+        version = event["version"]
+        self._checksums = {key: value for key, value in self._checksums.items() if key[1] <= version}
+        self._reported = {cell: None for cell, reported in self._reported.items() if reported is None}
+        self._sent = version
+
+    def end(self, unfinished: bool) -> Iterable[str]:
+        return self._unproven.values()
