@@ -141,7 +141,6 @@ def cells_of(
     args.debug_train_only = manager is None
     module: Any = importlib.import_module(f"trainer_hooks.hosts.{HOST}_cells")
     module.use_trainer_cells(args)
-    module._new_lock = lambda: None
     kind = {"slime": "SlimeCells", "miles": "MilesCells"}[HOST]
     places = (None, list(range(cells * size)), list(range(cells * size)))
     groups: list[Any] = []

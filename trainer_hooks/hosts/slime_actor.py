@@ -20,7 +20,7 @@ from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts import hooks
 from trainer_hooks.hosts.rank import HostRank, OverCells
-from trainer_hooks.hosts.slime_weights import EngineGuard, EngineHandles, EngineLost, EngineProxy
+from trainer_hooks.hosts.slime_weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.slime import keeps_engines
 
 
@@ -87,6 +87,7 @@ class SlimeRank(HostRank):
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater)
+            self._engine_lock = CellLock()
             if not keeps_engines():
                 self._guard.install()
         if not hasattr(self.weights_backuper, "copy"):
@@ -132,7 +133,7 @@ class SlimeRank(HostRank):
         Args:
             version: The weight version before this update.
             engines: Engine handles, colocated ones first. A dead colocated engine is None.
-            lock: The lock that serializes the broadcasts of this cell's pipeline stages.
+            lock: The lock that serializes the broadcasts of this cell's pipeline stages. None selects a `CellLock`.
             *columns: The engines' GPU counts, GPU offsets within the cell, and parallel configurations.
 
         Returns:
@@ -141,6 +142,7 @@ class SlimeRank(HostRank):
         Raises:
             EngineLost: An engine failed.
         """
+        lock = self._engine_lock if lock is None else lock
         names = ["" if engine is None else engine._actor_id.hex() for engine in engines]
         size = self.args.actor_num_gpus_per_node
         remote = [engine for engine, offset in zip(engines, columns[1], strict=True) if offset >= size]
@@ -168,6 +170,7 @@ class SlimeRank(HostRank):
         except ray.exceptions.RayActorError as error:
             self._guard.error = error
         finally:
+            self._engine_lock.unlock()
             self.rollout_manager, self.weight_updater = manager, updater
             self.args.keep_old_actor, updater.weight_version = kept, version
         updater.weight_version = version + 1

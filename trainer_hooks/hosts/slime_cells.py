@@ -10,13 +10,12 @@ from typing import Any
 
 import ray
 from slime.ray import actor_group, placement_group, rollout
-from slime.ray.utils import Lock
 
 from megatron_rollout.patches import patch
 from megatron_rollout.refit.checksums import combined
 from trainer_hooks.cells.fleet import Cell
 from trainer_hooks.cells.hardware import near_driver
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.health import DeathCause, DeathKind, first_line
 from trainer_hooks.hosts import schedule, slime_manager
 from trainer_hooks.hosts.group import HostCells, RayWithThreads
 from trainer_hooks.hosts.launch import derive_actor
@@ -31,7 +30,7 @@ _WITHHELD = (
     "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
     "max_run_restarts",
 )  # fmt: skip
-#: Failed weight updates without any death after which the run ends.
+#: Failed weight updates without any death after which the failing cells are replaced, or else the run ends.
 _UPDATE_TRIES = 3
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
 _BROADCAST_EXIT_S = 150.0
@@ -53,7 +52,9 @@ class SlimeCells(HostCells):
         self.actor_class = cell_actor(SlimeRank, actor_cls or MegatronTrainRayActor)
         self.groups: dict[int, Any] = {}
         self._version = getattr(self.args, "update_weight_start_version", 0)
-        self._locks: dict[int, Any] = {}
+        #: The cells whose engines have received the current update, and those whose last try failed.
+        self._pushed: set[Cell] = set()
+        self._failing: list[Cell] = []
         #: Each cell's incarnation and engines in its last update, or None if that failed.
         self._connections: dict[int, tuple[int, list[str]] | None] = {}
 
@@ -105,6 +106,9 @@ class SlimeCells(HostCells):
     def update_weights(self) -> None:
         """Send the weights to all live engines, and retry if a cell or an engine dies meanwhile.
 
+        A retry involves only the cells that failed or whose engines have changed. If a minority of the cells keeps
+        failing, they are replaced, once per update.
+
         Raises:
             NoLiveCells: No trainer cell is left.
             NoLiveEngines: No engine is left.
@@ -113,7 +117,8 @@ class SlimeCells(HostCells):
         if self.args.debug_train_only:
             return
         send = self._through_disk if self.args.update_weight_transport == "disk" else self._push
-        unexplained = 0
+        unexplained, replaced = 0, False
+        self._pushed.clear()
         while True:  # The restart budgets bound the number of deaths.
             self._pool.repair(self.next_rollout)
             self.cells.gather(wait=False)
@@ -123,6 +128,10 @@ class SlimeCells(HostCells):
             if (error := send(cells)) is None:
                 break
             unexplained += all(cell.alive for cell in cells) and not self._pool.await_death()
+            if unexplained >= _UPDATE_TRIES and not replaced and 0 < 2 * len(self._failing) <= len(cells):
+                unexplained, replaced = 0, True
+                for cell in self._failing:
+                    self.cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(error)}"))
             if unexplained >= _UPDATE_TRIES:
                 raise RuntimeError(
                     f"the engines did not accept weight version {self._version + 1}: {first_line(error)}"
@@ -133,24 +142,22 @@ class SlimeCells(HostCells):
     def _push(self, cells: Sequence[Cell]) -> Exception | None:
         """Let every cell send the weights to its own engines in parallel. Return the first error, if any."""
         engines, limit_s = self._pool.engines(), self.timeouts.progress_s
-        assigned = self._assign(cells, engines)
+        assigned, self._failing = self._assign(cells, engines), []
         if error := self._disconnect_changed(assigned):
             return error
+        cells = [cell for cell in cells if cell not in self._pushed]
         if self.args.colocate:  # slime pauses only the engines on the sender's own GPUs.
             adopted = [engine for cell in cells for engine in assigned[cell] if self._is_remote(cell, engine)]
             error = self._pool.call(adopted, lambda engine: engine.pause_generation.remote(), limit_s)
             if error := error or self._pool.call(adopted, lambda engine: engine.flush_cache.remote(), limit_s):
                 return error
-        for cell in cells:
-            if cell.index not in self._locks:  # slime's single lock would serialize the cells.
-                self._locks[cell.index] = _new_lock()
 
         def push(cell: Cell, actor: Any) -> Any:
             own = assigned[cell]
             return actor.push.remote(
                 self._version,
                 [engine.handle for engine in own],
-                self._locks[cell.index],
+                None,  # slime's single lock would serialize the cells.
                 [engine.gpu_count for engine in own],
                 [self._offset(cell.index, engine.gpu_count, engine.gpu_offset) for engine in own],
                 [engine.parallel_config for engine in own],
@@ -161,7 +168,8 @@ class SlimeCells(HostCells):
             self._log_update(cell.index, assigned[cell], results.get(cell.index), failed.get(cell.index))
         for index in failed:
             self._connections[index] = None
-            del self._locks[index]  # A dead rank may still hold it.
+        self._pushed.update(cell for cell in cells if cell.index in results)
+        self._failing = [cell for cell in cells if cell.index in failed]
         if failed:
             return next(iter(failed.values()))
         ray.get(self._manager.clear_updatable_num_new_engines.remote())
@@ -187,6 +195,7 @@ class SlimeCells(HostCells):
         fresh = not self._connections and self.run.history.first is None
         changed = [cell for cell in assigned if current[cell.index] != self._connections.get(cell.index)]
         self._connections.update(current)
+        self._pushed.difference_update(changed)
         if fresh or not changed:
             return None
         limit_s = self.args.cross_cell_timeout + _BROADCAST_EXIT_S
@@ -226,10 +235,6 @@ class SlimeCells(HostCells):
             self.cells.died(cells[0])
             return error
         return None
-
-
-def _new_lock() -> Any:
-    return Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
 
 
 def _keep_manager_near_driver() -> None:
