@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
 
 from torch.distributed import Store
+
+from megatron_rollout.patches import patched
 
 #: How long a rank waits for the others to hear of the failure. After that, the cell runs on to the vote.
 _AGREE_S = 5.0
 _POLL_S = 0.01
 _NEVER = 0
+#: Megatron options with which micro-batches overlap, or differ in number between ranks.
+_IRREGULAR_SCHEDULES = ("overlap_moe_expert_parallel_comm", "hybrid_context_parallel")
 
 
 class EarlyStop:
-    """The agreement of one cell's ranks, during one attempt, on the last forward pass to run.
+    """The agreement of one cell's ranks, during one attempt, on where to stop.
 
     A rank cannot stop alone, because the others may already be waiting for it in a collective. So each rank publishes how
-    many forward passes it had finished when it heard of the failure, and all stop one pass after the furthest. Nothing is
-    exchanged unless a failure happens.
-
-    Every rank must run the same sequence of forward and backward passes, which rules out pipeline parallelism.
+    many stop points it had passed when it heard of the failure, and all stop one point after the furthest. Nothing is
+    exchanged unless a failure happens. See `stop_points` for where these points are.
 
     Args:
         store: Returns the cell's own store, with a prefix that is unique to this attempt.
@@ -44,8 +50,8 @@ class EarlyStop:
                 self._store().set(f"finished/{self._rank}", str(self._finished))
                 self._proposed = True
 
-    def after_forward(self) -> bool:
-        """Count one forward pass, and return True if all ranks stop here."""
+    def should_stop(self) -> bool:
+        """Count one stop point, and return True if all ranks stop here."""
         with self._lock:
             self._finished += 1
             if not self._proposed:
@@ -62,6 +68,68 @@ class EarlyStop:
         store.add("stopped", 1)
         _poll(lambda: store.add("stopped", 0) == self._world, self._timeout_s)
         return True
+
+
+@contextmanager
+def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
+    """Call `reached(forward_only)` wherever all ranks of a cell can leave Megatron's schedule by raising an exception.
+
+    All ranks pass the same number of points. If they all raise at the same one, no send or collective is left unmatched.
+    Without pipeline parallelism, a point follows each forward pass. In the 1F1B schedule, a point follows the forward
+    pass of each steady-state iteration that all stages have. Other schedules can be left only before they begin.
+    """
+    from megatron.core import parallel_state as mpu
+    from megatron.core.pipeline_parallel import schedules
+    from megatron.core.utils import get_model_config
+
+    def run(schedule: Callable[..., Any], *, forward_step_func: Callable[..., Any], **options: Any) -> Any:
+        chunks = options["model"] if isinstance(options["model"], list) else [options["model"]]
+        config, forward_only = get_model_config(chunks[0]), options.get("forward_only", False)
+        stages, stage = mpu.get_pipeline_model_parallel_world_size(), mpu.get_pipeline_model_parallel_rank()
+        irregular = len(chunks) > 1 or any(getattr(config, name, False) for name in _IRREGULAR_SCHEDULES)
+        points = range(0) if irregular else range(stages - 1 - stage, options["num_microbatches"] - stage)
+        micro_batches = itertools.count()
+
+        def forward_step(*args: Any, **kwargs: Any) -> Any:
+            output = forward_step_func(*args, **kwargs)
+            if next(micro_batches) in points:
+                reached(forward_only)
+            return output
+
+        if irregular or stages > 1:
+            reached(forward_only)
+        try:
+            return schedule(forward_step_func=forward_step, **options)
+        except Exception as error:
+            # This frees the activations. It also closes the schedule's `no_sync` context, which would otherwise turn
+            # gradient reductions back on whenever the traceback is collected, possibly during the next attempt.
+            traceback.clear_frames(error.__traceback__)
+            raise
+
+    with (
+        patched(
+            schedules,
+            "forward_backward_no_pipelining",
+            lambda **options: run(single_stage, **options),
+            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
+            reason="Abandon a lost step at the next micro-batch.",
+        ) as single_stage,
+        patched(
+            schedules,
+            "forward_backward_pipelining_without_interleaving",
+            lambda **options: run(pipelined, **options),
+            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
+            reason="Abandon a lost step at the next micro-batch.",
+        ) as pipelined,
+        patched(
+            schedules,
+            "forward_backward_pipelining_with_interleaving",
+            lambda **options: run(interleaved, **options),
+            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
+            reason="Abandon a lost step before the next pass over its micro-batches.",
+        ) as interleaved,
+    ):
+        yield
 
 
 def _poll(done: Callable[[], bool], seconds: float) -> bool:

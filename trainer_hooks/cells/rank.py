@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, TypeVar
 
 import ray
@@ -20,7 +20,7 @@ from megatron_rollout.device import synchronize
 from megatron_rollout.fault_injection import InjectedFault, fault_point
 from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.checksums import fingerprint
-from trainer_hooks.cells.early_stop import EarlyStop
+from trainer_hooks.cells.early_stop import EarlyStop, stop_points
 from trainer_hooks.cells.group import CrossCellGroup, GroupError
 from trainer_hooks.cells.health import CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
@@ -112,15 +112,14 @@ class CellRank(CellProcess):
 
         Args:
             alone: This rank is its whole cell.
-            lockstep: All ranks of the cell run the same sequence of passes, so there is no pipeline parallelism.
+            lockstep: All ranks of the cell run Megatron's schedules together, with equally many micro-batches.
         """
 
         def forward(module: Any, inputs: Any, output: Any) -> None:
             self.moved()
             if torch.is_grad_enabled():
                 fault_point("forward")
-                self._propose_stop()
-                if alone or (self._early_stop is not None and self._early_stop.after_forward()):
+                if alone:
                     self._group().check()
             loss = output[0] if isinstance(output, tuple) else output
             if isinstance(loss, torch.Tensor) and loss.requires_grad:
@@ -131,7 +130,7 @@ class CellRank(CellProcess):
             fault_point("backward")
 
         self._watched_models += (model,)
-        self._lockstep |= lockstep and not alone
+        self._lockstep |= lockstep
         model.register_forward_hook(forward)
 
     def check_own_gradients(self, gradients: Iterable[torch.Tensor]) -> None:
@@ -211,13 +210,21 @@ class CellRank(CellProcess):
         def store() -> dist.Store:
             return dist.PrefixStore(f"early-stop/{number}", dist.distributed_c10d._get_default_store())
 
-        ballot = self._ballot_of(number)
+        def stop_if_lost(forward_only: bool) -> None:
+            if forward_only and self.applied != applied_before:
+                return  # This pass may follow the last step. A failure there would cost the cell.
+            self._propose_stop()
+            if self._early_stop is not None and self._early_stop.should_stop():
+                self._group().check()
+
+        ballot, applied_before = self._ballot_of(number), self.applied
         self._begin_step()
         if self._lockstep:
             self._early_stop = EarlyStop(store, dist.get_rank(), dist.get_world_size(), self.timeouts.attempt_s)
         cause = ""
         try:
-            return work()
+            with stop_points(stop_if_lost) if self._lockstep else nullcontext():
+                return work()
         except Discarded:
             return None
         except BaseException as error:

@@ -124,7 +124,7 @@ class HostRank(CellRank):
         for chunk in self.model:
             self._must_be_finite |= chunk.ddp_config.check_for_nan_in_grad
             chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
-            self.watch_model(chunk, alone=dist.get_world_size() == 1, lockstep=args.pipeline_model_parallel_size == 1)
+            self.watch_model(chunk, lockstep=True)
         return start
 
     def train_cell(self, number: int, rollout_id: int, data: Sequence[Any], external_data: Any = None) -> None:
@@ -178,6 +178,10 @@ class HostRank(CellRank):
         try:
             with self._first_policy() if self._goes_on and self.role == "actor" else contextlib.nullcontext():
                 yield
+        except GroupError:  # The attempt may have stopped while the reference model computed logprobs.
+            if self.role == "actor" and self._active_model_tag != "actor":
+                self._switch_model("actor")
+            raise
         finally:
             self.args.reset_optimizer_states = resets
 

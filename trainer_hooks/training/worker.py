@@ -127,7 +127,7 @@ class TrainerWorker(CellRank, RolloutWorker):
                 use_ordered_grad_norm()
                 self.trainer = TrainerRank(spec)
                 self.trainer.before_reduce = lambda: self.check_own_gradients(self.trainer.gradients())
-                self.watch_model(self.trainer.ddp, alone=dist.get_world_size() == 1, lockstep=spec.pp == 1)
+                self.watch_model(self.trainer.ddp, lockstep=True)
                 if self.trainer.reference is not None:
                     self.watch_model(self.trainer.reference)
 

@@ -50,31 +50,34 @@ def test_a_vote_describes_this_ranks_own_step(monkeypatch):
     assert votes[0].fingerprint == votes[1].fingerprint != votes[2].fingerprint
 
 
-def _abort_during_micro_batches(index, world, checkpoint, tp):
+def _abort_during_micro_batches(index, world, checkpoint, tp, pp):
     from training_support import _batch, _trainer, _whole_gradient
 
-    trainer, data = _trainer(checkpoint, tp=tp, micro_batch_size=1), _batch(12, per_token=False)
+    trainer, data = _trainer(checkpoint, tp=tp, pp=pp, micro_batch_size=1), _batch(12, per_token=False)
     trainer.forward_backward(data)
     expected, started = _whole_gradient(trainer), []
     rank = make_rank(trainer.ddp, lockstep=True)
 
     def before_forward(module, inputs):
         started.append(1)
-        if len(started) == 2 + (index if tp == 1 else 0):  # Data-parallel ranks can be at different micro-batches.
+        if len(started) == (3 - index if pp > 1 else 2 if tp > 1 else 2 + index):  # Ranks can be at different passes.
             rank.abort_cross_cell("a cell died", 1)
 
     trainer.ddp.register_forward_pre_hook(before_forward)
     with pytest.raises(GroupError, match="a cell died"):
-        rank.attempt(10 * tp, lambda: trainer.forward_backward(data))
+        rank.attempt(100 * pp + 10 * tp, lambda: trainer.forward_backward(data))
     stopped_after = len(started)
     rank.configure("unused:1", 2, 0, 1)
-    rank.attempt(10 * tp + 1, lambda: trainer.forward_backward(data))
+    rank.attempt(100 * pp + 10 * tp + 1, lambda: trainer.forward_backward(data))
     return stopped_after, torch.equal(_whole_gradient(trainer), expected)
 
 
-@pytest.mark.parametrize(("tp", "micro_batches"), [(1, 3), (2, 2)], ids=["DP 2", "TP 2"])
-def test_a_cell_stops_at_the_next_micro_batch_and_can_redo_the_step(two_ranks, checkpoints, tp, micro_batches):
-    assert two_ranks.run(_abort_during_micro_batches, str(checkpoints["qwen3"]), tp) == [(micro_batches, True)] * 2
+@pytest.mark.parametrize(
+    ("tp", "pp", "passes"), [(1, 1, [3, 3]), (2, 1, [2, 2]), (1, 2, [3, 2])], ids=["DP", "TP", "PP"]
+)
+def test_a_cell_stops_at_the_next_micro_batch_and_can_redo_the_step(two_ranks, checkpoints, tp, pp, passes):
+    found = two_ranks.run(_abort_during_micro_batches, str(checkpoints["qwen3"]), tp, pp)
+    assert found == [(count, True) for count in passes]
 
 
 def test_no_rank_stops_if_one_hears_of_the_failure_too_late(monkeypatch):
@@ -83,7 +86,7 @@ def test_no_rank_stops_if_one_hears_of_the_failure_too_late(monkeypatch):
     for rank in range(2):
         stop = EarlyStop(lambda: store, rank, 2, timeout_s=1)
         stop.propose()
-        assert not any(stop.after_forward() for _ in range(4))
+        assert not any(stop.should_stop() for _ in range(4))
 
 
 def _norm_with_ring_order(rank, world, order):
