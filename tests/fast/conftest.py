@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # before anything imports Ray
-os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # a test that uses Ray starts it
+os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # This must be set before Ray is imported.
+os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A test that needs Ray must start it explicitly.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
 import pytest
@@ -38,6 +38,6 @@ def two_ranks() -> Iterator[RankPool]:
 
 @pytest.fixture(scope="session")
 def four_ranks() -> Iterator[RankPool]:
-    """For tests marked slow: four such processes take minutes to start on two cores."""
+    """A pool of four ranks. Only slow tests use it, because it takes minutes to start on two cores."""
     with RankPool(4, timeout=800) as pool:
         yield pool

@@ -17,7 +17,7 @@ from megatron_rollout.driver.nemo_rl_setup import advertised_hosts, verify_serve
 pytestmark = pytest.mark.timeout(400)
 
 
-# -- arithmetic -----------------------------------------------------------------------------------------------
+# -- address validation ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from megatron_rollout.patches import gloo
 LIMIT = timedelta(seconds=100)
 
 
-def test_a_group_that_is_ended_ends_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aborting_one_gloo_group_leaves_the_others_usable(monkeypatch: pytest.MonkeyPatch) -> None:
     """A timed-out wait ends only its own group, for all of its members.
 
     `cross_world` aborts refits this way. Both ranks are threads of this process.

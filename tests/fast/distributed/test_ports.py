@@ -23,7 +23,7 @@ def refused(port: int, host: str = "127.0.0.1") -> bool:
     return False
 
 
-def test_a_held_port_refuses_and_nobody_else_gets_it():
+def test_a_held_port_refuses_connections_and_cannot_be_bound_by_others():
     with closing(HeldPort()) as held:
         assert refused(held.port)
         for reuse in (0, 1):
@@ -34,11 +34,11 @@ def test_a_held_port_refuses_and_nobody_else_gets_it():
             other.close()
         with pytest.raises(OSError, match=f"cannot bind 127.0.0.1:{held.port}"):
             HeldPort("127.0.0.1", held.port)
-    with closing(HeldPort("127.0.0.1", held.port)) as again:  # released: free for the next
+    with closing(HeldPort("127.0.0.1", held.port)) as again:  # The released port can be reserved again.
         assert again.port == held.port
 
 
-def test_a_port_chosen_by_number_is_held_as_tightly():
+def test_an_explicitly_chosen_port_is_also_held_exclusively():
     number = find_free_port()
     with closing(HeldPort("127.0.0.1", number)):
         other = socket.socket()
@@ -48,26 +48,26 @@ def test_a_port_chosen_by_number_is_held_as_tightly():
         other.close()
 
 
-def test_a_port_comes_back_at_once_though_old_connections_linger():
+def test_a_port_can_be_rebound_while_old_connections_are_in_time_wait():
     sock = bind_socket("127.0.0.1")
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as serve() does before it listens
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # serve() does the same before it listens.
     sock.listen()
     address = sock.getsockname()
     client = socket.create_connection(address)
     accepted, _ = sock.accept()
-    accepted.close()  # the server closes first: its side is in TIME_WAIT
+    accepted.close()  # The server closes first, which puts its side in TIME_WAIT.
     sock.close()
     client.recv(1)
     client.close()
     bind_socket(*address).close()
 
 
-def test_the_same_number_on_two_addresses_of_one_machine():
+def test_one_port_number_can_be_held_on_two_addresses():
     with closing(HeldPort("127.0.0.1")) as one, closing(HeldPort("127.0.0.2", one.port)) as two:
         assert one.port == two.port and one.url != two.url
 
 
-def test_many_held_at_once_are_all_different():
+def test_concurrently_held_ports_are_distinct():
     held = [HeldPort() for _ in range(50)]
     assert len({h.port for h in held}) == 50
     for h in held:
@@ -92,7 +92,7 @@ def test_eight_processes_of_two_runs_reserve_at_once():
             run.communicate(timeout=10)
 
 
-def test_a_port_that_is_served_is_nobody_elses():
+def test_a_port_that_is_being_served_cannot_be_bound_again():
     sock = bind_socket("127.0.0.1")
     sock.listen()
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
@@ -109,7 +109,7 @@ HOLDER = (
 
 @pytest.fixture
 def holder():
-    """A port held by another process: (process, port)."""
+    """Provide (process, port) for a port that another process holds."""
     process = subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     yield process, int(process.stdout.readline())
     process.kill()
@@ -134,9 +134,9 @@ def test_a_server_takes_the_port_that_another_process_holds(holder):
     sock = bind_socket("127.0.0.1", port, reserved=True)
     assert refused(port)
     sock.listen()
-    assert serves(sock, 20)  # none of them goes to the holder
+    assert serves(sock, 20)  # No connection goes to the holder.
     with pytest.raises(OSError, match=f"cannot bind 127.0.0.1:{port}"):
-        bind_socket("127.0.0.1", port, reserved=True)  # a second server
+        bind_socket("127.0.0.1", port, reserved=True)  # A second server tries the same port.
     process.communicate("\n", timeout=10)
     assert serves(sock, 5)
     sock.close()
@@ -162,12 +162,12 @@ def test_a_holder_that_died_leaves_its_port_free(holder):
     HeldPort("127.0.0.1", port).close()
 
 
-def test_urls():
+def test_base_url_formatting():
     assert base_url("::1", 80) == base_url("[::1]", 80) == "http://[::1]:80"
     assert base_url("10.0.0.1", 80, "/v1") == "http://10.0.0.1:80/v1"
 
 
-def test_ipv6():
+def test_ports_can_be_held_on_ipv6():
     try:
         held = HeldPort("[::1]")
     except OSError as error:

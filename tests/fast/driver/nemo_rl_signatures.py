@@ -1,4 +1,4 @@
-"""Write down the methods and arguments of NeMo RL's `MegatronGeneration`: `python nemo_rl_signatures.py CHECKOUT`."""
+"""Record the signatures of NeMo RL's `MegatronGeneration`: `python nemo_rl_signatures.py CHECKOUT`."""
 
 from __future__ import annotations
 

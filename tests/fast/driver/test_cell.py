@@ -29,7 +29,7 @@ def test_results_arrive_once_and_in_order() -> None:
     assert got == outputs and take_all(outbox, 0.0) == []
 
 
-def test_the_first_arrival_ends_the_wait() -> None:
+def test_collect_returns_as_soon_as_a_result_arrives() -> None:
     outbox = SimpleQueue[Any]()
     threading.Timer(0.05, outbox.put, [CellFailed("gone")]).start()
     assert take_all(outbox, 60.0) == [CellFailed("gone")]

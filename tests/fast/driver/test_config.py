@@ -36,7 +36,7 @@ def test_all_eos_token_ids_are_read(tmp_path: Path) -> None:
 
 
 def test_kimi_k2_is_built_as_deepseek_v3() -> None:
-    """From the config.json of Kimi-K2-Instruct, whose YaRN has no range between its two betas."""
+    """The values come from Kimi-K2-Instruct's config.json, in which YaRN's two betas are equal."""
     latent = dict(q_lora_rank=1536, kv_lora_rank=512, qk_nope_head_dim=128, qk_rope_head_dim=64, v_head_dim=128)
     yarn = dict(type="yarn", factor=32.0, original_max_position_embeddings=4096, beta_fast=1.0, beta_slow=1.0)
     experts = dict(n_routed_experts=384, n_shared_experts=1, num_experts_per_tok=8, moe_intermediate_size=2048)
@@ -107,7 +107,7 @@ def test_a_gpu_server_reports_what_fits_and_rejects_what_does_not(monkeypatch, c
         ({PP: True}, "--pipeline-model-parallel-size must be an integer >= 1, got True"),
     ],
 )
-def test_layout_rules(options: dict[str, Any], message: str) -> None:
+def test_invalid_layouts_are_rejected(options: dict[str, Any], message: str) -> None:
     [problem] = problems_of(LayoutConfig, **options)
     assert message in problem
 
@@ -126,7 +126,7 @@ def test_layout_rules(options: dict[str, Any], message: str) -> None:
         ({"deterministic": True, "enable_prefix_caching": True}, "deterministic excludes enable_prefix_caching"),
     ],
 )
-def test_engine_rules(options: dict[str, Any], message: str) -> None:
+def test_invalid_engine_settings_are_rejected(options: dict[str, Any], message: str) -> None:
     [problem] = problems_of(EngineConfig, **options)
     assert message in problem
 
@@ -140,7 +140,7 @@ def test_engine_defaults_per_device() -> None:
     assert "device must be one of" in problems_of(EngineConfig.for_device, "tpu")[0]
 
 
-def test_every_violation_of_a_part_is_listed() -> None:
+def test_every_violation_in_a_config_section_is_listed() -> None:
     assert len(problems_of(EngineConfig, max_requests=0, dtype="int8", buffer_size_gb=-1, attention_backend="x")) == 4
     assert problems_of(Timeouts, refit_s=0, start_s=float("inf")) == [
         "timeouts.start_s must be a finite number > 0, got inf",
@@ -184,7 +184,7 @@ def test_number_of_cells_from_gpus_or_as_given() -> None:
         ),
     ],
 )
-def test_rollout_rules(options: dict[str, Any], message: str) -> None:
+def test_invalid_rollout_configs_are_rejected(options: dict[str, Any], message: str) -> None:
     layout = LayoutConfig(tensor_model_parallel_size=2, pipeline_model_parallel_size=2)
     [problem] = problems_of(RolloutConfig, **{"layout": layout} | options)
     assert message in problem
@@ -211,7 +211,7 @@ def test_colocated_cells_share_the_trainers_model_only_in_its_layout() -> None:
     assert RolloutConfig().dedicated_model
 
 
-def test_a_token_is_never_shown() -> None:
+def test_config_does_not_reveal_the_token() -> None:
     assert "hunter2" not in repr(RolloutConfig(expose_http=True, token="hunter2"))
 
 

@@ -66,7 +66,7 @@ def start() -> Iterator[Start]:
         dispatcher.close()
 
 
-def test_all_four_cells_work(start: Start) -> None:
+def test_requests_are_spread_over_all_four_cells(start: Start) -> None:
     cells = [FakeCell(i, 0.002) for i in range(4)]
     outcome = Outcome(40)
     ask(start(cells), requests(40), outcome)
@@ -127,7 +127,7 @@ def test_late_answers_of_a_cell_that_was_declared_dead_are_ignored(start: Start)
     ask(dispatcher, requests(4), outcome)
     dispatcher.cell_down(1, "declared dead, though it lives")
     assert cells[1].got
-    for request in requests(4):  # before those that count
+    for request in requests(4):  # The stale results arrive before the valid ones.
         cells[1]._done.put(answer(request))
     wait_for(cells[1]._done.empty)
     time.sleep(0.1)
@@ -166,7 +166,7 @@ def test_static_share_is_reassigned_when_its_cell_is_given_up(start: Start) -> N
 
 
 def test_aborted_request_ids_can_be_reused(start: Start) -> None:
-    """A run that goes back to a checkpoint generates the same samples again."""
+    """A run that rolls back to a checkpoint generates the same samples again."""
     cells = [FakeCell(0), FakeCell(1)]
     dispatcher = start(cells, StaticRouter([0, 1]), may_recover=lambda: True)
     for cell in cells:
@@ -224,7 +224,7 @@ def test_keep_partial_resumes_from_received_tokens(
     router: type[Router] | type[StaticRouter], keep_partial: bool
 ) -> None:
     class Streaming(FakeCell):
-        """Sends two tokens and then nothing more."""
+        """A fake cell that streams two tokens and then stalls."""
 
         taken = handed_over = False
 

@@ -120,7 +120,7 @@ def test_samples_of_one_prompt_differ_and_a_seed_repeats_on_any_cell(generation:
 
 
 def test_static_assignment_is_bitwise_reproducible(generation: MegatronGeneration) -> None:
-    """What `--deterministic` adds to a run: fixed cells, and the whole share admitted before the first step."""
+    """`--deterministic` assigns samples to fixed cells, which admit their whole share before the first step."""
     adaptive, generation.dispatcher.router = generation.dispatcher.router, StaticRouter(range(CELLS))
     requests = [
         GenerationRequest(f"d{i}", tuple(p), SamplingParams(max_new_tokens=16, seed=i))
@@ -160,7 +160,7 @@ def slowed(pid: int) -> Iterator[None]:
         thread.join()
 
 
-def test_all_cells_work_and_a_slow_one_does_less(generation: MegatronGeneration) -> None:
+def test_a_slow_cell_receives_fewer_requests(generation: MegatronGeneration) -> None:
     prompts = random_prompts(80)
     with slowed(generation.cells[1].pids[0]):
         output = generation.generate(batch(prompts))
@@ -225,7 +225,7 @@ def test_aborted_samples_resume_from_partial_output(generation: MegatronGenerati
     data = batch(random_prompts(18), max_new_tokens=[100] * 18)
     whole = generation.generate(data)
     data["seeds"] = whole["seeds"]
-    for _ in range(5):  # the last one may have ended just before
+    for _ in range(5):  # Retry, because the last sample may finish just before the abort.
         part = interrupted(generation, data, generation.abort_generation, lambda: None)
         rows, rest = aborted_rows(data, part)
         if rows:
@@ -324,7 +324,7 @@ def test_the_openai_client_talks_to_a_real_cell(client: OpenAI, reference: Any) 
         client.completions.create(model=model, prompt=[1] * 257, max_tokens=1)
 
 
-def test_a_stop_string_cuts_the_text_only(client: OpenAI) -> None:
+def test_a_stop_string_trims_the_text_but_not_the_tokens(client: OpenAI) -> None:
     model = client.models.list().data[0].id
     free = client.completions.create(model=model, prompt=[5, 9], max_tokens=40, seed=1, extra_body={"ignore_eos": True})
     text = free.choices[0].text
@@ -370,7 +370,7 @@ def test_the_sglang_api_and_captured_tokens(generation: MegatronGeneration) -> N
     assert generation.captured_tokens() == []
 
 
-# -- deaths and the end -----------------------------------------------------------------------------------------------
+# -- cell failures and shutdown ---------------------------------------------------------------------------------------
 
 
 def test_real_cells_behind_an_sglang_router(generation: MegatronGeneration) -> None:
@@ -392,7 +392,7 @@ def test_real_cells_behind_an_sglang_router(generation: MegatronGeneration) -> N
         assert all(metric(url, "megatron_rollout_samples_total") >= 6 for url in urls)
         again: list[Future[tuple[int, list[int]]]] = []
         while metric(urls[3], "megatron_rollout_running_requests") < 1:
-            if all(answer.done() for answer in again):  # we were too slow to see them in flight
+            if all(answer.done() for answer in again):  # The requests finished before they could be observed in flight.
                 again = [pool.submit(ask, seed) for seed in range(32)]
             time.sleep(0.002)
         os.kill(generation.cells[3].pids[0], signal.SIGKILL)
@@ -401,7 +401,7 @@ def test_real_cells_behind_an_sglang_router(generation: MegatronGeneration) -> N
     wait_for(lambda: generation.live_cells == [0, 1, 2])
 
 
-def test_a_killed_cell_loses_nothing(generation: MegatronGeneration, reference: Any) -> None:
+def test_samples_of_a_killed_cell_are_regenerated(generation: MegatronGeneration, reference: Any) -> None:
     prompts, seen = random_prompts(60), {}
     others = [cell for cell in generation.live_cells if cell != 0]
     requests = [

@@ -1,4 +1,4 @@
-"""`MegatronGeneration` whose engines start with the first refit, or sleep while training has the memory."""
+"""`MegatronGeneration` with engines that start at the first refit, or release their memory during training."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def ray_here() -> Iterator[None]:
         yield
 
 
-def test_engines_and_servers_that_start_with_the_first_refit(checkpoint: Path, ray_here: None) -> None:
+def test_engines_and_servers_start_at_the_first_refit(checkpoint: Path, ray_here: None) -> None:
     """The cell runs in a placement group, at an address that was reserved before any process started."""
     import ray
 

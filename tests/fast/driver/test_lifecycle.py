@@ -71,7 +71,7 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
 
 def _told(made: MegatronGeneration, cell: int = 0) -> list[str]:
-    """The commands since the last call."""
+    """Return the commands that the cell received since the last call."""
     handle: Any = made.cells[cell]
     commands, handle.told = [command for command, _ in handle.told], []
     return commands

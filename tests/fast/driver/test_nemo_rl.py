@@ -33,7 +33,7 @@ class Cell:
 
 
 class Generation(MegatronGeneration):
-    """Three cells of two ranks; cell 1 is dead, and nobody has removed it yet."""
+    """Three fake cells of two ranks each. Cell 1 is dead but still registered."""
 
     def __init__(self, **options: Any) -> None:
         layout = LayoutConfig(tensor_model_parallel_size=2)
@@ -45,7 +45,7 @@ class Generation(MegatronGeneration):
         self.outcomes: list[tuple[Any, ...]] = []
 
     def shutdown(self) -> bool:
-        return True  # there are no processes
+        return True  # There are no processes to stop.
 
     def refitted(self, cell: Any, version: int) -> None:
         self.outcomes.append((cell.index, version))
@@ -71,13 +71,13 @@ def test_rollout_ranks_follow_the_trainer_ranks() -> None:
         generation.init_collective("host", 1, 10, train_world_size=4)
 
 
-def test_the_backend_that_was_chosen_goes_to_the_cells() -> None:
+def test_the_chosen_refit_backend_reaches_the_cells() -> None:
     generation = Generation(refit_transport="mcore", refit_backend="gloo")
     generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="gloo")
     assert _said(generation, 0)[1]["group"]["backend"] == "gloo"
     with pytest.raises(ValueError, match="refit_backend 'nccl': the cells were configured for 'gloo'"):
         generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="nccl")
-    generation = Generation()  # nothing is configured: the trainer chooses
+    generation = Generation()  # No backend is configured, so the trainer chooses it.
     generation.init_collective("host", 1, 8, train_world_size=4, refit_backend="gloo")
     assert _said(generation, 2)[1]["group"]["backend"] == "gloo"
 
@@ -92,7 +92,7 @@ class RefitMembership:
     workers_per_shard: int
 
 
-def test_the_processes_are_counted_cell_by_cell() -> None:
+def test_worker_group_lists_actors_in_cell_order() -> None:
     group = Generation().worker_group
     assert (group.dp_size, group.workers) == (3, [f"{cell}.{rank}" for cell in range(3) for rank in range(2)])
 
@@ -109,7 +109,7 @@ def test_a_membership_is_kept_until_another_one_is_set() -> None:
     assert generation.outcomes == [(0, "the cell is not in the refit's membership")], "it has older weights now"
 
 
-def test_one_group_for_all_stages() -> None:
+def test_all_pipeline_stages_share_one_refit_group() -> None:
     generation = Generation(refit_transport="nccl_reshard")
     assert not generation.uses_native_refit
     stages: dict[str, Any] = dict(pp_ips=["a", "b"], pp_ports=[1, 2], pp_size=2, train_ranks_per_stage=2)
@@ -149,7 +149,7 @@ def test_refit_results_are_applied_once(monkeypatch: pytest.MonkeyPatch) -> None
         (None, None, [((), ()), ((), ())]),
     ],
 )
-def test_a_row_has_one_stop_or_several(strings: Any, ids: Any, expected: Any) -> None:
+def test_a_row_accepts_one_stop_condition_or_a_list(strings: Any, ids: Any, expected: Any) -> None:
     data = {"input_ids": [[1], [2]], "input_lengths": [1, 1], "stop_strings": strings, "stop_token_ids": ids}
     defaults = SamplingParams(stop="!", stop_token_ids=9)  # type: ignore[arg-type]
     requests = requests_of(data, defaults, prefix="r", pad_token_id=0, seeds=[1, 2])
@@ -180,7 +180,7 @@ LATER = {
 
 
 def test_every_call_has_the_names_and_arguments_of_nemo_rl() -> None:
-    """The table is made again by `nemo_rl_signatures.py`."""
+    """Run `nemo_rl_signatures.py` to regenerate the table."""
     table = json.loads(Path(__file__).with_name("nemo_rl_signatures.json").read_text())
     assert len(table["revision"]) == 40 and len(table["methods"]) > 15
     for name, arguments in (table["methods"] | LATER).items():
@@ -198,7 +198,7 @@ def test_validate_settings_accepts_a_master_config() -> None:
         MegatronGeneration.validate_settings(settings)
 
 
-def test_a_colocated_wake_brings_the_trainers_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waking_colocated_cells_copies_the_trainer_weights(monkeypatch: pytest.MonkeyPatch) -> None:
     generation = Generation(colocate=True, train_layout=LayoutConfig())
     generation.newest_version, generation._requested, generation._paused = 4, State.CREATED, False
     told: list[tuple[str, Any]] = []

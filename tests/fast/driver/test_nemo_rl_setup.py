@@ -49,7 +49,7 @@ def test_explicit_generation_cp_is_rejected(colocated: bool) -> None:
     config = layouts({TP: 2}, {CP: 2, PP: 0}, colocated)
     problems = problems_of(effective_megatron_cfg, config)
     assert "context_parallel_size must be 1" in problems[0] and "got 2" in problems[0]
-    assert "--pipeline-model-parallel-size must be an integer >= 1" in problems[1]  # both at once
+    assert "--pipeline-model-parallel-size must be an integer >= 1" in problems[1]  # Both problems are reported.
 
 
 def test_expert_parallelism_is_rejected() -> None:
@@ -69,7 +69,7 @@ def test_expert_parallelism_is_rejected() -> None:
         ({TP: 2, "sequence_parallel": True}, {"sequence_parallel": False}, False),
     ],
 )
-def test_when_generation_needs_a_model_of_its_own(
+def test_which_layouts_need_a_dedicated_rollout_model(
     train: dict[str, Any], generation: dict[str, Any], dedicated: bool
 ) -> None:
     config = layouts(train, generation, colocated=True)
@@ -80,7 +80,7 @@ def test_when_generation_needs_a_model_of_its_own(
 
 
 @given(colocated=st.booleans(), tp=st.sampled_from([1, 2]), train_cp=st.sampled_from([1, 2]))
-def test_the_result_is_always_a_fresh_dict(colocated: bool, tp: int, train_cp: int) -> None:
+def test_effective_megatron_cfg_returns_a_copy(colocated: bool, tp: int, train_cp: int) -> None:
     config = layouts({TP: 2, CP: train_cp}, {TP: tp}, colocated)
     before = copy.deepcopy(config)
     result = effective_megatron_cfg(config)
@@ -89,7 +89,7 @@ def test_the_result_is_always_a_fresh_dict(colocated: bool, tp: int, train_cp: i
     assert config == before
 
 
-def test_span_counts_context_and_every_layout() -> None:
+def test_nvlink_span_covers_context_parallelism_and_both_layouts() -> None:
     assert nvlink_domain_span(layouts({TP: 8, CP: 2}, {TP: 2, PP: 2})) == 2
     assert nvlink_domain_span(layouts({TP: 4, CP: 2}, {TP: 2, PP: 2}, colocated=True)) == 8
     assert layout_of({TP: 2, CP: None}).span == 2
@@ -167,7 +167,7 @@ def test_configured_refit_backend_reaches_the_cells() -> None:
     assert "refit_backend nvshmem is unsupported" in problems_of(rollout_config, policy, device="cpu", world_size=2)[0]
 
 
-def test_options_without_a_counterpart_are_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_ignored_options_are_named_in_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     config = policy_config()
     config["generation"]["mcore_generation_config"]["unified_memory_level"] = 1
     with caplog.at_level(logging.WARNING):
@@ -200,7 +200,9 @@ def nobody(cell: int) -> list[Any]:
         ),
     ],
 )
-def test_constructor_rules(options: dict[str, Any], arguments: dict[str, Any], message: str) -> None:
+def test_invalid_constructor_arguments_are_rejected(
+    options: dict[str, Any], arguments: dict[str, Any], message: str
+) -> None:
     assert any(message in line for line in problems_of(MegatronGeneration, RolloutConfig(**options), **arguments))
 
 

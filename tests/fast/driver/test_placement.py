@@ -24,7 +24,7 @@ sizes = st.integers(1, 4)
 TP4 = LayoutConfig(tensor_model_parallel_size=4)
 
 
-# -- arithmetic -----------------------------------------------------------------------------------------------
+# -- rank numbering -------------------------------------------------------------------------------------------
 
 
 @settings(deadline=None)
@@ -39,7 +39,7 @@ def test_leaders_are_numbered_as_megatron_core_does(tp: int, pp: int, cells: int
     assert leaders == [cell[0] for cell in theirs] == list(range(0, tp * pp * cells // pp, tp))
 
 
-def test_a_cell_that_no_node_can_hold_is_cut_between_its_tp_groups() -> None:
+def test_a_cell_larger_than_a_node_is_split_between_tp_groups() -> None:
     assert Cells(1, 16, 4).pieces(8) == [8, 8]
     assert Cells(1, 12, 3).pieces(8) == [6, 6]
     assert Cells(1, 16, 16).pieces(8) == [8, 8], "not even one fits"
@@ -63,7 +63,7 @@ def node_of(place: Any) -> str:
 
 
 def free(kind: str, amount: float) -> None:
-    """Waits until Ray has `amount` of a resource free again."""
+    """Wait until Ray has `amount` of a resource free again."""
     import ray
 
     wait_for(lambda: ray.available_resources().get(kind, 0) == amount)
@@ -103,7 +103,7 @@ def test_a_placement_timeout_lists_free_resources_and_reserves_nothing(
     free("GPU", 12)
 
 
-def test_actors_run_where_the_bundle_says_and_bundles_are_given_back(nodes: Any) -> None:
+def test_actors_run_in_their_bundles_and_bundles_are_released(nodes: Any) -> None:
     import ray
 
     cluster = Cluster([4, 4], use_gpus=False)
@@ -201,7 +201,7 @@ def test_reservation_adoption_and_release_on_two_nodes(made: list[Cluster]) -> N
         wait_for(lambda url=url: is_free(port_of(url)))
 
 
-def test_more_ranks_than_bundles_are_refused_before_anything_is_held(made: list[Cluster]) -> None:
+def test_more_ranks_than_bundles_are_rejected_before_reserving(made: list[Cluster]) -> None:
     cluster = Cluster([1], use_gpus=False)
     made.append(cluster)
     config = RolloutConfig(num_rollout_cells=2, expose_http=True)
@@ -209,10 +209,10 @@ def test_more_ranks_than_bundles_are_refused_before_anything_is_held(made: list[
         reserve_http_server_addresses(cluster, config)
 
 
-# -- the end of a node -------------------------------------------------------------------------------------------
+# -- node failures -----------------------------------------------------------------------------------------------
 
 
-def test_a_cell_whose_node_is_lost_gets_room_on_another(nodes: Any) -> None:
+def test_a_cell_whose_node_is_lost_is_placed_on_another(nodes: Any) -> None:
     import ray
 
     doomed = add_node(nodes, num_cpus=8)

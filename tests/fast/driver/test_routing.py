@@ -1,4 +1,4 @@
-"""Routing over rollout cells: every request is in one place, affinity, balance, and the static router."""
+"""Request routing across rollout cells: unique assignment, prompt affinity, load balance and the static router."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def test_the_least_loaded_cell_takes_the_next_request() -> None:
 
 def test_samples_of_one_prompt_share_a_cell_while_the_imbalance_stays_below_the_bound() -> None:
     router = Router([0, 1], max_imbalance_tokens=60)
-    router.submit(*[request(f"g{i}", group="g") for i in range(6)])  # 20 tokens each
+    router.submit(*[request(f"g{i}", group="g") for i in range(6)])  # Each costs 20 tokens.
     # Before the fifth request, cell 0 leads by 80 tokens, which exceeds the limit of 60.
     assert [cell for cell, _ in router.take()] == [0, 0, 0, 0, 1, 1]
 
 
-def test_affinity_is_left_when_the_cell_goes_down() -> None:
+def test_affinity_ends_when_the_cell_goes_down() -> None:
     router = Router([0, 1])
     router.submit(request("a", group="g"))
     assert router.take()[0][0] == 0
@@ -52,7 +52,7 @@ def test_affinity_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(router._groups) == 2
 
 
-def test_in_flight_requests_are_handed_out_again_once_and_first() -> None:
+def test_in_flight_requests_are_reassigned_once_and_with_priority() -> None:
     router = Router([0, 1])
     router.submit(request("a"), request("b"), request("c"))
     assert ids(router.take()) == [("a", 0), ("b", 1), ("c", 0)]
@@ -85,7 +85,7 @@ def test_request_fails_after_repeated_cell_deaths() -> None:
     assert list(lost) == ["poison"] and "'poison'" in lost["poison"] and "0, 1" in lost["poison"]
     router.cell_up(1)
     assert router.take() == []
-    router.submit(request("poison"))  # its id is free again
+    router.submit(request("poison"))  # The id can be reused.
 
 
 def test_max_in_flight_gives_a_slow_cell_less_work() -> None:
@@ -103,7 +103,7 @@ def test_max_in_flight_gives_a_slow_cell_less_work() -> None:
     assert ids(router.take()) == [("0", 0), ("2", 0)]
 
 
-def test_withdraw() -> None:
+def test_requests_can_be_withdrawn() -> None:
     router = Router([0])
     router.submit(request("a"))
     router.take()
@@ -129,7 +129,7 @@ class RouterMachine(RuleBasedStateMachine):
     def start(self, cells: int, imbalance: int, limit: int | None) -> None:
         self.router = Router(range(cells), max_imbalance_tokens=imbalance, max_in_flight=limit, max_deaths=3)
         self.cells = cells
-        self.open: dict[str, int] = {}  # with their cost
+        self.open: dict[str, int] = {}  # The cost of each open request.
         self.flying: dict[str, int] = {}
         self.old: list[tuple[str, int]] = []
         self.count = 0
@@ -194,7 +194,7 @@ class RouterMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if not hasattr(self, "router"):
             return
-        while self.open:  # with all cells up everything open is run
+        while self.open:  # Once all cells are up, every open request must run.
             for cell in range(self.cells):
                 self.router.cell_up(cell)
             self.take()
@@ -225,7 +225,7 @@ def test_static_assignment_is_by_index_over_configured_cells() -> None:
     assert by_cell(router.take()) == {1: ["1", "4"]}
 
 
-def test_a_dead_cells_whole_share_is_run_again_in_the_same_composition() -> None:
+def test_a_dead_cells_share_is_rerun_as_the_same_batch() -> None:
     router = StaticRouter([0, 1])
     router.submit(*[request(str(i)) for i in range(6)])
     router.take()
@@ -255,7 +255,7 @@ def test_share_of_a_given_up_cell_runs_separately_on_the_next_cell() -> None:
         router.give_up(0)
 
 
-def test_static_withdraw_keeps_the_composition() -> None:
+def test_static_withdraw_keeps_the_batch_composition() -> None:
     router = StaticRouter([0])
     router.submit(request("a"), request("b"))
     router.take()

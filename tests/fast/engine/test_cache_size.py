@@ -44,7 +44,7 @@ def _allocated(rank, world, checkpoint):
 
 
 @pytest.mark.parametrize("family", ["qwen3", "deepseek_v3", "qwen3_5_text"])
-def test_the_cache_takes_its_memory_and_gives_all_of_it_back(one_rank, checkpoints, family):
+def test_the_kv_cache_allocates_its_budget_and_frees_all_of_it(one_rank, checkpoints, family):
     assert one_rank.run(_allocated, str(checkpoints[family])) == [(pytest.approx(0.01, rel=0.002), 0)]
 
 

@@ -61,7 +61,7 @@ def test_greedy_output_matches_transformers(one_rank: RankPool, checkpoints: dic
     + [("glm4_moe_lite", 1, 2, False), ("glm", 2, 1, True), ("qwen3_5_text-one", 2, 1, False)]
     + [("qwen3_next", 2, 1, True), ("qwen3_5_text", 2, 1, False)],
 )
-def test_greedy_over_two_ranks(
+def test_greedy_output_on_two_ranks_matches_transformers(
     two_ranks: RankPool, checkpoints: dict[str, Path], family: str, tp: int, pp: int, sp: bool
 ) -> None:
     first, second = two_ranks.run(_greedy_case, str(checkpoints[family]), tp, pp, sp)
@@ -80,7 +80,7 @@ def _weights_case(rank: int, world: int, checkpoint: str) -> dict[str, str]:
 def test_kv_heads_are_replicated_when_tp_exceeds_them(
     one_rank: RankPool, four_ranks: RankPool, checkpoints: dict[str, Path]
 ) -> None:
-    checkpoint = str(checkpoints["qwen2"])  # two heads
+    checkpoint = str(checkpoints["qwen2"])  # This model has two KV heads.
     first, *others = four_ranks.run(_greedy_case, checkpoint, 4, 1, True)
     assert first["wrong"] == [] and first["worst"] <= LOGPROB_TOLERANCE
     assert all(other["tokens"] == first["tokens"] for other in others)
@@ -97,13 +97,13 @@ def _routing_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: 
 
     options = dict(block_size_tokens=16, kv_cache_management_mode="recompute", enable_prefix_caching=True)
     engine = build_rank(checkpoint, tp=tp, pp=pp, sequence_parallel=sp, return_routed_experts=True, **options).engine
-    prompts = [*random_prompts(10), list(range(40)), list(range(40))]  # the last two share blocks
+    prompts = [*random_prompts(10), list(range(40)), list(range(40))]  # The last two share KV blocks.
 
     def add(name: str, prompt: list[int], **sampling: Any) -> None:
         engine.add(GenerationRequest(name, tuple(prompt), SamplingParams(temperature=0, **sampling)))
 
     for i, prompt in enumerate(prompts):
-        add(str(i), prompt, max_new_tokens=4 + 2 * i)  # some need new blocks when others give theirs back
+        add(str(i), prompt, max_new_tokens=4 + 2 * i)  # Some requests allocate blocks while others free theirs.
     outputs = drain(engine)
     ends = outputs["9"].output_ids[6]
     add("stopped", prompts[9], max_new_tokens=20, stop_token_ids=(ends,))
@@ -136,7 +136,8 @@ def _routing_case(rank: int, world: int, checkpoint: str, tp: int, pp: int, sp: 
 
 @pytest.mark.parametrize(
     ("family", "tp", "pp", "sp"),
-    [("qwen3_moe", 1, 1, False), ("qwen3_moe", 2, 1, True), ("qwen2_moe", 1, 2, False)],  # a stage of dense layers
+    # In the last case, one pipeline stage has only dense layers.
+    [("qwen3_moe", 1, 1, False), ("qwen3_moe", 2, 1, True), ("qwen2_moe", 1, 2, False)],
 )
 def test_outputs_include_the_moe_routing(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], family: str, tp: int, pp: int, sp: bool
@@ -181,7 +182,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
             worst = max(abs(a - b) for a, b in zip(o.logprobs, expected, strict=True))
             result["worst logprob"] = max(result["worst logprob"], worst)
 
-    # an aborted sample continues with the same random draws, and says which version made which token
+    # An aborted sample resumes with the same random draws, and records the weight version of each token.
     engine.drop_prefix_cache()
     free = int(engine.context.kv_block_allocator.pool_avail)
     engine.add(request(3))
@@ -198,7 +199,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     engine.drop_prefix_cache()
     result["blocks returned"] = int(engine.context.kv_block_allocator.pool_avail) == free
 
-    # weights change (here only their version) with requests in flight
+    # The weight version changes while requests are in flight.
     for i in range(12):
         engine.add(request(i))
     for _ in range(5):
@@ -227,7 +228,7 @@ def _sampling_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["long stop string"] = (stopped.output_ids == long[:46], stopped.finish_reason)
     engine.tokenizer = None
 
-    # under asynchronous scheduling: the next token of what runs comes from a forward with the old weights
+    # With asynchronous scheduling, a running request's next token comes from a forward with the old weights.
     engine = build_rank(checkpoint, async_scheduling=True).engine
     engine.set_version(6)
     engine.add(request(0))
@@ -282,7 +283,7 @@ def _largest_noise(rank: int, world: int) -> float:
     return uniform(torch.tensor([signed_seed(x - _MIX[0])]), torch.tensor([1])).item()
 
 
-def test_noise_stays_below_one(one_rank: RankPool) -> None:
+def test_sampling_rng_stays_below_one(one_rank: RankPool) -> None:
     """At 1 the last token of the vocabulary would be drawn, whatever its probability."""
     assert one_rank.run(_largest_noise) == [1 - 2**-24]
 
@@ -300,7 +301,7 @@ def _convention_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         sampling = SamplingParams(temperature=0.6, max_new_tokens=24, seed=3)
         engine.add(GenerationRequest("a", (3, 1, 4), sampling))
         output = drain(engine)["a"]
-        # as training recomputes it: one forward over prompt and response
+        # Recompute the logprobs as training does, in one forward over prompt and response.
         again = SamplingParams(temperature=temperature, max_new_tokens=0, prompt_logprobs=True)
         engine.add(GenerationRequest("b", (3, 1, 4, *output.output_ids), again))
         recomputed = drain(engine)["b"].prompt_logprobs[3:]
@@ -315,7 +316,7 @@ def _convention_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
-def test_logprobs_are_those_that_training_recomputes(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_logprobs_match_a_recomputation_in_one_forward(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_convention_case, str(checkpoints["qwen3"]))
     assert result["three logits, raw=False"] <= 1e-6
     assert result["three logits, raw=True"] <= 1e-6
@@ -359,7 +360,7 @@ def _distribution_case(rank: int, world: int, checkpoint: str, count: int) -> di
 
 def test_sampling_follows_the_distribution(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_distribution_case, str(checkpoints["llama"]), 1500)
-    # 99.99 % point of chi-square with n cells, by Wilson and Hilferty
+    # The bound is the 99.99% quantile of chi-square with n bins, in the Wilson-Hilferty approximation.
     n = result["cells"]
     assert result["chi2"] < n * (1 - 2 / (9 * n) + 3.72 * (2 / (9 * n)) ** 0.5) ** 3
     assert result["top-k and top-p"]
@@ -473,7 +474,7 @@ def _penalties_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     }
 
 
-def test_penalties_change_what_is_drawn_but_not_its_logprobs(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_penalties_change_the_tokens_but_not_their_logprobs(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_penalties_case, str(checkpoints["qwen3"]))
     assert result["wrong"] == []
     assert result["worst"] <= LOGPROB_TOLERANCE
@@ -527,7 +528,7 @@ def _suspended_scoring_case(rank: int, world: int, checkpoint: str) -> dict[str,
     kept = norm.detach().clone()
     engine.suspend()
     with torch.no_grad():
-        norm.zero_()  # half of an update
+        norm.zero_()  # Simulate a partly applied weight update.
         engine.add(GenerationRequest("given up", (1, 2), SamplingParams(prompt_logprobs=True)))
         given_up = engine.abort(["given up"])[0].prompt_logprobs
         add()
@@ -536,7 +537,7 @@ def _suspended_scoring_case(rank: int, world: int, checkpoint: str) -> dict[str,
     return {"same": scores() == expected, "given up": given_up}
 
 
-def test_a_prompt_is_scored_when_the_engine_continues(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_prompt_scoring_waits_until_the_engine_resumes(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_suspended_scoring_case, str(checkpoints["llama"]))
     assert result == {"same": True, "given up": None}
 
@@ -560,7 +561,7 @@ def _full_disk_case(rank: int, world: int, checkpoint: str, directory: str) -> l
 
     with mock.patch.object(module, "save_file", side_effect=OSError("no space left") if rank else None):
         save(directory)
-    save(checkpoint)  # neither empty nor written by `save_hf`
+    save(checkpoint)  # This directory is neither empty nor written by `save_hf`.
     save(directory)
     return said
 
@@ -592,5 +593,5 @@ def _ends(rank: int, world: int, directory: str) -> set[int | str | None]:
     return {output.matched_stop for output in drain(engine).values()}
 
 
-def test_the_tokenizers_eos_ends_a_response_beside_that_of_the_config(one_rank: RankPool, tmp_path: Path) -> None:
+def test_both_the_tokenizer_eos_and_the_config_eos_end_a_response(one_rank: RankPool, tmp_path: Path) -> None:
     assert one_rank.run(_ends, str(tmp_path)) == [{1, 7}]

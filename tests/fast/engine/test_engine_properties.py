@@ -1,4 +1,4 @@
-"""Whatever happens around a request, it gets the tokens, logprobs and experts that it gets alone, and no block leaks."""
+"""A request gets the same tokens, logprobs and routed experts under load as it does alone, and no KV block leaks."""
 
 from collections import Counter
 
@@ -10,7 +10,7 @@ def _lives(rank, world, checkpoint, seeds, options):
     layout = {name: options[name] for name in ("tp", "pp") if name in options}
     reference = gpu_like_engine(checkpoint, 16, async_scheduling=False, **layout)
     engine = gpu_like_engine(checkpoint, 9, **options)
-    for model in (engine.model, reference.model):  # the tiny models' large logits would magnify float32 rounding
+    for model in (engine.model, reference.model):  # The tiny models' large logits would magnify float32 rounding.
         if model.post_process:
             model.output_layer.weight.data /= 8
     seen = sum((live(engine, reference, seed) for seed in seeds), Counter())

@@ -71,7 +71,7 @@ def _overflow(rank, world, checkpoint, prefix_cache):
 
 
 @pytest.mark.parametrize("prefix_cache", [True, False])
-def test_little_is_recomputed_at_four_times_the_cache(one_rank, checkpoints, prefix_cache):
+def test_preemption_recomputes_little_at_four_times_the_cache_size(one_rank, checkpoints, prefix_cache):
     [(recomputed, preemptions)] = one_rank.run(_overflow, str(checkpoints["qwen3"]), prefix_cache)
     print(f"{recomputed:.3f} tokens recomputed per token generated, {preemptions} preemptions")
     assert preemptions > 0 and recomputed <= 0.2

@@ -44,15 +44,15 @@ def _check(loop, checkpoint):
     with _server(loop) as post:
         for start in (0, 3, len(PROMPT) - 1):
             meta = score(post, start, top_logprobs_num=4, token_ids_logprob=[9, 2])
-            assert meta["input_top_logprobs"] == table(best, start)  # P1
-            assert [[entry] for entry in meta["input_token_logprobs"][1:]] == table(own, start)[1:]  # P2
-            assert meta["input_token_ids_logprobs"] == table([[9, 2]] * len(own), start)  # P4
+            assert meta["input_top_logprobs"] == table(best, start)
+            assert [[entry] for entry in meta["input_token_logprobs"][1:]] == table(own, start)[1:]
+            assert meta["input_token_ids_logprobs"] == table([[9, 2]] * len(own), start)
             meta = score(post, start, token_ids_logprob_positions=chosen)
-            assert meta["input_token_ids_logprobs"] == table(chosen[1:], start)  # P3
+            assert meta["input_token_ids_logprobs"] == table(chosen[1:], start)
 
         echo = post("/v1/completions", prompt=PROMPT, max_tokens=0, echo=True, logprobs=2, temperature=0)
         tops = echo["choices"][0]["logprobs"]["top_logprobs"][1:]
-        assert [max(top, key=top.get).strip() for top in tops] == [f"t{row[0]}" for row in best]  # P5
+        assert [max(top, key=top.get).strip() for top in tops] == [f"t{row[0]}" for row in best]
 
         meta = score(post, return_sampling_mask=True, sampling_params={"max_new_tokens": 1, "top_k": 3})
         kept, token = logits[-1].topk(3), meta["output_token_logprobs"][0][1]

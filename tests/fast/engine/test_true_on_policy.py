@@ -1,4 +1,4 @@
-"""--true-on-policy: the logprobs that training computes are those of the rollout, to the bit."""
+"""With --true-on-policy, training and rollout logprobs are bitwise equal."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
         process.wait()
 
 
-def test_an_moe_model_equals_torch(interpreted: Callable[[str], str]) -> None:
+def test_moe_kernels_match_torch(interpreted: Callable[[str], str]) -> None:
     """Run the MoE kernel check of `tests/gpu/test_kernels.py` in Triton's interpreter."""
     interpreted("experts")
 
 
 def test_training_and_rollout_logprobs_are_bitwise_equal(interpreted: Callable[[str], str]) -> None:
-    """The GPU's kernels, on the CPU in Triton's interpreter: varied batches, three temperatures, packed and padded."""
+    """Run the GPU kernels in Triton's interpreter, with varied batches and three temperatures, packed and padded."""
     found = json.loads(interpreted("logprobs").splitlines()[-1])
     assert found["tokens"] >= 45
     assert found["exact"] == {"packed": True, "padded": True}

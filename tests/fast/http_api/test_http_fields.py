@@ -24,7 +24,7 @@ BODIES = {
     "/v1/completions": {"prompt": [5, 6, 7], "max_tokens": 1},
     "/v1/chat/completions": CHAT | {"max_tokens": 1},
 }
-#: The output fields of SGLang 0.5.17, slime and Miles: (a value that asks, the key that answers).
+#: For each output field of SGLang 0.5.17, slime and Miles: a request value, and the expected response key.
 FIELDS = {
     "return_logprob": (True, "output_token_logprobs"),
     "top_logprobs_num": (2, "input_top_logprobs"),
@@ -91,7 +91,7 @@ def test_invalid_logprob_requests_are_rejected(client, fields, message):
 
 
 @pytest.mark.parametrize(("chosen", "expected"), [([8, 9], [[8, 9], [8, 9]]), ([[8], [9]], [[8], [9]])])
-def test_a_batch_has_chosen_tokens_for_all_prompts_or_for_each(client, chosen, expected):
+def test_token_ids_logprob_in_a_batch_is_shared_or_per_prompt(client, chosen, expected):
     replies = client.post("/generate", json=SCORE | {"input_ids": [[5, 6]] * 2, "token_ids_logprob": chosen}).json()
     assert [[entry[1] for entry in r["meta_info"]["input_token_ids_logprobs"][1]] for r in replies] == expected
 
@@ -105,7 +105,7 @@ def test_flat_top_logprobs(client):
 
 
 @pytest.mark.parametrize("by_option", [False, True])
-def test_nuclei_come_in_slimes_format_whole_and_in_every_event(by_option):
+def test_top_p_nuclei_use_slimes_format_with_and_without_streaming(by_option):
     sampling = {
         "max_new_tokens": 9,
         "top_p": 0.9,

@@ -1,4 +1,4 @@
-"""The OpenAI API through the official client, against a live server on loopback with a stand-in engine."""
+"""The OpenAI API, tested with the official client against a loopback server with a fake engine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cell():
 
 
 def scripted(text: str, **options):
-    """A cell whose every response is `text`, then end of text."""
+    """Serve a cell that always responds with `text` and then EOS."""
     return FakeEngine(TOKENIZER, script=TOKENIZER.encode(text), **options)
 
 
@@ -33,7 +33,7 @@ def client_of(handle) -> openai.OpenAI:
     return openai.OpenAI(base_url=f"{handle.url}/v1", api_key="none", max_retries=0, timeout=60)
 
 
-def test_models(cell):
+def test_models_endpoint_describes_the_served_model(cell):
     _, client = cell
     assert [m.id for m in client.models.list()] == ["fake-model"]
     assert client.models.retrieve("fake-model").max_model_len == 256
@@ -61,7 +61,7 @@ def test_completion_returns_what_was_sampled(cell):
     assert all(table.tokens[i] in table.top_logprobs[i] for i in range(8))
 
 
-def test_prompts_of_all_forms(cell):
+def test_all_prompt_forms_are_accepted(cell):
     _, client = cell
     text, ids = "the cat", [9, 8, 7]
     for prompt, prompts in (
@@ -86,7 +86,7 @@ def test_n_samples_differ_and_a_seed_repeats(cell):
     assert [r.sampling.seed for r in engine.submitted[-4:]] == [choice_seed(7, i) for i in range(4)]
     assert len({r.group for r in engine.submitted[-4:]}) == 1
     alone = client.completions.create(model="m", prompt="the cat", seed=7, max_tokens=12)
-    assert alone.choices[0].text == texts[0][0]  # sample 0 draws the seed's own random draws
+    assert alone.choices[0].text == texts[0][0]  # Sample 0 uses the request's seed unchanged.
 
 
 def test_max_tokens_zero_with_echo_scores_the_prompt(cell):
@@ -103,7 +103,7 @@ def test_max_tokens_zero_with_echo_scores_the_prompt(cell):
     assert plain.choices[0].text == "" and plain.choices[0].logprobs is None
 
 
-def test_echo_with_a_response_has_one_table_for_both(cell):
+def test_echo_returns_one_logprob_table_for_prompt_and_response(cell):
     _, client = cell
     choice = client.completions.create(model="m", prompt="the cat", max_tokens=3, echo=True, logprobs=0).choices[0]
     assert choice.text == "the cat" + TOKENIZER.decode(choice.generation_token_ids)
@@ -222,10 +222,10 @@ def test_text_gets_no_bos_unless_asked_for():
         assert prompt_ids(add_special_tokens=True) == [begin[1], *plain]
         messages = [{"role": "user", "content": "the cat"}]
         chat = client.chat.completions.create(model="m", messages=messages, max_tokens=1)
-        assert chat.choices[0].prompt_token_ids.count(begin[1]) == 2  # what the template writes
+        assert chat.choices[0].prompt_token_ids.count(begin[1]) == 2  # Both come from the template.
 
 
-def test_a_server_may_have_another_template_than_the_model():
+def test_the_server_can_override_the_chat_template():
     settings = {"chat_template": "the {{ messages[0].content }}"}
     with served(FakeEngine(TOKENIZER), settings=settings) as handle, client_of(handle) as client:
         out = client.chat.completions.create(model="m", messages=[{"role": "user", "content": "cat"}], max_tokens=1)
@@ -279,14 +279,14 @@ def test_null_fields_have_their_defaults(cell):
     chat = client.chat.completions.create(model="m", messages=messages, extra_body=nulls)
     sampling = engine.submitted[-1].sampling
     assert (sampling.temperature, sampling.top_p, sampling.top_k, sampling.seed) == (1.0, 1.0, -1, None)
-    assert len(chat.choices) == 1 and chat.usage.total_tokens == 256  # no limit: the model's context
+    assert len(chat.choices) == 1 and chat.usage.total_tokens == 256  # The default limit is the context length.
     body = {name: None for name in NULLABLE if name != "input_ids"} | {"suffix": None, "echo": None}
     assert client.completions.create(model="m", prompt="x", extra_body=body).usage.completion_tokens == 16
 
 
 BAD = [
-    ({"temperature": -0.5}, "temperature must be a finite number >= 0, got -0.5"),  # below the range
-    ({"top_p": 1.5}, r"top_p must be in \[0, 1\], got 1.5"),  # above the range
+    ({"temperature": -0.5}, "temperature must be a finite number >= 0, got -0.5"),
+    ({"top_p": 1.5}, r"top_p must be in \[0, 1\], got 1.5"),
     ({"temperature": "hot"}, "temperature: input should be a valid number, got 'hot'"),
     ({"max_tokens": -1}, "max_tokens: input should be greater than or equal to 0, got -1"),
     ({"max_tokens": True}, "max_tokens: input should be a valid integer, got True"),
@@ -304,7 +304,7 @@ BAD = [
     ({"prompt": [1, "x"]}, r"prompt\[0\]: must be a string or a non-empty list of token ids, got 1"),
     ({"prompt": [1, 400]}, "prompt: token 400 at position 1 is outside the vocabulary of 320"),
     ({"prompt": [-1]}, "prompt: token -1 at position 0 is outside the vocabulary"),
-    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, the model's context 256"),  # too long
+    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, the model's context 256"),
     ({"logprobs": 21}, "top_logprobs: 21 is more than 20"),
     ({"best_of": 3}, r"best_of: must be n \(1\)"),
     ({"guided_json": {"type": "object"}}, "guided_json is not supported"),
@@ -423,7 +423,7 @@ def test_chat_takes_token_ids_and_gives_meta_info_as_sglang_does(cell):
     assert meta["completion_tokens"] == 3 and meta["weight_version"] == "3"
 
 
-def test_return_token_ids_false_leaves_the_extras_out(cell):
+def test_return_token_ids_false_omits_the_rl_fields(cell):
     _, client = cell
     out = client.completions.create(model="m", prompt="x", max_tokens=2, extra_body={"return_token_ids": False})
     assert not hasattr(out.choices[0], "generation_token_ids")

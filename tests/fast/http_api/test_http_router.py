@@ -42,7 +42,7 @@ def no_workers_left(router):
 
 @pytest.fixture
 def processes():
-    """Starts cells as processes, all at once; returns [(process, URL)]. None outlives the test."""
+    """Provide a function that starts cells as processes and returns [(process, URL)]. They end with the test."""
     started: list[subprocess.Popen] = []
 
     def start(count: int, *options: str) -> list[tuple[subprocess.Popen, str]]:
@@ -84,13 +84,14 @@ def test_load_is_balanced_and_a_killed_worker_loses_nothing(router, processes):
 
         answers: list[concurrent.futures.Future] = []
         while metric(one, "megatron_rollout_running_requests") < 3:
-            if all(answer.done() for answer in answers):  # we were too slow to see them in flight
+            # The requests finished before they could be observed in flight.
+            if all(answer.done() for answer in answers):
                 answers = [pool.submit(ask, index) for index in range(32)]
             time.sleep(0.01)
         process.kill()
         second = [answer.result(timeout=60) for answer in answers]
     assert Counter((status, tokens) for status, tokens, _ in second) == {(200, 100): 32}
-    assert second[:16] == first  # what was re-run elsewhere drew the same random draws: the seed belongs to the sample
+    assert second[:16] == first  # Each sample has its own seed, so a rerun on another cell gives the same tokens.
     router.until(lambda health: health.get(one) is False and health.get(two) is True)
 
 
@@ -106,14 +107,14 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         router.add(good.url)
         router.add(stale.url)
         router.until(healthy(good.url))
-        time.sleep(2)  # two probes of the stale one
-        assert stale.url not in router.health()  # /health 503: registration waits, and goes through by itself later
+        time.sleep(2)  # Let the router probe the stale cell twice.
+        assert stale.url not in router.health()  # Registration stays pending while /health returns 503.
         assert httpx.post(stale.url + "/update_weights_from_disk", json=refit).status_code == 200
         router.until(healthy(good.url, stale.url))
 
         stale.stop(5)
         router.until(lambda health: not health[stale.url])
-        engine = stale_engine()  # on the same URL, as a recovery brings it up
+        engine = stale_engine()  # Restart on the same URL, as a recovery does.
         restarted = serve(build_app(engine), bind_socket("127.0.0.1", stale.port))
         time.sleep(2)
         assert router.health()[restarted.url] is False  # The router would mark it healthy if /health returned 200.
@@ -126,7 +127,7 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         engine.close()
 
 
-def test_what_the_router_passes_on(router):
+def test_which_fields_the_router_forwards(router):
     """The router forwards known /generate fields and the worker's token, but drops unknown and extra fields."""
     engine = FakeEngine(TOKENIZER)
     with served(engine, token="secret") as cell:
@@ -148,7 +149,7 @@ def test_what_the_router_passes_on(router):
         extras = {"input_ids": [5, 6], "seed": 3, "logprobs": True, "top_logprobs": None}
         choice = router.client.post("/v1/chat/completions", json={**chat, **extras}).json()["choices"][0]
         assert len(choice["logprobs"]["content"]) == len(choice["generation_token_ids"]) == 3
-        assert choice["prompt_token_ids"] != [5, 6]  # input_ids did not pass, the rest did
+        assert choice["prompt_token_ids"] != [5, 6]  # The router dropped input_ids and forwarded the rest.
         assert engine.submitted[-1].sampling.seed == 3
 
         engine.script = TOKENIZER.encode('<tool_call>{"name": "now", "arguments": {}}</tool_call>')
@@ -158,7 +159,7 @@ def test_what_the_router_passes_on(router):
 
         assert router.client.get("/get_loads").json()["workers"][0]["load"] == 0
         assert router.client.post("/flush_cache").status_code == 200
-        # batches of ids pass; batches of texts and completions of token ids do not
+        # The router forwards batches of token ids, but not batches of texts or completions of token ids.
         batch = {"input_ids": [[5, 6], [7]], "sampling_params": {"max_new_tokens": 1}}
         assert len(router.client.post("/generate", json=batch).json()) == 2
         assert router.client.post("/generate", json={"text": ["a", "b"]}).status_code == 422

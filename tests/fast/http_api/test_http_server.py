@@ -1,4 +1,4 @@
-"""What holds on both APIs: limits, token, disconnects, deadlines, metrics, start and stop. Engine: a stand-in."""
+"""Behavior that both APIs share, with a fake engine: limits, authentication, timeouts, metrics, start and stop."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TOKENIZER = byte_level_tokenizer()
 LONG = {"text": "x", "sampling_params": {"max_new_tokens": 250}}
 
 
-def test_the_stand_in_has_the_interface_of_an_engine():
+def test_the_fake_engine_has_the_leader_client_interface():
     engine = FakeEngine(TOKENIZER)
     for name in ("submit", "abort", "call", "status"):
         assert hasattr(engine, name) and hasattr(LeaderClient, name)
@@ -37,10 +37,10 @@ def test_the_stand_in_has_the_interface_of_an_engine():
     engine.close()
 
 
-# settings and token
+# -- settings and authentication ---------------------------------------------------------------------------------------
 
 
-def test_a_token_is_not_shown():
+def test_settings_do_not_reveal_the_token():
     assert "secret" not in repr(FrontendSettings(host="::", token="secret"))
     with pytest.raises(ValueError, match="token must be non-empty ASCII"):
         FrontendSettings(token=" ")
@@ -51,11 +51,11 @@ def test_a_token_is_not_shown():
     [("127.0.0.1", True), ("127.8.8.8", True), ("localhost", True), ("::1", True), ("[::1]", True),
      ("::ffff:127.0.0.1", True), ("0.0.0.0", False), ("::", False), ("10.0.0.1", False), ("node-7", False)],
 )  # fmt: skip
-def test_what_counts_as_loopback(host, loopback):
+def test_loopback_address_detection(host, loopback):
     assert is_loopback(host) is loopback
 
 
-def test_every_route_but_probes_and_metrics_asks_for_the_token():
+def test_every_route_but_probes_and_metrics_requires_the_token():
     with (
         served(FakeEngine(TOKENIZER), token="secret") as handle,
         httpx.Client(base_url=handle.url) as client,
@@ -80,7 +80,7 @@ def test_mutating_routes_require_the_admin_token_if_set():
                 assert response.status_code == (200 if token == allowed else 401), (path, token)
 
 
-# web pages
+# -- cross-site requests -----------------------------------------------------------------------------------------------
 
 
 PAGE = {"origin": "http://page.example"}
@@ -92,7 +92,7 @@ PAGE = {"origin": "http://page.example"}
         ({}, 200),
         ({"host": "localhost:8000"}, 200),
         ({"host": "[::1]:8000"}, 200),
-        ({"host": "10.0.0.7:8000"}, 200),  # a framework's own address
+        ({"host": "10.0.0.7:8000"}, 200),  # A framework uses the node's IP address.
         ({"host": "page.example"}, 403),  # DNS rebinding resolves this name to 127.0.0.1.
         ({"host": "127.0.0.1.page.example:8000"}, 403),
         ({"origin": "null"}, 403),
@@ -103,7 +103,7 @@ PAGE = {"origin": "http://page.example"}
         ({"content-type": "application/json; charset=utf-8"}, 200),
     ],
 )
-def test_no_web_page_controls_a_server_without_a_token(headers, status):
+def test_cross_site_requests_without_a_token_are_rejected(headers, status):
     engine = FakeEngine(TOKENIZER)
     with served(engine) as handle, httpx.Client(base_url=handle.url) as client:
         sent = {"content-type": "application/json", **headers}
@@ -111,7 +111,7 @@ def test_no_web_page_controls_a_server_without_a_token(headers, status):
         assert engine.paused is (status == 200)
 
 
-def test_an_image_tag_changes_nothing():
+def test_a_get_request_from_an_image_tag_cannot_change_the_server():
     engine = FakeEngine(TOKENIZER)
     with served(engine) as handle, httpx.Client(base_url=handle.url) as client:
         changes = ("release_memory_occupation", "resume_memory_occupation", "weights_checker", "start_profile")
@@ -135,10 +135,10 @@ def test_a_trace_is_written_below_the_working_directory(tmp_path, monkeypatch):
         assert engine.commands[-1][1]["output_dir"] == str(tmp_path / "traces")
 
 
-# limits
+# -- limits ------------------------------------------------------------------------------------------------------------
 
 
-def test_bodies_over_the_limit_get_413_however_they_come():
+def test_oversized_bodies_get_413():
     with served(FakeEngine(TOKENIZER), max_body_bytes=2000) as handle, httpx.Client(base_url=handle.url) as client:
         client.headers["content-type"] = "application/json"
         said = client.post("/generate", content=b"x" * 2001)
@@ -185,7 +185,7 @@ def test_a_full_server_sends_retry_after():
         assert client.post("/generate", json=LONG).status_code == 200
 
 
-# disconnects and deadlines
+# -- disconnects and deadlines -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("stream", [False, True])
@@ -222,7 +222,7 @@ def test_a_finished_call_aborts_nothing():
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_call_past_its_deadline_is_aborted_and_says_so(stream):
+def test_a_call_past_its_deadline_is_aborted_with_an_error(stream):
     engine = FakeEngine(TOKENIZER)
     engine.paused = True
     with served(engine, request_timeout_s=0.2) as handle, httpx.Client(base_url=handle.url) as client:
@@ -248,7 +248,7 @@ def test_one_rejected_sample_ends_its_call_and_frees_the_others(failure, status)
         wait_for(lambda: engine.status().running_requests == 0)
 
 
-# metrics
+# -- metrics -----------------------------------------------------------------------------------------------------------
 
 
 def value(text: str, name: str, **labels: str) -> float:
@@ -259,7 +259,7 @@ def value(text: str, name: str, **labels: str) -> float:
     raise AssertionError(f"{name} {labels} not in\n{text}")
 
 
-def test_metrics_count_calls_samples_and_show_the_engine():
+def test_metrics_report_calls_samples_and_engine_state():
     engine = FakeEngine(TOKENIZER)
     with served(engine) as handle, httpx.Client(base_url=handle.url) as client:
         client.post("/generate", json={"text": "x", "sampling_params": {"max_new_tokens": 5, "n": 2}})
@@ -283,10 +283,10 @@ def test_two_apps_in_one_process_have_separate_metrics():
         assert "samples_total{" not in httpx.get(b.url + "/metrics").text
 
 
-# the server
+# -- starting and stopping ---------------------------------------------------------------------------------------------
 
 
-def test_a_stopped_server_lets_calls_finish_frees_its_port_and_can_start_again_there():
+def test_stop_drains_calls_and_frees_the_port_for_a_restart():
     engine = FakeEngine(TOKENIZER, step_s=0.01)
     engine.hold = 9
     handle = serve(build_app(engine), bind_socket("127.0.0.1"))
@@ -295,7 +295,7 @@ def test_a_stopped_server_lets_calls_finish_frees_its_port_and_can_start_again_t
     worker = threading.Thread(target=lambda: results.append(httpx.post(handle.url + "/generate", json=body)))
     worker.start()
     engine.holds(1)
-    with httpx.Client() as idle:  # its connection is closed by the server, whose side then is in TIME_WAIT
+    with httpx.Client() as idle:  # The server closes this connection, which leaves it in TIME_WAIT.
         idle.get(handle.url + "/health")
         engine.hold = None
         handle.stop(60)
@@ -311,9 +311,9 @@ def test_a_stopped_server_lets_calls_finish_frees_its_port_and_can_start_again_t
     engine.close()
 
 
-def test_a_server_that_cannot_start_says_why():
+def test_a_failed_start_reports_its_cause():
     engine = FakeEngine(TOKENIZER)
-    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)  # cannot listen
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)  # A UDP socket cannot listen.
     sock.bind(("127.0.0.1", 0))
     with pytest.raises(OSError, match="not supported"):
         serve(build_app(engine), sock)
@@ -334,7 +334,7 @@ def test_the_server_listens_on_ipv6_too():
     engine.close()
 
 
-# pure helper functions
+# -- helper functions and slow clients ---------------------------------------------------------------------------------
 
 
 def test_choice_seeds_differ_and_depend_on_their_arguments_only():
@@ -344,7 +344,7 @@ def test_choice_seeds_differ_and_depend_on_their_arguments_only():
     assert all(0 <= seed < 1 << 63 for seed in seeds)
 
 
-def test_logprobs_that_json_can_carry():
+def test_non_finite_logprobs_serialize_to_valid_json():
     inf = float("inf")
     logprobs = [-1.0, -1e308, None, -inf, inf, float("nan")]
     sent = json.loads(protocol.JSONReply([protocol.json_logprob(logprob) for logprob in logprobs]).body)
@@ -367,7 +367,7 @@ def test_missing_request_body_times_out(caplog):
     assert not caplog.records
 
 
-def test_a_stream_that_nobody_reads_ends(monkeypatch):
+def test_an_unread_stream_times_out(monkeypatch):
     monkeypatch.setattr(protocol, "SEND_TIMEOUT_S", 0.05)
     ended = []
 
@@ -391,7 +391,7 @@ def test_a_stream_that_nobody_reads_ends(monkeypatch):
     assert ended == [True]
 
 
-def test_half_a_request_does_not_hold_a_connection(monkeypatch):
+def test_an_incomplete_request_times_out(monkeypatch):
     monkeypatch.setattr("megatron_rollout.http.app.HEADERS_S", 0.2)
     with served(FakeEngine(TOKENIZER)) as handle:
         with socket.create_connection((handle.host, handle.port), timeout=10) as slow:
@@ -399,7 +399,7 @@ def test_half_a_request_does_not_hold_a_connection(monkeypatch):
             assert slow.recv(4096) == b""
 
 
-def test_many_half_sent_requests_lock_nobody_out():
+def test_many_incomplete_requests_do_not_block_other_clients():
     """Partial requests must not exhaust the file descriptors. Here 200 of them meet a limit of 150."""
     script = str(Path(__file__).parents[1] / "support/frontend_support.py")
     command = ["sh", "-c", 'ulimit -Sn 150; exec "$0" "$1"', sys.executable, script]
@@ -423,7 +423,7 @@ def test_long_prompts_are_tokenized_in_a_thread():
         assert TOKENIZER.decode(ids) == f"<|im_start|>user\n{long}<|im_end|>\n<|im_start|>assistant\n"
 
 
-def test_256_calls_at_once_streamed_and_not_all_get_all_of_their_tokens():
+def test_256_concurrent_calls_receive_all_their_tokens():
     """Nothing is lost between the engine's thread and the loop, and a call that does not stream wakes the loop once."""
     engine = FakeEngine(TOKENIZER, max_context_length=1000)
 

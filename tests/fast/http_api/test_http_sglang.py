@@ -1,4 +1,4 @@
-"""The SGLang API against a live server on loopback with a stand-in engine: what slime and Miles send and read."""
+"""The SGLang API as slime and Miles use it, tested against a loopback server with a fake engine."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_no_logprobs_unless_asked_for(cell):
 
 
 def test_prompt_scoring_as_miles_does_it(cell):
-    """max_new_tokens 0, logprobs from logprob_start_len on, the first without a value."""
+    """With max_new_tokens 0, logprobs start at logprob_start_len, and the first one is null."""
     _, client = cell
     ids = [5, 6, 7, 8, 9]
     out = generate(
@@ -103,7 +103,7 @@ def test_top_logprobs_and_texts_of_tokens(cell):
     assert [entry[2] for entry in meta["output_token_logprobs"]] == [TOKENIZER.decode([i]) for i in out["output_ids"]]
 
 
-def test_a_model_without_tokenizer_takes_and_gives_ids():
+def test_a_model_without_a_tokenizer_works_with_token_ids():
     engine = FakeEngine(TOKENIZER)
     engine.tokenizer = None
     with served(engine) as handle, httpx.Client(base_url=handle.url, timeout=60) as client:
@@ -212,8 +212,8 @@ def test_penalties_reach_the_engine(cell):
         assert {name: getattr(sampling, name) for name in strengths} == strengths and sampling.min_new_tokens == 3
 
 
-def test_the_experts_of_each_token_on_both_apis():
-    """As slime and Miles read them: int32 [prompt + output - 1 - start, layers, k] in base64."""
+def test_routed_experts_are_returned_by_both_apis():
+    """slime and Miles expect base64 of int32 [prompt + output - 1 - start, layers, top_k]."""
     engine = FakeEngine(TOKENIZER, return_routed_experts=True)
     with served(engine) as handle, httpx.Client(base_url=handle.url, timeout=60) as client:
 
@@ -227,7 +227,7 @@ def test_the_experts_of_each_token_on_both_apis():
         assert whole == list(range(6 * 2 * 3))
         assert rows(generate(client, **asked, routed_experts_start_len=2)["meta_info"], 2) == whole[2 * 2 * 3 :]
         assert "routed_experts" not in generate(client, **asked | {"return_routed_experts": False})["meta_info"]
-        del asked["return_routed_experts"]  # as sglang-router 0.3.2 does
+        del asked["return_routed_experts"]  # sglang-router 0.3.2 drops this field.
         assert rows(generate(client, **asked)["meta_info"], 0) == whole
         answer = client.post("/generate", json=asked | {"routed_experts_start_len": 4})
         assert "routed_experts_start_len: 4 is outside the prompt of 3 tokens" in answer.json()["message"]
@@ -276,7 +276,7 @@ def test_bad_requests_are_rejected_in_one_line(cell, body, message):
         assert message in said and "\n" not in said
 
 
-def test_bodies_that_are_no_json_object(cell):
+def test_bodies_that_are_not_json_objects_are_rejected(cell):
     _, client = cell
     for content, message in ((b"{", "not valid JSON"), (b"[1]", "must be a JSON object, got list"), (b"\xff", "JSON")):
         response = client.post("/generate", content=content, headers={"content-type": "application/json"})
@@ -286,7 +286,7 @@ def test_bodies_that_are_no_json_object(cell):
     assert client.get("/generate").status_code == 405
 
 
-def test_abort_keeps_what_was_generated(own_cell):
+def test_abort_returns_the_partial_output(own_cell):
     engine, client = own_cell
     engine.hold = 9
     for body in ({"rid": "mine"}, {"abort_all": True}, {"rid": "", "abort_all": True}):
@@ -310,7 +310,7 @@ def test_abort_keeps_what_was_generated(own_cell):
     assert client.post("/abort_request", json={"rid": "long gone"}).status_code == 200
 
 
-def test_abort_of_a_batch_by_the_id_it_was_sent_under(own_cell):
+def test_a_batch_can_be_aborted_by_its_rid(own_cell):
     engine, client = own_cell
     engine.hold = 9
     results = []
@@ -337,7 +337,7 @@ def test_pause_flush_and_continue_with_a_request_in_flight(own_cell):
     refused = client.get("/flush_cache")
     assert refused.status_code == 400 and "held by 1 requests" in refused.json()["message"]
     assert client.post("/pause_generation", json={"mode": "retract"}).status_code == 200
-    assert client.get("/health").status_code == 200  # a paused cell serves: requests wait
+    assert client.get("/health").status_code == 200  # A paused cell is healthy and queues requests.
     assert client.post("/flush_cache").status_code == 200
     assert client.post("/update_weight_version", json={"new_version": "4"}).json()["success"]
     assert client.post("/continue_generation", json={}).status_code == 200
@@ -418,7 +418,7 @@ def test_weight_endpoints_reach_the_engine_with_their_arguments(own_cell):
     assert post("/destroy_weights_update_group", group_name="g")[1] == {"group_name": "g"}
     assert post("/release_memory_occupation")[1] == {"tags": None}
     assert post("/resume_memory_occupation", tags=["weights"])[1] == {"tags": ["weights"]}
-    graphs = ["cuda_graph", "kv_cache"]  # as Miles and slime name them
+    graphs = ["cuda_graph", "kv_cache"]  # These are the tags that Miles and slime send.
     assert post("/resume_memory_occupation", tags=graphs)[1] == {"tags": graphs}
     assert client.post("/start_profile", json={"num_steps": 3}).status_code == 200
     assert engine.commands[-1][1]["num_steps"] == 3
@@ -441,7 +441,7 @@ def test_requests_name_the_loaded_adapter(own_cell):
             assert response.status_code == 400 and said in response.text
 
 
-def test_weight_endpoints_reject_what_is_wrong(own_cell):
+def test_weight_endpoints_reject_invalid_arguments(own_cell):
     engine, client = own_cell
     group = {"master_address": "h", "master_port": 1, "rank_offset": 2, "world_size": 2}
     lengths = {"names": ["a"], "dtypes": [], "shapes": []}

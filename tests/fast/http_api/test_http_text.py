@@ -29,7 +29,7 @@ def chunks(ids: list[int], sizes: list[int]) -> list[list[int]]:
 @pytest.mark.parametrize("name", TOKENIZERS)
 @settings(max_examples=200, deadline=None)
 @given(text=TEXTS, sizes=st.lists(st.integers(1, 5), min_size=1, max_size=4))
-def test_pieces_of_text_add_up_and_never_show_half_a_character(name, text, sizes):
+def test_streamed_pieces_add_up_and_contain_whole_characters(name, text, sizes):
     tokenizer = TOKENIZERS[name]
     ids = tokenizer.encode(text, add_special_tokens=False)
     decoder = TextStream(TOKENS[name], SamplingFields())
@@ -40,7 +40,7 @@ def test_pieces_of_text_add_up_and_never_show_half_a_character(name, text, sizes
 
 @settings(max_examples=200, deadline=None)
 @given(ids=st.lists(st.integers(0, len(BYTE_LEVEL) - 1), max_size=80), sizes=st.lists(st.integers(1, 4), min_size=1))
-def test_any_ids_stream_to_the_text_of_the_whole(ids, sizes):
+def test_streaming_any_ids_matches_decoding_them_at_once(ids, sizes):
     """This includes ids that decode to invalid text, which a model with random weights samples."""
     decoder = TextStream(TOKENS["byte-level"], SamplingFields())
     streamed = "".join([decoder.push(part) for part in chunks(ids, sizes)] + [decoder.finish(None)])
@@ -48,7 +48,7 @@ def test_any_ids_stream_to_the_text_of_the_whole(ids, sizes):
 
 
 @pytest.mark.parametrize("name", TOKENIZERS)
-def test_undecodable_output_does_not_pile_up(name):
+def test_undecodable_output_is_not_buffered_indefinitely(name):
     bad = next(i for i in range(len(TOKENIZERS[name])) if TOKENS[name].utf8(i) == b"\xff")
     decoder = TextStream(TOKENS[name], SamplingFields())
     emitted = "".join(decoder.push([bad]) for _ in range(500))
@@ -56,7 +56,7 @@ def test_undecodable_output_does_not_pile_up(name):
     assert len(decoder.finish(None)) <= 10
 
 
-def test_a_hidden_special_token_does_not_cost_the_space_after_it():
+def test_skipping_a_special_token_keeps_the_following_space():
     tokenizer = TOKENIZERS["byte-fallback"]
     ids = [*tokenizer.encode("the cat", add_special_tokens=False), tokenizer.eos_token_id]
     ids += tokenizer.encode("the", add_special_tokens=False)
@@ -98,9 +98,9 @@ def test_stop_token_is_left_out_of_the_text_only_if_it_ended_the_response():
     keep=st.booleans(),
     ends_on_token=st.booleans(),
 )
-def test_a_stream_shows_what_the_whole_answer_shows(text, stop, sizes, keep, ends_on_token):
+def test_streamed_and_complete_responses_have_the_same_text(text, stop, sizes, keep, ends_on_token):
     ids = BYTE_LEVEL.encode(text)
-    for end in range(1, len(ids) + 1):  # an engine ends a sample at the first token that completes a stop string
+    for end in range(1, len(ids) + 1):  # The engine stops at the first token that completes a stop string.
         if any(s in BYTE_LEVEL.decode(ids[:end]) for s in stop):
             ids = ids[:end]
             break
@@ -116,13 +116,13 @@ def test_a_stream_shows_what_the_whole_answer_shows(text, stop, sizes, keep, end
     assert "".join(pieces) == response_text(TOKENS["byte-level"], ids, matched, shown)
 
 
-def test_text_that_may_begin_a_stop_string_is_kept_back():
+def test_a_possible_stop_string_prefix_is_held_back():
     stream = TextStream(TOKENS["byte-level"], SamplingFields(stop=["sat down"]))
     assert stream.push(BYTE_LEVEL.encode("the cat sat")) == "the cat "
     assert stream.push(BYTE_LEVEL.encode(" on")) == "sat on"
 
 
-def test_cutting_and_holding_back():
+def test_stop_trimming_and_partial_match_length():
     assert cut_at_stop("abcdef", ["de", "bc"], False) == ("a", True)
     assert cut_at_stop("abcdef", ["b", "bcd"], True) == ("abcd", True)
     assert cut_at_stop("abc", [], False) == ("abc", False)

@@ -70,7 +70,7 @@ CALL = {
 
 @pytest.mark.parametrize("size", [0, 1, 7])
 @pytest.mark.parametrize("model", CALL)
-def test_calls_are_read_as_models_write_them(model, size):
+def test_tool_calls_of_each_model_format_are_parsed(model, size):
     call = CALL[model]
     several = f"{call}\n{call}"
     if model.startswith("deepseek"):
@@ -81,7 +81,7 @@ def test_calls_are_read_as_models_write_them(model, size):
 
 @pytest.mark.parametrize("size", [0, 1])
 @pytest.mark.parametrize("mark", ["", "<|python_tag|>", "\n"])
-def test_llama_answers_with_a_bare_call(mark, size):
+def test_llama_tool_calls_need_no_tags(mark, size):
     call = f'{{"name": "weather", "parameters": {WRITTEN}}}'
     assert read(mark + call, size) == ("", None, [("weather", SOUGHT)])
     assert read(f"So: {call}", size) == (f"So: {call}", None, [])
@@ -141,7 +141,7 @@ def test_reasoning_is_separated_from_content(size):
 
     assert split("<think>\nHm.\n</think>\n\n42", False) == ("\n\n42", "\nHm.\n", [])
     assert split("Hm.</think>42", True, {}) == ("42", "Hm.", [])
-    assert split("Hm, hm", True) == ("", "Hm, hm", [])  # cut off
+    assert split("Hm, hm", True) == ("", "Hm, hm", [])  # The reasoning was truncated.
     assert split("<think>Hm.</think>42", None) == ("<think>Hm.</think>42", None, [])
     assert split("Tags like <think> are text.", False) == ("Tags like <think> are text.", None, [])
     assert split(f"Hm.</think>\n\n{CALL['hermes']}", True) == ("", "Hm.", [("weather", SOUGHT)])
@@ -158,7 +158,7 @@ def test_an_argument_may_look_like_a_call(model, text):
     assert read(CALL[model].replace("Łódź", text))[2] == [("weather", SOUGHT | {"city": text})]
 
 
-def test_kimi_gets_its_own_id_back():
+def test_kimi_tool_call_ids_are_preserved():
     (call,) = MessageReader(TOOLS, thinking=None).read(CALL["kimi_k2"], end=True)["tool_calls"]
     assert call["id"] == "functions.weather:0"
 
@@ -170,11 +170,11 @@ def rendered(template: str, **body) -> str:
     return asyncio.run(render_chat(tokenizer, ChatRequest(messages=[message], **body)))
 
 
-def test_a_template_may_want_arguments_as_text():
+def test_templates_that_need_arguments_as_json_text_work():
     assert rendered("{{ '>' + messages[0].tool_calls[0].function.arguments }}") == f">{WRITTEN}"
 
 
-def test_no_reasoning_effort_is_no_thinking():
+def test_reasoning_effort_none_disables_thinking():
     template = "{{ reasoning_effort }} {{ enable_thinking }}"
     assert [rendered(template, reasoning_effort=effort) for effort in ("none", "low")] == ["none False", "low "]
 
