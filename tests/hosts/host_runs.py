@@ -5,22 +5,27 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import importlib
+import os
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import psutil
 
 from trainer_hooks.chaos.testbed.no_gpu import HOST
 
 LIMIT_S = 900.0
+#: The interpreter of the rollout servers.
+PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[2] / ".venv/bin/python"))
 _PR_SET_CHILD_SUBREAPER = 36
 
 
 @contextlib.contextmanager
-def running(job: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """Run `train_host.py` on `job`, with its output in `log`.
+def running(job: Path, log: Path, *options: str, program: str = "train_host") -> Iterator[subprocess.Popen[str]]:
+    """Run the testbed's `program` on `job`, with its output in `log`.
 
     Leftover processes are killed on exit, because Miles' router outlives a failed run.
     """
@@ -28,7 +33,7 @@ def running(job: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[st
     this = psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(HOST).__path__))).parent
-    command = [sys.executable, "-m", "trainer_hooks.chaos.testbed.train_host", str(job), str(checkout), *options]
+    command = [sys.executable, "-m", f"trainer_hooks.chaos.testbed.{program}", str(job), str(checkout), *options]
     with log.open("w") as output:
         run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True)
     try:
@@ -38,3 +43,31 @@ def running(job: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[st
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
         run.wait()
+
+
+def versions(sample: dict[str, Any]) -> set[str]:
+    """Return the weight versions that generated `sample`."""
+    if HOST == "slime":
+        return set(sample["weight_versions"])
+    return {span["version"] for call in sample["weight_versions"] for span in call}
+
+
+def breakable(directory: Path) -> Path:
+    """Write an interpreter wrapper for the servers, through which `break_in_update` injects a fault."""
+    os.mkfifo(directory / "fault")
+    python = directory / "python"
+    python.write_text(f'#!/bin/sh\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
+    python.chmod(0o755)
+    return python
+
+
+def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
+    """Kill a server during Miles' next weight update, and wait until the update reports it."""
+    (log.parent / "fault").write_text("refit SIGKILL\n")
+    wait_until(lambda: "died while the servers got weights" in log.read_text(), run, log, deadline)
+
+
+def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path, deadline: float) -> None:
+    while not there():
+        assert run.poll() is None and time.monotonic() < deadline, log.read_text()[-4000:]
+        time.sleep(0.1)

@@ -19,7 +19,7 @@ import httpx
 import pytest
 import torch
 import transformers
-from test_rollouts import PYTHON
+from host_runs import PYTHON
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed.job import make_job, options

@@ -14,8 +14,7 @@ import httpx
 import pytest
 import torch
 from cells import Engine, Manager, Run, cells_of, train_in_cells, whole_batch
-from test_worlds import train
-from worlds import Host, Weights, call, distance, weights
+from worlds import Host, Weights, call, distance, train, weights
 
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 

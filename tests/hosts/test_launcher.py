@@ -1,20 +1,18 @@
 """The real launcher in front of the released frameworks, on Ray, with a real router and real servers."""
 
-import os
 import random
 from pathlib import Path
 
 import httpx
 import pytest
 import torch
-from host_runs import LIMIT_S, running
+from host_runs import LIMIT_S, PYTHON, running
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.no_gpu import PACKAGED, host_module
 from trainer_hooks.log import iter_events
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
-PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[2] / ".venv/bin/python"))
 PROTECTED = f"--rollout-http-token auto --custom-rm-path {__name__}.reward_if_protected"
 
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 import torch
-from host_runs import LIMIT_S, running
-from test_rollouts import break_in_update, breakable, wait_until
+from host_runs import LIMIT_S, break_in_update, breakable, running, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights

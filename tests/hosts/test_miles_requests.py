@@ -13,8 +13,7 @@ import httpx
 import pytest
 import torch
 import torch.distributed as dist
-from host_runs import LIMIT_S, running
-from test_rollouts import PYTHON, versions
+from host_runs import LIMIT_S, PYTHON, running, versions
 from transformers import AutoModelForCausalLM
 
 from trainer_hooks.chaos.testbed.job import make_job

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import random
 import subprocess
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -24,7 +22,7 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from host_runs import LIMIT_S, running
+from host_runs import LIMIT_S, PYTHON, break_in_update, breakable, running, versions, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -32,7 +30,6 @@ from trainer_hooks.chaos.testbed.no_gpu import HOST, on_gpu
 from trainer_hooks.log import read_events
 
 ROLLOUTS, KILLED_AFTER = 4, 1
-PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[2] / ".venv/bin/python"))
 
 
 def servers(run: subprocess.Popen[str]) -> list[psutil.Process]:
@@ -44,13 +41,6 @@ def servers(run: subprocess.Popen[str]) -> list[psutil.Process]:
             if ours and run.pid in (parent.pid for parent in process.parents()):
                 found.append(process)
     return sorted(found, key=lambda process: process.info["create_time"])
-
-
-def versions(sample: dict[str, Any]) -> set[str]:
-    """Return the weight versions that generated `sample`."""
-    if HOST == "slime":
-        return set(sample["weight_versions"])
-    return {span["version"] for call in sample["weight_versions"] for span in call}
 
 
 async def reward(args: Any, sample: Any) -> int:
@@ -72,27 +62,6 @@ def _version(server: psutil.Process) -> int | None:
         name = httpx.get(url, trust_env=False).json()["weight_version"]
         return int(name) if name.isdecimal() else 0
     return None
-
-
-def breakable(directory: Path) -> Path:
-    """Write an interpreter wrapper for the servers, through which `break_in_update` injects a fault."""
-    os.mkfifo(directory / "fault")
-    python = directory / "python"
-    python.write_text(f'#!/bin/sh\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
-    python.chmod(0o755)
-    return python
-
-
-def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
-    """Kill a server during Miles' next weight update, and wait until the update reports it."""
-    (log.parent / "fault").write_text("refit SIGKILL\n")
-    wait_until(lambda: "died while the servers got weights" in log.read_text(), run, log, deadline)
-
-
-def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path, deadline: float) -> None:
-    while not there():
-        assert run.poll() is None and time.monotonic() < deadline, log.read_text()[-4000:]
-        time.sleep(0.1)
 
 
 def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: float, moment: str) -> None:

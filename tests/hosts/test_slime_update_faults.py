@@ -2,8 +2,7 @@
 
 import pytest
 import torch
-from host_runs import LIMIT_S, running
-from test_rollouts import PYTHON
+from host_runs import LIMIT_S, PYTHON, running
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events

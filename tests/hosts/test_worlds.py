@@ -6,21 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from worlds import Host, TrainActor, answers, call, distance, weights
-
-from trainer_hooks.chaos.testbed.job import ROLLOUTS
-
-
-def train(host: Host, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
-    """Return the weights before and after training in one world of `size` ranks. A critic uses one rank."""
-    world = host.start(size=size)
-    critic = host.start(role="critic") if getattr(host.args, "use_critic", False) else []
-    start = weights(world)
-    for rollout in range(rollouts):
-        batch = host.batch(rollout, dp_size=size)
-        values = [call(critic, "train", rollout, batch)[0][0]] if critic else []
-        call(world, "train", rollout, batch, *values)
-    return start + weights(world)
+from worlds import Host, TrainActor, answers, distance, train
 
 
 @pytest.mark.parametrize("job", ["dense", "experts"])

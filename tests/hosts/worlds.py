@@ -28,7 +28,7 @@ import ray
 import torch
 
 from trainer_hooks.chaos.slime import distance as distance
-from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.job import ROLLOUTS, options
 from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
 
 TIMEOUT_S = 120.0
@@ -258,3 +258,15 @@ class Host:
             samples, _ = manager._get_rollout_data(rollout)
             data = manager._convert_samples_to_train_data(samples)
             return manager._split_train_data_by_dp(data, *([dp_size] if HOST == "miles" else []))
+
+
+def train(host: Host, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
+    """Return the weights before and after training in one world of `size` ranks. A critic uses one rank."""
+    world = host.start(size=size)
+    critic = host.start(role="critic") if getattr(host.args, "use_critic", False) else []
+    start = weights(world)
+    for rollout in range(rollouts):
+        batch = host.batch(rollout, dp_size=size)
+        values = [call(critic, "train", rollout, batch)[0][0]] if critic else []
+        call(world, "train", rollout, batch, *values)
+    return start + weights(world)
