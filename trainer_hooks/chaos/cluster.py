@@ -14,9 +14,13 @@ from trainer_hooks.log import read_events
 
 #: The scenarios of `testbed/scenarios.py` that share a run, and the rollouts by which each advances it.
 _RUNS = (
-    {"straggler": 3, "pause": 1, "server-killed": 1, "node-lost": 2, "node-joins": 1},
+    {"straggler": 3, "pause": 1, "server-killed": 2},
+    {"node-lost": 2, "node-joins": 2},
     {"all-cells-lost": 2, "manager-killed": 2, "driver-killed": 2},
+    {"restart-shrinks": 2, "restart-grows": 3},
 )
+#: The scenarios that continue from another one.
+_FOLLOWS = {"node-joins": "node-lost", "restart-grows": "restart-shrinks"}
 _ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
 
 
@@ -54,7 +58,7 @@ class ClusterChaos(SlimeChaos):
         names = [trial.scenario for trial in trials if isinstance(trial, ClusterTrial)]
         if not names:
             return super().session(setup, trials)
-        needed = {*names, "node-lost"} if "node-joins" in names else set(names)
+        needed = {*names, *map(_FOLLOWS.get, names)}
         try:
             self._run_scenarios(setup, [name for name in _ROLLOUTS if name in needed])
         except (SessionFailed, ValueError) as error:
@@ -67,7 +71,8 @@ class ClusterChaos(SlimeChaos):
     def _run_scenarios(self, setup: Setup, names: Sequence[str]) -> None:
         """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
         baseline = self.baseline()
-        output, last = self._next_output(), sum(_ROLLOUTS[name] for name in names) + (names[-1] in _RUNS[-1])
+        output, last = self._next_output(), sum(_ROLLOUTS[name] for name in names)
+        last += names[-1] in (*_RUNS[2], "restart-shrinks")  # Also train the rollout that the failure interrupted.
         options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", sys.executable]
         options += ["--save", str(output / "checkpoints"), "--save-interval", "2"]
         options += ["--save-hf", str(output / "weights-{rollout_id}"), *setup.options, *self.extra]

@@ -1,7 +1,8 @@
-"""slime hooks through which `scenarios.py` holds a run between rollouts and slows a cell down. They use marker files."""
+"""Hooks through which `scenarios.py` holds a run between rollouts and slows a cell down. They use marker files."""
 
 from __future__ import annotations
 
+import importlib
 import os
 import signal
 import time
@@ -9,16 +10,18 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.chaos.testbed import replayed
+from trainer_hooks.chaos.testbed.no_gpu import HOST
 
 
 def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
-    """Announce the rollout and the manager's process ID in the file `gate`, and generate once it has been removed."""
+    """Write the rollout, the process ID and the dataset position to the file `gate`, and generate once it is gone."""
     draft = Path(args.output_dir, "gate.tmp")
-    draft.write_text(f"{rollout_id} {os.getpid()}")
+    draft.write_text(f"{rollout_id} {os.getpid()} {data_source.sample_index}")
     gate = draft.rename(draft.with_suffix(""))
     while gate.exists():
         time.sleep(0.1)
-    return replayed.generate_rollout(args, rollout_id, data_source, evaluation)
+    rollouts = replayed if HOST == "slime" else importlib.import_module("miles.rollout.sglang_rollout")
+    return rollouts.generate_rollout(args, rollout_id, data_source, evaluation)
 
 
 def before_step(args: Any, *_: Any) -> None:

@@ -35,7 +35,7 @@ class Nodes:
             reason="The chaos testbed starts faster without Ray's dashboard.",
         ):
             return self.cluster.add_node(
-                num_cpus=self._gpus + 3,
+                num_cpus=self._gpus + 5,
                 num_gpus=self._gpus,
                 object_store_memory=100 << 20,
                 temp_dir=self._directory,

@@ -1,12 +1,13 @@
-"""Run slime's `train.py` on two Ray nodes and inflict cluster failures on it from outside.
+"""Run slime's or Miles' `train.py` on two Ray nodes and inflict cluster failures on it from outside.
 
-Each node holds one trainer cell and one engine. The run uses slime's own router and the product's default timeouts.
+Each node holds one trainer cell and one engine. The run uses the framework's router and the default timeouts.
 `chaos/cluster.py` starts this program and reads its results from OUTPUT_DIR/scenarios.json.
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import signal
@@ -18,15 +19,19 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import psutil
 
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos.testbed import gates
-from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
+from trainer_hooks.chaos.testbed.no_gpu import HOST
 from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
 
 _WAIT_S = 600.0
+#: Seconds within which a framework notices that a new server is healthy.
+_POLL_S = 5.0
 
 
 class ScenarioFailed(RuntimeError):
@@ -87,8 +92,8 @@ class Scenarios:
         killed = time.time()
         self._advance()
         expect("deaths", self._deaths(), ["rollout"])
-        expect("cells and engines", self._in_service(), (2, 2))
         expect("stalled for a minute", self._events("accepted")[0].time - killed >= 60, False)
+        self._expect_engine_back()
 
     def node_lost(self) -> None:
         self._nodes.kill(self._worker)
@@ -102,6 +107,14 @@ class Scenarios:
         state = "starting" if "--colocate" in self._command else "empty"
         self._until(lambda: any(cell["state"] == state for cell in self._cells()))
         self._advance()
+        expect("cells", self._in_service()[0], 2)
+        self._expect_engine_back()
+
+    def _expect_engine_back(self) -> None:
+        """Wait for an engine that starts in the background, and expect it to receive the next weights."""
+        self._until(lambda: self._listening_servers() == 2)
+        time.sleep(_POLL_S)
+        self._advance()
         expect("cells and engines", self._in_service(), (2, 2))
 
     def all_cells_lost(self) -> None:
@@ -112,6 +125,23 @@ class Scenarios:
 
     def driver_killed(self) -> None:
         self._lose_everything(lambda: [self.driver.pid])
+
+    def restart_shrinks(self) -> None:
+        def lose_node() -> list[int]:
+            pids = [pid for cell in self._cells() for pid in cell["pids"]]
+            self._nodes.kill(self._worker)
+            return [pid for pid in pids if process_stat(pid)]
+
+        self._lose_everything(lose_node)
+        expect("cells", len(self._cells()), 1)
+
+    def restart_grows(self) -> None:
+        self._worker = self._nodes.add()
+        self._advance()
+        expect("cells and engines before the checkpoint", self._in_service(), (1, 1))
+        self._advance(2)
+        expect("cells and engines", self._in_service(), (2, 2))
+        expect("rolled back", [event["lost_rollouts"] for event in self._events("restored")], [[]])
 
     def _lose_everything(self, victims: Callable[[], list[int]]) -> None:
         """Kill processes one rollout after a checkpoint, so that this rollout has to be trained again."""
@@ -141,7 +171,8 @@ class Scenarios:
 
     def _arrive(self) -> None:
         self._until((self._output / "gate").exists)
-        self.rollout, self._manager = map(int, (self._output / "gate").read_text().split())
+        self.rollout, self._manager, position = map(int, (self._output / "gate").read_text().split())
+        expect(f"the samples drawn before rollout {self.rollout}", position, self.rollout * PROMPTS * ANSWERS)
 
     def _until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + _WAIT_S
@@ -150,6 +181,15 @@ class Scenarios:
             if time.monotonic() > deadline:
                 raise ScenarioFailed(f"the run hung for {_WAIT_S:g} s in rollout {self.rollout}")
             time.sleep(0.3)
+
+    def _listening_servers(self) -> int:
+        count = 0
+        for process in self._nodes.job_processes():
+            with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
+                if "megatron_rollout.serve" in (words := process.cmdline()):
+                    url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/health"
+                    count += httpx.get(url, trust_env=False).is_success
+        return count
 
     def _cells(self) -> Any:
         url = json.loads((self._output / "control.json").read_text())["url"]
@@ -174,13 +214,15 @@ def main() -> int:
     parser.add_argument("checkout", type=Path)
     parser.add_argument("--output-dir", type=Path, required=True)
     parser.add_argument("--scenarios", nargs="+", required=True)
+    parser.add_argument("--script", default="train.py")
     args, more = parser.parse_known_args()
     gpus_per_node = 1 if "--colocate" in more else 2
-    # The nodes share one address, so slime must allocate ports as if they were one node.
+    # The nodes share one address, so the framework must allocate ports as if they were one node.
     more += f"""--num-trainer-cells 2 --rollout-backend megatron --control-port 0 --num-gpus-per-node {2 * gpus_per_node}
         --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
         --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
-    command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
+    more += ["--restart-gpu-wait", "10"] if "restart-shrinks" in args.scenarios else []
+    command = [sys.executable, "-m", f"trainer_hooks.{HOST}", str(args.checkout / args.script)]
     command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
     passed: dict[str, float] = {}
     with local_nodes(gpus_per_node) as nodes:
