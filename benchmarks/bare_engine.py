@@ -102,7 +102,7 @@ def _build(checkpoint: str, engine: Any) -> tuple[Any, str]:
     attention = _attention()
     architecture = read_architecture(checkpoint)
     graphs: dict[str, Any] = {}
-    if device.on_gpu():  # megatron-core makes its own graph managers where the model's config says so
+    if device.on_gpu():  # megatron-core creates its own graph managers if the model's config asks for them.
         graphs = dict(cuda_graph_impl="local", inference_cuda_graph_scope="block")
     config = transformer_config(architecture, dtype=getattr(torch, engine.dtype), **graphs)
     model = build_model(architecture, config, max_sequence_length=engine.max_sequence_length + 1).eval()

@@ -65,12 +65,12 @@ def main() -> None:
     parser.add_argument("--llm", type=json.loads, default={}, metavar="JSON", help="more arguments of vllm.LLM")
     parser.add_argument("--points", nargs="+", metavar="POINT", default=POINTS)
     args = parser.parse_args()
-    os.environ.setdefault("VLLM_USE_FLASHINFER_SAMPLER", "0")  # only top-k and top-p would use it
+    os.environ.setdefault("VLLM_USE_FLASHINFER_SAMPLER", "0")  # Only top-k and top-p would use it.
     points, found = {text: Point.parse(text) for text in args.points}, {}
     with tempfile.TemporaryDirectory() as directory:
         llm = start(list(points.values()), Path(directory), args.llm)
         for name, point in points.items():
-            taken = [seconds(llm, point) for _ in range(args.repeats + 1)][1:]  # the first is a warm-up
+            taken = [seconds(llm, point) for _ in range(args.repeats + 1)][1:]  # The first run is a warm-up.
             found[name] = round(sum(point.work().outputs) / statistics.median(taken))
             print(name, found[name], flush=True)
     print(json.dumps({"points": found, "vllm": version("vllm"), **machine()}))

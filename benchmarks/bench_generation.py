@@ -1,21 +1,25 @@
-"""The Python interface, the HTTP server and two cells against the bare engine: the same requests side by side in one run.
-
-bare: megatron-core's dynamic engine with its own sampling, driven in one process. python, two: the same requests through
-`Generation` on one and on two cells. http: one call of `/generate` a request to one cell, all at once. Two cells
-need two GPUs. On the CPU every engine has one torch thread. --in-turn: the bare engine first, and the cells when it has
-ended, for a model that a GPU cannot hold twice.
+"""Compare the throughput of the Python API, the HTTP server and two cells with megatron-core's bare engine.
 
     python benchmarks/bench_generation.py [--quick] [--in-turn] [--output FILE] [--points POINT ...]
 
-A point, MODEL:CONCURRENT:PROMPT:OUTPUT[:REQUESTS], is a model of shapes.py with random weights, how many requests decode at
-once, and lengths in tokens, each N or FROM-TO. Without --points: on the CPU a small point, on a GPU those of GPU_POINTS.
-A point that --output has already, measured on this kind of machine, is not run again, so that an interrupted run continues.
+All variants get the same requests. On the CPU, each engine has one torch thread.
 
-The last line is one JSON object: `python_ratio` and `http_ratio` (tokens/s against bare) and `cells_ratio` (two cells
-against one), each the worst of the points; and for each point those, and tokens/s and seconds of every way. A ratio is the
-median over the repeats of the ratio within a repeat. `processor` has the ratios by the processor time of the engines'
-processes instead of the clock's (cells: of the busier of the two), which other work on the machine hardly changes: what the
-clock would say if the cores were free.
+    bare: megatron-core's dynamic engine with its own sampling, in one process.
+    python, two: `Generation` on one cell and on two cells. Two cells need two GPUs.
+    http: One concurrent `/generate` call per request, to one cell.
+
+A point is MODEL:CONCURRENT:PROMPT:OUTPUT[:REQUESTS]. It names a shape in shapes.py, the number of requests that decode
+at once, and token lengths as N or FROM-TO. The default is a small point on the CPU and GPU_POINTS on a GPU. Points that
+are already in --output are skipped, so an interrupted run resumes. With --in-turn, the bare engine exits before the
+cells start, for a model that does not fit on the GPU twice.
+
+The last line of stdout is JSON. Each ratio is the median over the repeats, and is given per point and for the worst
+one.
+
+    python_ratio, http_ratio: Tokens/s relative to the bare engine.
+    cells_ratio: Tokens/s of two cells relative to one.
+    processor: The same ratios by the engines' CPU time, which other load on the machine hardly affects. Of two cells,
+        the busier one counts.
 """
 
 from __future__ import annotations
@@ -283,7 +287,7 @@ def _gpus() -> int:
 
 
 def _processor_seconds(pid: int) -> float:
-    """Processor time of a process so far."""
+    """Return the CPU time that a process has used so far."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 

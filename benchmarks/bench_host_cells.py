@@ -85,6 +85,7 @@ def train(job: Path, *more: str, launcher: bool) -> float:
 
 
 def one_killed(job: Path, directory: Path) -> dict[str, float]:
+    """Run slime with one injected cell failure, and return the detection, retry and heal figures."""
     fault = f"before_vote:SIGKILL:trainer:1@{KILLED}"
     more = ("--num-trainer-cells", "2", "--output-dir", str(directory), "--on-cell-failure", "continue")
     train(

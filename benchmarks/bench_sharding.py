@@ -1,12 +1,14 @@
-"""Balance and time of `seqlen_balanced_partitions`, compared with round-robin assignment.
+"""Measure the balance and speed of `seqlen_balanced_partitions`, compared with round-robin assignment.
 
     python benchmarks/bench_sharding.py [--quick] [--output FILE]
 
-Excess is (largest load) / max(mean load, longest sample) - 1. Times are processor time, the best of three calls: all is
-single-threaded, so on an idle machine that is the time that passes.
+The last line of stdout is JSON. For "free" and "equal" sizes and for "strided" assignment, it has these figures for n
+samples in k shards, under the key "n/k":
 
-The last line of stdout is one JSON object: for "free" and "equal" sizes and for "strided" assignment `excess` {"n/k": mean
-over seeds, in the worst distribution} and `ms` {"n/k": median}; `reached`: each aim, true or false.
+    excess: (largest load) / max(mean load, longest sample) - 1, averaged over seeds, for the worst length distribution.
+    ms: The median CPU time, each the best of three calls.
+
+`reached` says whether each of the benchmark's targets was met.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ Batch = dict[str, Any]
 
 
 def make_batch(samples: int, vocabulary: int, seed: int = 0) -> Batch:
+    """Return a random training batch with lognormal sequence lengths."""
     rng = random.Random(seed)
     responses = [max(1, min(LONGEST, round(rng.lognormvariate(5, 1))) - PROMPT) for _ in range(samples)]
     columns = {"weights": 1 / sum(responses), "advantages": 0.3, "rollout_log_probs": -5.0}
@@ -63,6 +64,7 @@ def training_flops(shape: dict[str, Any], lengths: list[int]) -> float:
 
 
 def reset_peak() -> None:
+    """Start a new measurement of the peak memory."""
     device.release_cached_memory()
     if device.on_gpu():
         torch.cuda.reset_peak_memory_stats()
@@ -80,6 +82,7 @@ def peak_bytes() -> int:
 
 
 def seconds(work: Any) -> float:
+    """Return the wall-clock time of `work()`, including its GPU kernels."""
     device.synchronize()
     start = time.perf_counter()
     work()
@@ -150,7 +153,7 @@ def main() -> None:
         samples, repeats = (136, 1) if gpu else (4, 1)
 
     warnings.filterwarnings("ignore")
-    device.setup_process()  # before megatron-core is imported
+    device.setup_process()  # This must run before megatron-core is imported.
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from trainer_hooks.training.group import OptimizerSpec, TrainSpec
     from trainer_hooks.training.rank import TrainerRank

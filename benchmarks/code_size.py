@@ -49,7 +49,7 @@ def code_lines(source: str) -> int:
 
 
 def entered_files() -> list[str]:
-    """Runs the default job for four rollouts. Raises CalledProcessError if it fails."""
+    """Run the default job for four rollouts, and return the source files that one step executes."""
     roots = tuple(map(os.path.abspath, PACKAGES))
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "rollouts").write_bytes(b"\0")

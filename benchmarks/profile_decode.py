@@ -1,13 +1,16 @@
-"""Where the time of a decode step goes: host functions, GPU kernels, and how long the GPU waits for the host.
+"""Profile a decode step: CPU functions, GPU kernels, and how long the GPU waits for the CPU.
 
     python benchmarks/profile_decode.py [--model 1.5b] [--concurrency 256] [--prompt 128] [--steps 100]
 
-One engine in this process with random weights. The last line of stdout is one JSON object: `step_ms` (median, nothing
-attached), `gpu_busy_ms` (sum of kernels a step), `kernels` {name: ms a step}, `host` {function: ms a step, cumulative;
-the profiler itself slows the host down}, `bytes_per_step` and `roofline_fraction` against the measured copy bandwidth.
+It runs one engine with random weights in this process. The last line of stdout is JSON:
 
-Of an MoE model a step reads only the experts that some token of the batch is sent to. `experts_read` is their share,
-on average over the layers, as the model's own routers choose for as many tokens of the prompts as decode at once.
+    step_ms: The median step time without a profiler.
+    gpu_busy_ms: The total kernel time per step.
+    kernels: Milliseconds per step, by kernel.
+    host: Cumulative milliseconds per step, by Python function. The profiler inflates them.
+    bytes_per_step, roofline_fraction: The memory traffic, and its rate relative to the measured copy bandwidth.
+    experts_read: The fraction of MoE experts that a step reads, averaged over the layers. It is estimated from the
+        routing of as many prompt tokens as there are concurrent requests.
 """
 
 from __future__ import annotations
@@ -114,7 +117,7 @@ class Decoding:
         self.batches = 0
 
     def fill(self) -> None:
-        """Run what is left, then add a full batch and prefill it."""
+        """Finish the remaining requests, and then add a full batch and prefill it."""
         concurrency, prompt, output = self.shape
         while self.engine.has_work:
             self.engine.step()

@@ -55,6 +55,7 @@ class Results:
         return self._parts[part]
 
     def add(self, part: str, figures: dict[str, Any]) -> None:
+        """Store the figures of one part, and replace the file atomically."""
         self._parts[part] = {**figures, "commit": commit()}
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)

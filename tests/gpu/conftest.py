@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import torch
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))  # shapes.py
+sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))  # The tests import shapes.py from there.
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -57,7 +57,7 @@ def world() -> Iterator[None]:
 
 @pytest.fixture
 def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
-    """make_rank(model, **engine settings) → a RolloutRank with random weights; its memory is released afterwards."""
+    """Provide `make_rank(model, **engine_settings)`, which builds a `RolloutRank` with random weights."""
     from shapes import write_config
 
     from megatron_rollout.config import EngineConfig
@@ -77,7 +77,7 @@ def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
 
     yield make
     for rank in made:
-        rank.engine.runner = None  # reference cycles through the model would keep the cache and the graphs
+        rank.engine.runner = None  # Reference cycles would otherwise keep the KV cache and the graphs allocated.
     made.clear()
     gc.collect()
     torch.cuda.empty_cache()

@@ -26,7 +26,7 @@ def add_all(engine: Any, texts: list[tuple[int, ...]], sampling: Any, prefix: st
 
 
 def finish(engine: Any, timeout_s: float = 120.0) -> dict[str, GenerationOutput]:
-    """Step until nothing is left."""
+    """Step the engine until it is idle, and return the outputs by request id."""
     outputs: dict[str, GenerationOutput] = {}
     deadline = time.monotonic() + timeout_s
     while engine.has_work:
@@ -44,8 +44,8 @@ def generate(rank: Any, texts: list[tuple[int, ...]], sampling: Any, prefix: str
 
 @torch.no_grad()
 def plain_logits(rank: Any, output: GenerationOutput) -> torch.Tensor:
-    """Logits [len(output_ids), vocab] in float32 of the model's ordinary forward pass over prompt and response."""
-    rank.engine.suspend()  # the model's inference mode is global
+    """Return float32 logits [len(output_ids), vocab] from an ordinary forward over prompt and response."""
+    rank.engine.suspend()  # The model's inference mode is global.
     try:
         return _logits(rank.model, output, rank.architecture.vocab_size)
     finally:
@@ -54,7 +54,7 @@ def plain_logits(rank: Any, output: GenerationOutput) -> torch.Tensor:
 
 def _logits(model: torch.nn.Module, output: GenerationOutput, vocab: int) -> torch.Tensor:
     ids = torch.tensor([[*output.prompt_ids, *output.output_ids]], device="cuda")
-    if output.routed_experts:  # replay them as training does, because rounding decides near-ties between experts
+    if output.routed_experts:  # Replay the routing as training does, because rounding decides near-ties.
         layers = model.decoder.layers
         experts = torch.frombuffer(bytearray(output.routed_experts), dtype=torch.int32).view(
             ids.shape[1] - 1, len(layers), -1

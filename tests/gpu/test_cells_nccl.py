@@ -44,7 +44,7 @@ def fail_during_all_reduce(members, how, **survivors):
 
 
 def abort(members, survivors):
-    time.sleep(1.5)  # The driver's heartbeat.
+    time.sleep(1.5)  # This simulates the delay of the driver's heartbeat.
     for member in survivors:
         member.abort("a cell is dead", through=members.quorum_id)
 

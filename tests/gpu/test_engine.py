@@ -1,4 +1,4 @@
-"""One engine on one GPU: its tokens and logprobs, its CUDA graphs, the memory it gives back."""
+"""One engine on one GPU: tokens, logprobs, CUDA graphs and memory release."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def free_memory() -> int:
 
 
 def check_greedy(rank: Any, outputs: list[GenerationOutput]) -> None:
-    """Every token is the plain forward's choice, given the tokens before it, except where two logits tie."""
+    """Assert that every token is the plain forward's argmax, except where two logits tie."""
     same, gaps = [], []
     for output in outputs:
         logits = plain_logits(rank, output)
@@ -44,8 +44,8 @@ def check_greedy(rank: Any, outputs: list[GenerationOutput]) -> None:
     ("model", "backend"),
     [("0.5b", "auto"), ("0.5b", "triton"), ("mixture", "auto"), ("latent", "auto"), ("delta", "auto")],
 )
-def test_greedy_tokens_are_those_of_the_plain_forward(make_rank: Make, model: str, backend: str) -> None:
-    """An MoE model generates with one kernel, under CUDA graphs, and its plain forward has another."""
+def test_greedy_tokens_match_the_plain_forward(make_rank: Make, model: str, backend: str) -> None:
+    """For an MoE model, generation under CUDA graphs and the plain forward use different kernels."""
     rank = make_rank(model, attention_backend=backend, return_routed_experts=model == "latent")
     outputs = generate(rank, prompts(24, rank.architecture.vocab_size), greedy(48))
     assert all(len(o.output_ids) == 48 for o in outputs)
@@ -102,8 +102,8 @@ def test_graphs_are_captured_once_and_see_new_weights(make_rank: Make) -> None:
 
 
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
-def test_a_suspend_gives_back_what_its_mode_promises(make_rank: Make, mode: str) -> None:
-    """With requests in flight, which continue afterwards; graphs stay valid, as the cache keeps its address."""
+def test_suspend_frees_memory_according_to_the_kv_mode(make_rank: Make, mode: str) -> None:
+    """Requests in flight continue afterwards. The graphs stay valid, because the cache keeps its address."""
     rank = make_rank("0.5b", kv_cache_management_mode=mode, buffer_size_gb=4.0)
     graphs, texts = captures(rank), prompts(16, rank.architecture.vocab_size)
     add_all(rank.engine, texts, greedy(40), "cut")
@@ -122,7 +122,7 @@ def test_a_suspend_gives_back_what_its_mode_promises(make_rank: Make, mode: str)
     assert captures(rank) == graphs
 
 
-def test_ten_cycles_leave_memory_flat(make_rank: Make) -> None:
+def test_ten_cycles_leak_no_memory(make_rank: Make) -> None:
     rank = make_rank("0.5b", kv_cache_management_mode="recompute")
     texts = prompts(8, rank.architecture.vocab_size)
     sizes = []
@@ -134,7 +134,7 @@ def test_ten_cycles_leave_memory_flat(make_rank: Make) -> None:
     assert sizes[-1] >= sizes[1] * 0.98
 
 
-def test_abort_gives_the_blocks_back(make_rank: Make) -> None:
+def test_abort_frees_the_kv_blocks(make_rank: Make) -> None:
     rank = make_rank("0.5b")
     free = int(rank.engine.context.kv_block_allocator.get_allocatable_count())
     add_all(rank.engine, prompts(16, rank.architecture.vocab_size), greedy(200))

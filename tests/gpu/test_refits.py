@@ -65,7 +65,7 @@ def _receive(rank: int, world: int, checkpoint: str, payload: bytes) -> Any:
 
 
 def test_another_process_refits_by_cuda_ipc(pools: Pools, tmp_path: Path) -> None:
-    """As a colocated trainer of the SGLang API does: the payload holds handles of its GPU tensors."""
+    """Like a colocated slime or Miles trainer, the sender puts CUDA IPC handles in the payload."""
     checkpoint = str(make_model("qwen3", tmp_path / "checkpoint"))
     weights = {name: tensor.cuda() for name, tensor in _weights(checkpoint, 2.0, "float32").items()}
     payload = _payload(list(weights.items()))

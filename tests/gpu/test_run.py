@@ -24,13 +24,14 @@ def test_one_gpu_trains_and_generates(tmp_path: Path) -> None:
     rollouts = [m for m in metrics if "rollout/reward" in m]
     assert [m["weight_version"] for m in rollouts] == [2, 3, 4, 5]
     assert any(m["train/grad_norm"] > 0 for m in rollouts), "no prompt had answers of different worth"
-    assert max(m["train/train_rollout_logprob_abs_diff"] for m in rollouts) <= 0.05  # bfloat16
+    # This tolerance allows for bfloat16.
+    assert max(m["train/train_rollout_logprob_abs_diff"] for m in rollouts) <= 0.05
 
 
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("cells", [["--num-trainer-cells", "2", "--colocate"], ["--num-trainer-cells", "1"]])
 def test_two_gpus(tmp_path: Path, cells: list[str]) -> None:
-    """Two cells that sum their gradients over NCCL; a trainer cell that refits its rollout cell over NCCL."""
+    """Test two cells that all-reduce over NCCL, and a trainer cell that refits a rollout cell over NCCL."""
     options = ["--warmup-steps", "5", "--rollout-kv-cache-gb", "2", "--num-rollout", "4", "--check-weights"]
     metrics = run(tmp_path / "run", *cells, *options)
     assert max(m["train/train_rollout_logprob_abs_diff"] for m in metrics if "rollout/reward" in m) <= 0.05
@@ -44,7 +45,7 @@ def check_audit(output: Path) -> None:
     assert found.returncode == 0, found.stdout
 
 
-def test_a_killed_cell_gives_its_memory_back_and_returns(tmp_path: Path) -> None:
+def test_a_killed_cell_frees_its_memory_and_is_replaced(tmp_path: Path) -> None:
     """Two cells share the GPU; one is killed while it generates, the other one while it trains."""
     before = torch.cuda.mem_get_info()[0]
     faults = ["generate:SIGKILL:rollout:0@1", "backward:SIGKILL:trainer:1@3"]

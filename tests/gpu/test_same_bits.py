@@ -1,4 +1,4 @@
-"""--true-on-policy on a GPU: rollout and training compute the same logprobs, to the bit."""
+"""With --true-on-policy on a GPU, rollout and training logprobs are bitwise equal."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ TEMPERATURES = (1.0, 0.7, 1.3)
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_ten_thousand_tokens_without_a_difference(world: None, tmp_path: Path) -> None:
-    """One model that trains and generates; requests come in waves, the trainer packs and pads them as it likes."""
+def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(world: None, tmp_path: Path) -> None:
+    """One model trains and generates. Requests arrive in waves, and the trainer batches them differently."""
     from shapes import write_checkpoint
 
     from megatron_rollout.config import EngineConfig

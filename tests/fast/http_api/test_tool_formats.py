@@ -1,4 +1,4 @@
-"""Tool calls parse back to themselves or stay text, whole and streamed alike."""
+"""A tool call either parses back to its input or stays text, with and without streaming."""
 
 import json
 import re
@@ -236,7 +236,7 @@ def test_a_lone_surrogate_can_be_sent_back(server):
     assert chat(server, "Done.", {"role": "assistant", "tool_calls": [call]}) == ("Done.", "", [])
 
 
-def test_continued_reasoning_is_reasoning(server):  # T17
+def test_continued_reasoning_is_reasoning(server):
     begun = {"role": "assistant", "content": "<think>Two plus"}
     assert chat(server, " two is four.</think>4", begun, continue_final_message=True) == ("4", " two is four.", [])
     assert ends_in_reasoning("assistant\n<think>\nTwo plus", "Two plus")
@@ -245,7 +245,7 @@ def test_continued_reasoning_is_reasoning(server):  # T17
 
 
 @pytest.mark.parametrize("rest", [" but that would overwrite the file, so let me think", ""])
-def test_a_call_in_truncated_reasoning_is_not_made(server, rest):  # T18
+def test_a_tool_call_in_truncated_reasoning_stays_text(server, rest):
     reasoning = f"I could try {hermes('save', {'n': 1})}{rest}"
     assert chat(server, f"<think>{reasoning}", truncated=True) == ("", reasoning, [])
 

@@ -1,4 +1,4 @@
-"""A config means what it means to transformers, or it is rejected with the name of a key."""
+"""Each config is interpreted as in transformers, or is rejected with an error that names the key."""
 
 import json
 import math
@@ -164,14 +164,14 @@ def test_family_defaults_and_yarn_match_transformers(one_rank, checkpoints):
     one_rank.run(_compare, configs)
 
 
-def test_attn_factor_scales_attention_as_in_sglang():  # C3
+def test_attn_factor_scales_attention_as_in_sglang():
     config = BASE | dict(model_type="qwen3", rope_scaling=YARN)
     assert architecture_from_config(config).attention_scale == pytest.approx((1 + 0.1 * math.log(4)) ** 2)
     config["rope_scaling"] = YARN | {"attn_factor": 0.8782488562869419}
     assert architecture_from_config(config).attention_scale == pytest.approx(1.0)
 
 
-def test_yarn_extends_the_context():  # C5
+def test_yarn_extends_the_context():
     model = architecture_from_config(BASE | dict(model_type="qwen2", max_position_embeddings=32768, rope_scaling=YARN))
     model.check_context("--context-length", 131072)
     with pytest.raises(ValueError, match="131072 positions"):

@@ -120,7 +120,7 @@ def _quantized(rank: int, world: int, checkpoint: str, directory: str, kind: str
     result["loaded"] = checksums(rollout) == _checksums(expected)
     save_hf(rollout, f"{directory}-saved", source=directory)
     saved = Path(f"{directory}-saved/config.json")
-    writable = saved.stat().st_mode & 0o200  # root could write it anyway
+    writable = saved.stat().st_mode & 0o200  # Check the mode, because root can write to any file.
     result["saved"] = writable and json.loads(saved.read_text()) == json.loads(
         (Path(checkpoint) / "config.json").read_text()
     )
@@ -190,7 +190,8 @@ def _unsupported_formats(rank, world, checkpoint, directory):
                 call(argument)
             assert rollout.do_checksum() == before and rollout.has_weights and not rollout.engine.suspended, case
 
-        # Across buckets it shows only after a write. A sender that ignores the error must not get the cell to serve.
+        # A mismatch across buckets is detected only after a write. The cell must not serve even if the sender ignores
+        # it.
         rollout.do_begin_weight_update()
         for bucket in (list(others.items()), *([item] for item in bad.items())):
             with contextlib.suppress(ValueError):
@@ -200,7 +201,7 @@ def _unsupported_formats(rank, world, checkpoint, directory):
         assert not rollout.has_weights and rollout.engine.suspended, case
         rollout.do_update_weights_from_disk(checkpoint)
 
-    # Blocks of another size can have scales of the same shape. Only the config tells.
+    # Another block size can give scales of the same shape, so only the config reveals it.
     save_file(others | _fp8(name, weight)[0], f"{directory}/model.safetensors")
     config = {"quantization_config": {"quant_method": "fp8", "weight_block_size": [96, 128]}}
     Path(directory, "config.json").write_text(json.dumps(config))

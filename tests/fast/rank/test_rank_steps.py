@@ -1,4 +1,4 @@
-"""The lifecycle on a real engine: KV modes with requests in flight, sleep and wake, weights put away."""
+"""The lifecycle of a real engine: KV cache modes with requests in flight, sleep and wake, and weight offloading."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _in_flight_case(rank: int, world: int, checkpoint: str, mode: str, sleep: bo
     engine = rollout.engine
 
     def add() -> None:
-        for i, prompt in enumerate(random_prompts(20)):  # four more than the engine runs at once
+        for i, prompt in enumerate(random_prompts(20)):  # This is four more than the engine's batch size.
             engine.add(GenerationRequest(str(i), tuple(prompt), SamplingParams(max_new_tokens=10 + i, seed=i)))
 
     add()
@@ -29,7 +29,7 @@ def _in_flight_case(rank: int, world: int, checkpoint: str, mode: str, sleep: bo
     early = {}
     for _ in range(6):
         early.update({o.request_id: o for o in engine.step().finished})
-    for _ in range(2):  # every command may be repeated
+    for _ in range(2):  # Every command is idempotent.
         rollout.do_suspend()
         if sleep:
             rollout.do_release_memory()
@@ -51,7 +51,7 @@ def _in_flight_case(rank: int, world: int, checkpoint: str, mode: str, sleep: bo
 
 @pytest.mark.parametrize("sleep", [False, True], ids=["refit", "sleep"])
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
-def test_requests_in_flight_outlive_every_kv_mode(
+def test_requests_in_flight_survive_a_suspend_in_every_kv_mode(
     one_rank: RankPool, checkpoints: dict[str, Path], mode: str, sleep: bool
 ) -> None:
     (result,) = one_rank.run(_in_flight_case, str(checkpoints["qwen3"]), mode, sleep)
@@ -85,7 +85,9 @@ def _left_asleep_case(rank: int, world: int, checkpoint: str, mode: str) -> dict
 
 
 @pytest.mark.parametrize("mode", ["persist", "offload", "recompute"])
-def test_a_client_may_leave_while_the_cell_sleeps(one_rank: RankPool, checkpoints: dict[str, Path], mode: str) -> None:
+def test_a_request_can_be_aborted_while_the_cell_sleeps(
+    one_rank: RankPool, checkpoints: dict[str, Path], mode: str
+) -> None:
     (result,) = one_rank.run(_left_asleep_case, str(checkpoints["qwen3"]), mode)
     assert result == {"left": {"early": 3, "late": 0}, "finished": {"stays": 8}}
 
@@ -104,7 +106,7 @@ def _cache_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
         engine.add(GenerationRequest(str(turn), prompt, SamplingParams(temperature=0, max_new_tokens=20)))
         output = drain(engine)[str(turn)]
         cached.append(output.cached_tokens)
-    # given up and prefilled again in the middle
+    # This request is preempted partway and prefilled again.
     engine.add(GenerationRequest("retracted", prompt, SamplingParams(temperature=0, max_new_tokens=20)))
     for _ in range(5):
         engine.step()
@@ -113,14 +115,14 @@ def _cache_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return {"cached": cached, "same": drain(engine)["retracted"].output_ids == output.output_ids}
 
 
-def test_the_prefix_cache_at_a_refit(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_a_refit_drops_the_prefix_cache(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_cache_case, str(checkpoints["llama"]))
     assert result["cached"] == [0, 64, 0]
     assert result["same"]
 
 
 def memory_in_use() -> int:
-    """Resident bytes of this process."""
+    """Return the resident memory of this process in bytes."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
@@ -143,7 +145,7 @@ def _sleep_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     expected = tokens("before")
     asleep, awake, same = [], [], []
     for cycle in range(12):
-        rollout.do_release_memory(("cuda_graph", "kv_cache", "weights"))  # the order of Miles and slime
+        rollout.do_release_memory(("cuda_graph", "kv_cache", "weights"))  # Miles and slime use this order.
         gc.collect()
         asleep.append((memory_in_use(), first.untyped_storage().nbytes()))
         rollout.do_resume_memory(("weights",))
@@ -153,7 +155,7 @@ def _sleep_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return {"asleep": asleep, "awake": awake, "same": same}
 
 
-def test_ten_sleeps_leave_memory_flat(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_ten_sleep_cycles_leak_no_memory(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_sleep_case, str(checkpoints["llama"]))
     assert all(result["same"])
     assert {size for _, size in result["asleep"]} == {0}, "the weights' memory is given back"
@@ -180,7 +182,7 @@ def _deferred_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return {"before": before, "refused": refused, "built": engine.built, "spans": output.weight_versions}
 
 
-def test_an_engine_without_weights_starts_when_they_land(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_an_engine_without_weights_starts_at_the_first_refit(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_deferred_case, str(checkpoints["llama"]))
     assert result["before"] == (False, False, False)
     assert "no weights yet" in result["refused"]

@@ -1,4 +1,4 @@
-"""The step loop with a real engine: requests from other threads, commands between steps, failures that say why."""
+"""The step loop with a real engine: requests from other threads, commands between steps, and error reporting."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def _loop_case(rank: int, world: int, checkpoint: str, tp: int) -> dict[str, Any
     def fail(error: Exception) -> Any:
         raise error
 
-    if rank == 1:  # commands that fail on one rank only
+    if rank == 1:  # These commands fail on one rank only.
         rollout.do_half = lambda: fail(RuntimeError("rank 1 cannot"))
         rollout.do_wrong = lambda: fail(ValueError("no such layer"))
     else:
@@ -63,7 +63,7 @@ def _loop_case(rank: int, world: int, checkpoint: str, tp: int) -> dict[str, Any
     return result
 
 
-def test_one_rank(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_step_loop_on_one_rank(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_loop_case, str(checkpoints["llama"]), 1)
     assert result["lengths"] == {12}
     assert result["streamed"] and result["paused"] and result["ended"]
@@ -73,7 +73,7 @@ def test_one_rank(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     assert result["versions"] == ((0, 3),)
 
 
-def test_a_cell_of_two_ranks_stays_in_step(two_ranks: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_two_ranks_stay_in_lockstep(two_ranks: RankPool, checkpoints: dict[str, Path]) -> None:
     result, follower = two_ranks.run(_loop_case, str(checkpoints["llama"]), 2)
     assert result["lengths"] == {12}
     assert result["streamed"] and result["paused"] and result["ended"] and follower["ended"]
@@ -139,7 +139,7 @@ def _pause_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     queue_command, slipped = loop.call, []
 
     def call(name: str, **arguments: Any) -> Any:
-        if name == "pause":  # a request comes just before it
+        if name == "pause":  # A request arrives just before the pause.
             slipped.append(client.submit(GenerationRequest("slipped in", (3, 4), sampling)))
         return queue_command(name, **arguments)
 
@@ -161,7 +161,7 @@ def test_requests_that_come_during_a_pause_do_not_hold_the_cache(
     assert result == {"held": False, "ended": ["abort", "abort"], "flushed": True, "late": "length"}
 
 
-def test_commands_that_the_followers_never_got_are_answered_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_that_cannot_reach_the_followers_fail_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch.distributed as dist
 
     from megatron_rollout.rank.step_loop import StepLoop

@@ -1,4 +1,4 @@
-"""Bins, padding, zigzag and the columns of a pack."""
+"""Sequence packing: binning, padding, the zigzag split for context parallelism, and per-token columns."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LENGTHS = st.lists(st.integers(1, 60), max_size=40)
 
 
 def plain_first_fit_decreasing(lengths: list[int], budget: int) -> list[list[int]]:
-    """The textbook algorithm."""
+    """Pack with the textbook algorithm, as a reference."""
     bins: list[list[int]] = []
     for i in sorted(range(len(lengths)), key=lambda i: (-lengths[i], i)):
         for members in bins:
@@ -38,7 +38,7 @@ def plain_first_fit_decreasing(lengths: list[int], budget: int) -> list[list[int
 
 @settings(deadline=None)
 @given(LENGTHS, st.integers(1, 100))
-def test_bins_are_those_of_plain_first_fit_decreasing(lengths, budget):
+def test_bins_match_reference_first_fit_decreasing(lengths, budget):
     bins = first_fit_decreasing(lengths, budget)
     assert bins == plain_first_fit_decreasing(lengths, budget)
     assert sorted(i for members in bins for i in members) == list(range(len(lengths)))
@@ -51,11 +51,11 @@ def test_static_micro_batches():
     assert sorted(map(len, mine)) == [1] + [2] * 124
 
 
-def test_sequence_above_the_budget_is_alone():
+def test_a_sequence_over_the_budget_gets_its_own_bin():
     assert first_fit_decreasing([7, 7, 9, 1], 8) == [[2], [0, 3], [1]]
 
 
-def test_no_sequences_no_bins():
+def test_empty_input_gives_no_bins():
     assert first_fit_decreasing([], 8) == []
 
 
@@ -106,7 +106,7 @@ def test_all_violations_are_found_at_once():
     assert "--use-dynamic-batch-size needs --max-tokens-per-gpu" in text
 
 
-def test_a_budget_below_one_sequence():
+def test_a_budget_below_the_shortest_sequence_is_rejected():
     (problem,) = problems_of(trainer_cell_size=2, context_parallel_size=2, max_tokens_per_gpu=1)
     assert "--max-tokens-per-gpu 1 times CP 2 is below" in problem and "4 tokens" in problem
 
@@ -114,7 +114,7 @@ def test_a_budget_below_one_sequence():
 # --- zigzag ----------------------------------------------------------------------------------------------------------
 
 
-def test_zigzag_of_the_definition():
+def test_zigzag_indices_match_the_definition():
     """Rank r holds chunks r and 2·CP-1-r of each sequence."""
     assert zigzag_indices([8, 4], 2, 0).tolist() == [0, 1, 6, 7, 8, 11]
     assert zigzag_indices([8, 4], 2, 1).tolist() == [2, 3, 4, 5, 9, 10]
@@ -122,7 +122,7 @@ def test_zigzag_of_the_definition():
 
 
 def inverse(lengths, cp):
-    """Restores a pack from the parts of all ranks, rank 0 first."""
+    """Return the indices that restore a pack from the concatenated parts of all ranks."""
     return torch.cat([zigzag_indices(lengths, cp, r) for r in range(cp)]).argsort()
 
 
@@ -145,7 +145,7 @@ def test_zigzag_rejects_indivisible_lengths():
 
 
 def unpack(pack, packed):
-    """Per sequence, its real tokens [L, ...] of `packed` [1, T, ...]."""
+    """Split `packed` [1, T, ...] into the unpadded tokens [L, ...] of each sequence."""
     return [packed[0, start : start + length] for _, start, length in pack.spans()]
 
 
@@ -157,7 +157,7 @@ def test_pack_keeps_real_and_padded_lengths_apart():
     assert [x.tolist() for x in unpack(pack, pack.input_ids)] == [[5, 6, 7], [1, 2, 3, 4, 5], [8, 9]]
 
 
-def test_attention_arguments_are_those_of_megatron_core():
+def test_attention_kwargs_match_megatron_core():
     from megatron.core.packed_seq_params import PackedSeqParams
 
     (pack,) = pack_sequences([[5, 6, 7], [1, 2, 3, 4, 5]], [[0, 1]], multiple_of=4)
@@ -197,13 +197,13 @@ def test_response_columns_are_at_predictor_positions():
     assert [x.tolist() for x in pack.unpack_response(packed, [3, 0, 2])] == [x.tolist() for x in responses]
 
 
-def test_response_without_a_prompt():
+def test_a_response_without_a_prompt_is_rejected():
     (pack,) = pack_sequences([[1, 2], [3, 4, 5]], [[0, 1]])
     with pytest.raises(ValueError, match="row 0: a response of 2 tokens in a sequence of 2"):
         pack.pack_response([torch.ones(2), torch.ones(1)])
 
 
-def test_no_sequence_gives_one_pack_of_padding():
+def test_an_empty_bin_gives_a_pack_of_padding():
     (pack,) = pack_sequences([], [[]], multiple_of=8)
     assert pack.input_ids.tolist() == [[0] * 8]
     arguments = pack.attention_kwargs()

@@ -49,7 +49,7 @@ class Model:
 
 
 def batch_of(num_samples: int) -> dict[str, Any]:
-    """Samples of different lengths; rollouts of one and of several segments; masks with holes, one all zero."""
+    """Build samples of varied length, with single- and multi-segment rollouts, and partly or fully zero masks."""
     generator = torch.Generator().manual_seed(num_samples)
 
     def draw(high: int, size: int) -> Tensor:
@@ -57,7 +57,8 @@ def batch_of(num_samples: int) -> dict[str, Any]:
 
     lengths = [5 + 7 * i % 23 for i in range(num_samples)]
     responses = [max(length // 2, 1) for length in lengths]
-    rollouts = [max(i - i % 3, 0) if i > 5 else i for i in range(num_samples)]  # from sample 6 on, three segments each
+    # From sample 6 on, each rollout has three segments.
+    rollouts = [max(i - i % 3, 0) if i > 5 else i for i in range(num_samples)]
     masks = [draw(2, size).double() for size in responses]
     if num_samples > 3:
         masks[3] = torch.zeros(responses[3], dtype=torch.float64)
@@ -105,7 +106,7 @@ def plain_step(data: dict[str, Any], mean: str) -> Step:
 
 
 def cell_step(shard: dict[str, Any], micro_batches: Iterable[Sequence[int]], counts: dict[str, Any]) -> Step:
-    """One rank's forward and backward: micro-batch by micro-batch, an empty one with a padding sequence of weight 0."""
+    """Run one rank's forward and backward. An empty micro-batch runs as a padding sequence of weight 0."""
     model = Model()
     policy_sum = value_sum = 0.0
     for rows in micro_batches:
@@ -137,7 +138,7 @@ def cell_step(shard: dict[str, Any], micro_batches: Iterable[Sequence[int]], cou
 
 
 def schedule(shard: dict[str, Any], args: Namespace, ranks: int) -> list[list[list[int]]]:
-    """The micro-batches of each rank of a cell."""
+    """Return the micro-batches of each rank of a cell."""
     lengths = [len(tokens) for tokens in shard["tokens"]]
     if getattr(args, "use_dynamic_batch_size", False):
         packed = first_fit_decreasing(lengths, args.max_tokens_per_gpu)
@@ -217,7 +218,7 @@ def test_the_empty_shard_takes_part_with_zero_loss_and_gradient() -> None:
 
 
 @pytest.mark.parametrize("mean", MEANS)
-def test_parts_as_cells_and_as_ranks_equal_the_one_cell_run(mean: str) -> None:
+def test_splitting_across_cells_or_ranks_equals_the_one_cell_step(mean: str) -> None:
     data = batch_of(7)
     data["tokens"] = [torch.randint(VOCABULARY, (80 if i == 0 else 40,)) for i in range(7)]
     counted = normalisation(data)

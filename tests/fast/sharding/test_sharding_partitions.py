@@ -1,4 +1,4 @@
-"""Balanced partitions: the invariants of their docstrings on generated input, and the figures they must reach."""
+"""Balanced partitions keep their documented invariants and their balance on generated input."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def loads(costs: list[int], parts: list[list[int]]) -> list[int]:
 
 
 def karmarkar_karp_equal(costs: list[int], k: int) -> list[list[int]]:
-    """Plain largest differencing on blocks of k, the reference that equal sizes must never be worse than."""
+    """Partition by plain largest differencing on blocks of k, as the baseline for equal sizes."""
     order = sorted(range(len(costs)), key=lambda i: -costs[i])
     states = []
     for number, start in enumerate(range(0, len(order), k)):
@@ -72,7 +72,7 @@ def test_equal_sizes_are_never_worse_than_karmarkar_karp(costs: list[int], k: in
 
 @given(COSTS.filter(bool), st.integers(1, 12), SIZES)
 @settings(deadline=None)
-def test_the_largest_load_keeps_its_guarantee(costs: list[int], k: int, sizes: str) -> None:
+def test_the_largest_load_stays_within_its_bound(costs: list[int], k: int, sizes: str) -> None:
     largest = max(loads(costs, seqlen_balanced_partitions(costs, k, sizes=sizes)))
     assert largest >= max(sum(costs) / k, max(costs))
     if sizes == "free":  # Graham 1969: list scheduling is within longest * (1 - 1 / k) of the mean
@@ -114,7 +114,7 @@ def test_one_very_long_sample_and_many_short_ones() -> None:
     costs = np.concatenate([rng.integers(1, 100, 3_000), [90_000, 50_000, 40_000]])
     parts = seqlen_balanced_partitions(costs, 5)
     assert sorted(i for part in parts for i in part) == list(range(len(costs)))
-    assert max(loads(costs.tolist(), parts)) == costs.max()  # the longest alone sets the load
+    assert max(loads(costs.tolist(), parts)) == costs.max()  # The longest sample alone determines the load.
     even = rng.integers(1, 1_000, 3_000)
     assert max(loads(even.tolist(), seqlen_balanced_partitions(even, 5))) <= even.sum() / 5 * 1.0001 + 1
 
@@ -168,9 +168,9 @@ def test_flops_follow_the_published_count() -> None:
         forward_flops(object(), [1])
 
 
-def test_options_of_the_balance() -> None:
+def test_balancing_options() -> None:
     data = {"tokens": [[0] * length for length in (40, 20, 20, 10, 10)]}
-    model = {"hidden_size": 1, "num_layers": 1, "num_attention_heads": 1}  # attention costs the most
+    model = {"hidden_size": 1, "num_layers": 1, "num_attention_heads": 1}  # Attention dominates this model's cost.
 
     def shards(**options: Any) -> list[list[int]]:
         return [shard["partition"] for shard in split_train_data_by_dp(Namespace(**options), data, dp_size=2)]

@@ -25,7 +25,9 @@ from megatron_rollout.sharding import (
     st.sampled_from([1, 2, 4]),
 )
 @settings(deadline=None)
-def test_a_cell_gives_all_its_ranks_the_same_count(lengths: list[int], cap: int | None, ranks: int, group: int) -> None:
+def test_all_ranks_of_a_cell_get_the_same_number_of_micro_batches(
+    lengths: list[int], cap: int | None, ranks: int, group: int
+) -> None:
     n = len(lengths)
     packed = first_fit_decreasing(lengths, cap) if cap else [list(range(at, min(at + 3, n))) for at in range(0, n, 3)]
     by_rank = schedule_micro_batches(packed, lengths, ranks=ranks, multiple_of=group)
@@ -36,9 +38,9 @@ def test_a_cell_gives_all_its_ranks_the_same_count(lengths: list[int], cap: int 
     assert count >= 1 and count % group == 0
     for rank in by_rank:
         filled = [bool(mb) for mb in rank]
-        assert filled == sorted(filled, reverse=True)  # empty ones last
+        assert filled == sorted(filled, reverse=True)  # Empty micro-batches come last.
         assert all(cap is None or len(mb) <= 1 or sum(lengths[i] for i in mb) <= cap for mb in rank)
-    # An empty micro-batch only where no sample is left to split off.
+    # A micro-batch is empty only if no other one can be split.
     if any(not mb for rank in by_rank for mb in rank):
         assert all(len(mb) <= 1 for rank in by_rank for mb in rank)
     assert schedule_micro_batches(packed, lengths, ranks=ranks, multiple_of=group) == by_rank
@@ -60,7 +62,7 @@ def test_steps_keep_their_invariants(rollouts: list[int], size: int, keep: bool)
     taken = [i for step in steps for i in step]
     assert len(set(taken)) == len(taken)
     groups = [{rollouts[i] for i in step} for step in steps]
-    assert sum(map(len, groups)) == len(set().union(*groups))  # no rollout in two steps
+    assert sum(map(len, groups)) == len(set().union(*groups))  # No rollout is in two steps.
     assert all(len(group) == size for group in groups[:-1]) and 1 <= len(groups[-1]) <= size
     dropped = {rollouts[i] for i in set(range(len(rollouts))) - set(taken)}
     assert len(dropped) == (0 if keep else distinct % size)
@@ -128,7 +130,7 @@ def test_dynamic_global_batch_size_makes_no_more_steps_than_asked(rollouts: list
     assert dynamic_global_batch_size(Namespace(), rollouts) == len(set(rollouts))
 
 
-def test_dynamic_global_batch_size_of_nothing_and_bad_steps() -> None:
+def test_dynamic_global_batch_size_with_empty_input_or_invalid_steps() -> None:
     assert dynamic_global_batch_size(Namespace(), []) == 0
     with pytest.raises(ValueError, match="num_steps_per_rollout must be an integer >= 1, got 0"):
         dynamic_global_batch_size(Namespace(num_steps_per_rollout=0), [1])

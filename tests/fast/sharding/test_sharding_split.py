@@ -50,7 +50,7 @@ def batch_of(lengths: list[int]) -> dict[str, Any]:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equality of columns: arrays and tensors by content and type."""
+    """Compare two columns. Arrays and tensors must have equal contents and types."""
     if type(a) is not type(b):
         return False
     if isinstance(a, np.ndarray | torch.Tensor):
@@ -109,7 +109,7 @@ def test_shards_cover_the_batch_without_modifying_it(lengths: list[int], cells: 
 
 @given(st.integers(0, 40), st.integers(1, 9))
 @settings(deadline=None)
-def test_unbalanced_is_the_static_assignment_of_prompts_to_rollout_cells(prompts: int, cells: int) -> None:
+def test_the_unbalanced_split_matches_the_static_rollout_assignment(prompts: int, cells: int) -> None:
     data = {"prompt": [f"question {i}" for i in range(prompts)], "seed": 17}
     shards = split_train_data_by_dp(Namespace(), data, dp_size=cells)
     assert [shard["partition"] for shard in shards] == [list(range(cell, prompts, cells)) for cell in range(cells)]
@@ -160,7 +160,7 @@ def test_16_samples_over_3_live_cells(sizes: str) -> None:
     assert sizes == "free" or sizes_of(shards) == [6, 5, 5]
 
 
-def test_unknown_columns_are_carried_by_their_shape() -> None:
+def test_unknown_columns_are_split_or_copied_according_to_their_shape() -> None:
     metadata, table = [{"id": i} for i in range(12)], {i: str(i) for i in range(12)}
     data = {"tokens": [[1, 2]] * 12, "metadata": metadata, "note": "twelve chars", "table": table}
     for shard in split_train_data_by_dp(Namespace(), data, dp_size=5):
@@ -229,7 +229,7 @@ BAD = {
 
 
 @pytest.mark.parametrize(("change", "message"), BAD.values(), ids=BAD.keys())
-def test_bad_batches_are_rejected_by_column_sample_and_number(change: dict, message: str) -> None:
+def test_batch_errors_name_the_column_sample_and_value(change: dict, message: str) -> None:
     good = {
         "tokens": [[1, 2], [1, 2, 3], [1, 2, 3, 4]],
         "response_lengths": [1, 2, 1],

@@ -16,7 +16,7 @@ from megatron_rollout.distributed.ports import HeldPort, base_url, bind_socket
 
 
 class NamedServer(http.server.ThreadingHTTPServer):
-    """Answers everything with a name, on a bound socket that it is given."""
+    """A server on a given socket that answers every request with its name."""
 
     def __init__(self, sock: socket.socket, name: str) -> None:
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -41,7 +41,7 @@ def get(url: str, timeout: float = 10) -> str:
 
 
 def refused(host: str, port: int) -> bool:
-    """Whether a client is refused at once, as opposed to accepted or left hanging."""
+    """Return whether a connection is refused immediately, instead of being accepted or left hanging."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as client:
         client.settimeout(5)
         try:
@@ -64,7 +64,7 @@ def run_of_eight(name: str, parent: int) -> None:
 
 
 def far_node(host: str, port: int) -> None:
-    """On the second node: hold the port that the first node holds as well, then serve on it."""
+    """Reserve the same port number as the first node, and serve on it. This runs on the second node."""
     held = HeldPort(host, port)
     print("held", flush=True)
     sys.stdin.readline()

@@ -1,8 +1,7 @@
-"""Cells as bare processes for the tests of groups and transfers.
+"""Minimal cell processes for the tests of process groups and state transfers.
 
-A `Member` gets commands over a pipe and runs them one after another in its main thread, as a cell's loop does; an abort
-comes in over a second pipe that a side thread reads, as from the driver. Members are forked as `dist_utils` says: they
-die with the server that forks them, which dies with the test process, and `Members` kills whatever is left.
+A `Member` runs commands from a pipe sequentially in its main thread. A second thread reads aborts from another pipe.
+Members come from the fork server of `dist_utils` and die with it, and `Members` kills any that remain.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ class Member:
         return int(self.process.pid)
 
     def start(self, what: str, **kwargs: Any) -> None:
-        """Tells the member to run `do_<what>`; `result` picks up what came of it."""
+        """Start `do_<what>` in the member. Call `result` to get its outcome."""
         self._pipe.send((what, kwargs))
 
     def result(self, timeout: float = 60.0) -> Any:
@@ -112,13 +111,13 @@ class Members:
         self.live = [m for m in self.live if m is not member]
 
     def configure(self, members: list[Member] | None = None) -> float:
-        """Forms the next quorum; returns the longest time a member needed."""
+        """Form the next quorum, and return the longest time that a member took."""
         self.quorum_id += 1
         members = self.live if members is None else members
         for member in members:
             member.start("pid")
         for member in members:
-            member.result(timeout=400)  # a first start imports torch, on a machine that may be busy
+            member.result(timeout=400)  # The first start imports torch, possibly on a busy machine.
         for rank, member in enumerate(members):
             member.start("configure", address=self.store.address, number=self.quorum_id, rank=rank, world=len(members))
         return max(member.result()[1] for member in members)
@@ -231,7 +230,7 @@ class _Cell:
         init_world_with_monitor(monitor_s)
 
     def do_reduce_many(self, seed: int) -> list[Any]:
-        """Tensors of many dtypes, shapes and layouts; returns them as lists."""
+        """All-reduce tensors of many dtypes, shapes and layouts, and return them as lists."""
         tensors = mixed_tensors(seed + self.index)
         self.group.all_reduce(tensors)
         return [tensor.double().tolist() for tensor in tensors]
@@ -285,7 +284,7 @@ class _Cell:
 
 
 class BothEnds:
-    """Stands in for a `CrossCellGroup` of two whose members are threads of one process."""
+    """A fake `CrossCellGroup` whose two members are threads of one process."""
 
     def __init__(self) -> None:
         self._to: tuple[queue.Queue[Any], ...] = (queue.Queue(), queue.Queue())
@@ -353,7 +352,7 @@ def mixed_tensors(seed: int) -> list[Any]:
 
 
 def sample_state(seed: int, mib: int = 1, device: Any = "cpu") -> dict[str, Any]:
-    """Parameters that share one flat buffer (on `device`), optimizer and RNG states, and what else a cell has."""
+    """Return a typical cell state: parameters in one flat buffer on `device`, and optimizer and RNG state."""
     import random
 
     import numpy as np

@@ -49,7 +49,7 @@ class Actor:
 
 
 class Threads:
-    """The cluster: what its members exchange, and the stand-ins for Ray's functions."""
+    """A fake cluster that holds the data which its members exchange, and replaces Ray's functions."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -105,7 +105,7 @@ class Threads:
 
 
 class Link:
-    """Stands in for a `CrossCellGroup`. place: (role, Megatron rank)."""
+    """A fake `CrossCellGroup`. Its `place` is (role, Megatron rank)."""
 
     def __init__(self, threads: Threads, place: tuple[Any, ...], *, progress: Callable[[], None], **_: Any) -> None:
         self.threads = threads
@@ -185,7 +185,7 @@ class Link:
 
 
 class Worker(CellRank):
-    """One rank."""
+    """One trainer rank, which runs in a thread."""
 
     def __init__(self, threads: Threads) -> None:
         self.threads = threads
@@ -196,7 +196,7 @@ class Worker(CellRank):
         self.order = threading.RLock()
         self.weights = 1
 
-    # -- what Ray and the kernel do -------------------------------------------------------------------------------
+    # -- simulated process and actor behavior ---------------------------------------------------------------------
 
     def call(self, name: str, *args: Any, **kw: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -220,7 +220,7 @@ class Worker(CellRank):
             result, error = None, caught
         if self.stopped and not self.dead.is_set():
             return
-        with contextlib.suppress(InvalidStateError):  # it died meanwhile
+        with contextlib.suppress(InvalidStateError):  # The worker has died in the meantime.
             future.set_result(result) if error is None else future.set_exception(error)
 
     def die(self) -> None:
@@ -233,8 +233,10 @@ class Worker(CellRank):
                     call.set_exception(ray.exceptions.ActorDiedError())
 
     def arm(self, moment: str, how: str, after: int = 0) -> None:
-        """Break this process once, when it comes to `moment` the next time but `after`. how: "hang", too: the thread that
-        comes there does not return, the others continue."""
+        """Fail once at the injection point `moment`, after passing it `after` times.
+
+        `how` may also be "hang", which blocks only the thread that reaches the point.
+        """
         self.armed[moment] = (how, after)
 
     def break_at(self, moment: str) -> None:
@@ -265,7 +267,7 @@ class Worker(CellRank):
 
     def start_rollout(self, spec: Any, *, cell: int, timeout_s: float, seed: int) -> None: ...
 
-    # -- what a trainer does --------------------------------------------------------------------------------------
+    # -- trainer methods ------------------------------------------------------------------------------------------
 
     def start_trainer(self, spec: Any, *, cell: int, timeouts: CellTimeouts) -> None:
         self.join_cells(spec.role, cell, self.world_rank, timeouts, host="nowhere")
@@ -281,7 +283,7 @@ class Worker(CellRank):
         self.weights = int(state["weights"])
 
     def train(self, number: int, steps: Sequence[Step], shard: list[Any]) -> int:
-        """Take those of `steps` that this rank has not taken, each on its samples; returns how many."""
+        """Run the `steps` that this rank has not applied yet, and return how many those were."""
 
         def work() -> int:
             left = [i for i, step in enumerate(steps) if self.applied is None or step.position > self.applied]
@@ -329,6 +331,6 @@ def split(data: Sequence[Sequence[int]], cells: int) -> list[Share]:
 
 
 def batches(steps: int, samples: int) -> list[list[int]]:
-    """Distinct samples for each step."""
+    """Return distinct samples for each step."""
     numbers = itertools.count()
     return [list(itertools.islice(numbers, samples)) for _ in range(steps)]

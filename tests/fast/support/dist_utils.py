@@ -32,18 +32,18 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-DEFAULT_TIMEOUT_S = 280.0  # the first process imports torch and megatron-core, on a machine that may be busy
+DEFAULT_TIMEOUT_S = 280.0  # The first process imports torch and megatron-core, possibly on a busy machine.
 # After one rank fails, the others have this long to report their own, possibly clearer, errors.
 GRACE_S = 2.0
 _PR_SET_PDEATHSIG = 1
 
 
 class RankError(RuntimeError):
-    """A rank raised, died or missed the deadline. The message holds every traceback that could be had."""
+    """A rank raised, died or missed the deadline. The message has all available tracebacks."""
 
 
 def fork_context() -> Any:
-    """The multiprocessing context of the server that forks test processes."""
+    """Return the multiprocessing context of the fork server."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["preloaded"])
     return context
@@ -59,7 +59,7 @@ def find_free_port() -> int:
 
 
 def loopback_listener() -> socket.socket:
-    """A socket listening on a free port of 127.0.0.1; the port is ours until the socket is closed."""
+    """Return a socket that listens on a free port of 127.0.0.1."""
     listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     listener.bind(("127.0.0.1", 0))
     listener.listen()
@@ -67,7 +67,7 @@ def loopback_listener() -> socket.socket:
 
 
 def loopback_store(timeout_s: float = 30.0) -> Any:
-    """A `torch.distributed.TCPStore` served by this process on 127.0.0.1 only; clients use its `.port`."""
+    """Start a `torch.distributed.TCPStore` that listens only on 127.0.0.1. Clients connect to its `port`."""
     from torch.distributed import TCPStore
 
     listener = loopback_listener()
@@ -85,7 +85,7 @@ def loopback_store(timeout_s: float = 30.0) -> Any:
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Asks the kernel to SIGKILL this process when its parent ends, however that happens (Linux)."""
+    """Ask Linux to send this process SIGKILL when its parent exits."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
@@ -94,10 +94,10 @@ def die_with_parent(parent_pid: int) -> None:
 
 
 class RankPool:
-    """`world` processes that form one world (of `backend`) and run functions one after another.
+    """A pool of `world` processes that form one process group and run functions sequentially.
 
-    Use it as a context manager. A failure ends the processes, because ranks that may hang in a collective are of no use; the
-    next `run` starts others.
+    Use it as a context manager. A failure kills all processes, because some may hang in a collective. The next `run`
+    starts new ones.
     """
 
     def __init__(
@@ -140,12 +140,12 @@ class RankPool:
         return [process.pid for process in self._processes]
 
     def run(self, fn: Callable[..., Any], *args: Any, timeout: float | None = None) -> list[Any]:
-        """`fn(rank, world, *args)` on every rank; returns the results in rank order.
+        """Run `fn(rank, world, *args)` on every rank, and return the results in rank order.
 
-        Arguments and results travel by plain pickle, so tensors are copied and outlive the process that made them.
+        Arguments and results use plain pickle, so tensors are copied and outlive the process that created them.
 
         Raises:
-            RankError: a rank raised, died without a word, or was not done after `timeout` seconds.
+            RankError: A rank raised, died, or did not finish within `timeout` seconds.
         """
         if not self._processes:
             self._start()
@@ -159,7 +159,7 @@ class RankPool:
             try:
                 pipe.send_bytes(job)
             except (BrokenPipeError, ConnectionResetError):
-                continue  # it is dead; _collect says how
+                continue  # The rank is dead, and `_collect` reports why.
         results, errors = self._collect(deadline)
         missing = [rank for rank in range(self.world) if rank not in results and rank not in errors]
         if not errors and not missing:
@@ -172,7 +172,7 @@ class RankPool:
         raise RankError("\n".join(report))
 
     def close(self) -> None:
-        """Kills every rank and what it started, reaps it, and removes the rendezvous file. Safe to call again."""
+        """Kill and reap every rank and its children, and remove the rendezvous file. The call is idempotent."""
         for process in self._processes:
             _kill_group(process.pid)
         for process in self._processes:
@@ -219,7 +219,7 @@ class RankPool:
         while time.monotonic() < until and path.exists():
             time.sleep(0.1)
             before, text = text, path.read_text()
-            if text and text == before:  # it is written line by line
+            if text and text == before:  # The file is written line by line, so wait until it stops changing.
                 return text
         return text or "(no stack: it had not started yet)"
 
@@ -231,9 +231,9 @@ def run_ranks(
     timeout: float = DEFAULT_TIMEOUT_S,
     env: dict[str, str] | None = None,
 ) -> list[Any]:
-    """Runs `fn(rank, world, *args)` on `world` fresh gloo ranks and returns the results in rank order.
+    """Run `fn(rank, world, *args)` on `world` new gloo ranks, and return the results in rank order.
 
-    `timeout` (seconds) covers everything, the start of the processes included. See `RankPool.run` for the errors.
+    `timeout` is in seconds and includes starting the processes. See `RankPool.run` for the errors.
     """
     with RankPool(world, timeout=timeout, env=env) as pool:
         return pool.run(fn, *args)
@@ -250,7 +250,7 @@ def wait_for[T](what: Callable[[], T], seconds: float = 120.0) -> T:
 
 
 def kill_and_reap(pids: Sequence[int], timeout: float = 10.0) -> None:
-    """SIGKILLs processes (and their groups) that a test started outside a pool and waits until they are gone."""
+    """Kill processes that a test started outside a pool, with their groups, and wait until they have exited."""
     for pid in pids:
         _kill_group(pid)
     until = time.monotonic() + timeout
@@ -262,7 +262,7 @@ def kill_and_reap(pids: Sequence[int], timeout: float = 10.0) -> None:
 
 
 def _kill_group(pid: int) -> None:
-    for kill in (os.killpg, os.kill):  # the group may not exist yet if the child has not come that far
+    for kill in (os.killpg, os.kill):  # The child may not have created its group yet.
         try:
             kill(pid, signal.SIGKILL)
         except (ProcessLookupError, PermissionError):
@@ -270,7 +270,7 @@ def _kill_group(pid: int) -> None:
 
 
 def alive(pid: int) -> bool:
-    """Whether a process runs; one that has ended and was not reaped does not."""
+    """Return whether a process is running. A zombie is not."""
     try:
         return os.waitpid(pid, os.WNOHANG)[0] != pid
     except ChildProcessError:
@@ -293,7 +293,7 @@ def _serve(
 ) -> None:
     os.setpgid(0, 0)
     die_with_parent(os.getppid())
-    # Kept open as long as the process: faulthandler writes to it from the signal handler.
+    # The file stays open, because faulthandler writes to it from a signal handler.
     stack = open(os.path.join(directory, f"stack-{rank}"), "w")  # noqa: SIM115
     faulthandler.register(signal.SIGUSR1, file=stack, all_threads=True)
     os.environ.update(
@@ -311,7 +311,7 @@ def _serve(
     store = dist.FileStore(os.path.join(directory, "store"), world)
     code = 0
     try:
-        distributed_c10d.ProcessGroupGloo = SharedGloo  # as in a cell
+        distributed_c10d.ProcessGroupGloo = SharedGloo  # Real cells apply the same patch.
         dist.init_process_group(backend, store=store, rank=rank, world_size=world, timeout=timedelta(seconds=timeout))
         while True:
             try:
@@ -324,12 +324,12 @@ def _serve(
         pipe.send_bytes(pickle.dumps(("error", traceback.format_exc())))
     sys.stdout.flush()
     sys.stderr.flush()
-    # No clean-up of process groups: a peer may be gone, and their destructors would wait for it.
+    # Skip the destructors of process groups, which would wait for a dead peer.
     os._exit(code)
 
 
 def listeners(pid: int) -> set[tuple[str, int]]:
-    """(address, port) of every TCP socket that the process listens on, from /proc."""
+    """Return the (address, port) of every TCP socket that the process listens on."""
     inodes = set()
     for entry in os.scandir(f"/proc/{pid}/fd"):
         try:

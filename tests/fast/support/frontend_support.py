@@ -40,7 +40,7 @@ CORPUS = ["the cat sat on the mat", "user assistant system", "naïve façade 你
 
 
 def byte_level_tokenizer() -> PreTrainedTokenizerFast:
-    """A byte-level BPE tokenizer (as Qwen's and Llama-3's) trained on a few lines, with a chat template."""
+    """Train a small byte-level BPE tokenizer like Qwen's and Llama 3's, with a chat template."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -58,7 +58,7 @@ def byte_level_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def byte_fallback_tokenizer() -> PreTrainedTokenizerFast:
-    """A SentencePiece-like tokenizer (as Llama-2's): metaspace, bytes as <0xNN> pieces."""
+    """Build a SentencePiece-style tokenizer like Llama 2's, with metaspace and <0xNN> byte pieces."""
     pieces = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256))]
     pieces += ["▁", *"abcdefghijklmnopqrstuvwxyz", "▁the", "▁cat"]
     pieces += ["he", "▁t", "at", "▁c"]
@@ -84,15 +84,18 @@ class _Run:
 
 
 def draw(prompt_ids: tuple[int, ...], seed: int | None, position: int, vocab: int) -> tuple[int, float]:
-    """(token, logprob) that the fake engine samples at a position; never an end-of-text token."""
+    """Return the (token, logprob) that the fake engine samples at a position. The token is never EOS."""
     digest = hashlib.blake2b(f"{prompt_ids}/{seed}/{position}".encode(), digest_size=8).digest()
     number = int.from_bytes(digest, "big")
     return len(SPECIALS) + number % (vocab - len(SPECIALS)), -((number >> 32) % 5000) / 1000 - 0.001
 
 
 class FakeEngine:
-    """A `LeaderClient` without a model. `script` (ids) is what every request samples, if given, and then EOS. `hold`: tokens
-    at which every request stays until a test continues, so that it is in flight however busy the machine is."""
+    """A `LeaderClient` without a model.
+
+    If `script` is given, every request generates those token ids and then EOS. With `hold`, requests stall after that
+    many tokens until the test releases them, so they are still in flight on a busy machine.
+    """
 
     def __init__(
         self,
@@ -188,7 +191,7 @@ class FakeEngine:
         self._inbox.put("stop")
         self._thread.join(5)
 
-    # the step loop
+    # The following methods simulate the step loop.
     def _loop(self) -> None:
         while True:
             block = self.paused or not self._runs
@@ -350,7 +353,7 @@ def served(
 
 
 def main() -> None:
-    """Serve one fake cell on a loopback port until killed; prints its URL."""
+    """Serve one fake cell on a loopback port until killed, and print its URL."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--step-s", type=float, default=0.005)
     parser.add_argument("--port", type=int, default=0)

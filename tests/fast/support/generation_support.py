@@ -17,7 +17,7 @@ WAIT_S = 120.0
 
 
 def model_with_tokenizer(directory: Path) -> Path:
-    """A tiny model whose tokenizer has a chat template."""
+    """Write a tiny model whose tokenizer has a chat template."""
     tokenizer = byte_level_tokenizer()
     make_model("qwen3", directory, vocab=len(tokenizer))
     tokenizer.save_pretrained(directory)

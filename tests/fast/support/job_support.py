@@ -58,14 +58,14 @@ def _end(process: subprocess.Popen[str]) -> None:
 
 
 def _left_behind(output: Path) -> list[int]:
-    """Processes that still have this run's output directory on their command line."""
+    """Return the processes that still have this run's output directory on their command line."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and int(entry.name) != os.getpid():
             try:
                 if str(output).encode() in (entry / "cmdline").read_bytes():
                     found.append(int(entry.name))
-            except OSError:  # it has ended meanwhile
+            except OSError:  # The process has exited in the meantime.
                 continue
     return found
 

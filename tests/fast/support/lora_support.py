@@ -21,7 +21,7 @@ def random_adapter(rollout, seed, std=0.1, embedding=False):
 
 
 def load_adapter(rollout, pairs):
-    """Load it as a trainer does, with the scale 2."""
+    """Load the adapter as a trainer does, with a scale of 2."""
     tensors = {
         f"{name.removesuffix('.weight')}.lora_{letter}.weight": matrix
         for name, pair in pairs.items()
@@ -32,7 +32,7 @@ def load_adapter(rollout, pairs):
 
 @torch.no_grad()
 def kept_share(rollout, magnitude, batch, batches):
-    """Return how much of a young rank-32 adapter's exact effect is in the output of a projection, by least squares."""
+    """Return the least-squares fraction of a small rank-32 adapter's exact effect in a projection's output."""
     torch.manual_seed(0)
     layer = rollout.model.decoder.layers[0].self_attention.linear_proj
     rows, columns = layer.weight.shape

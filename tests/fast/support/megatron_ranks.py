@@ -47,7 +47,7 @@ def build_rank(
     releasable_weights: bool = False,
     **engine: Any,
 ) -> Any:
-    """A `RolloutRank` on `checkpoint`; `engine`: fields of its `EngineConfig`."""
+    """Build a `RolloutRank` on `checkpoint`. `engine` holds fields of its `EngineConfig`."""
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
@@ -87,7 +87,7 @@ def end(loop: Any) -> None:
 
 
 def drain(engine: Any, limit: int = 2000) -> dict[str, Any]:
-    """Step until nothing is left; outputs by request id."""
+    """Step the engine until it is idle, and return the outputs by request id."""
     outputs: dict[str, Any] = {}
     for _ in range(limit):
         if not engine.has_work:

@@ -1,7 +1,7 @@
-"""Several Ray nodes on this machine, for tests of placement: `with ray_nodes([...]) as cluster`.
+"""Start several Ray nodes on this machine for placement tests: `with ray_nodes([...]) as cluster`.
 
-Each node is a raylet of its own with the resources that it is told it has (GPUs may be invented: Ray only counts them).
-The cluster lives in a directory of its own, so that neither another test's `ray.init()` finds it nor it finds theirs.
+Each node is a separate raylet with the declared resources. GPUs need not exist, because Ray only counts them. The
+cluster has its own directory, which isolates it from the clusters of other tests.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ _ENVIRONMENT = {
 
 @contextmanager
 def ray_nodes(nodes: Sequence[dict[str, Any]]) -> Iterator[Any]:
-    """A `ray.cluster_utils.Cluster` of `nodes` (arguments of `Cluster.add_node`), this process connected to it."""
+    """Yield a connected `ray.cluster_utils.Cluster`. Each item of `nodes` has arguments for `Cluster.add_node`."""
     before = {name: os.environ.get(name) for name in [*_ENVIRONMENT, "RAY_TMPDIR"]}
-    directory = tempfile.mkdtemp(prefix="rn")  # short: Ray puts unix sockets into it
+    directory = tempfile.mkdtemp(prefix="rn")  # The path must be short, because Ray creates Unix sockets in it.
     os.environ.update(_ENVIRONMENT | {"RAY_TMPDIR": directory})
     import ray
     from ray.cluster_utils import Cluster
@@ -71,7 +71,7 @@ def add_node(cluster: Any, **options: Any) -> Any:
         while True:
             try:
                 return look(*args, **kwargs)
-            except RuntimeError:  # not registered yet
+            except RuntimeError:  # The node has not registered yet.
                 if time.monotonic() > until:
                     raise
                 time.sleep(0.2)

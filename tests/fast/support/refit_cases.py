@@ -23,7 +23,7 @@ DTYPES = (("float32", "float32"), ("bfloat16", "bfloat16"), ("float32", "bfloat1
 TRAINERS = (Layout(), Layout(tp=2), Layout(pp=2), Layout(tp=2, pp=2), Layout(replicas=2), Layout(cp=2))
 ROLLOUTS = (Layout(), Layout(tp=2), Layout(pp=2), Layout(replicas=2))
 
-#: pools(side, ranks): processes of one world; the two sides never share one.
+#: `pools(side, ranks)` returns the processes of one world. The two sides never share a pool.
 Pools = Callable[[str, int], RankPool]
 
 
@@ -37,7 +37,7 @@ class Case:
 
     @property
     def shares_tensors(self) -> bool:
-        """Colocated with equal layouts."""
+        """Whether the sides are colocated with equal layouts."""
         same = (self.source.tp, self.source.pp) == (self.destination.tp, self.destination.pp)
         return self.transport == "colocated" and same and self.source.cp == 1
 
@@ -119,7 +119,7 @@ def _assert_recomputed(outputs: dict[str, Any], saved: str) -> None:
 
 
 def needed_bytes(checkpoint: Path, case: Case) -> int:
-    """Bytes of the rollout cells' weights. Tied embeddings are there twice where pipeline stages separate them."""
+    """Return the bytes of the rollout cells' weights. Tied embeddings count twice across pipeline stages."""
     from megatron_rollout.model.hf_config import read_architecture
     from megatron_rollout.model.weights import hf_shapes
 
@@ -132,7 +132,7 @@ def needed_bytes(checkpoint: Path, case: Case) -> int:
     if a.qk_norm:
         replicated += (a.num_layers - delta_layers) * 2 * a.head_dim
     if a.delta is not None:
-        replicated += delta_layers * a.delta.value  # norms
+        replicated += delta_layers * a.delta.value  # Their norms are replicated.
     if a.experts is not None:  # Routers and the shared expert's gate are replicated.
         replicated += (
             len(a.experts.layers) * (a.experts.num_experts + bool(a.experts.names.shared_gate)) * a.hidden_size
@@ -142,7 +142,7 @@ def needed_bytes(checkpoint: Path, case: Case) -> int:
 
 
 def _options(case: Case) -> dict[str, Any]:
-    """Small windows and buckets, so that a tiny model needs several."""
+    """Return window and bucket sizes so small that a tiny model needs several."""
     if case.transport == "reshard":
         return {"window_bytes": 50_000}
     return {"stages": case.source.pp, "bucket_bytes": 50_000} if case.transport == "broadcast" else {}
@@ -157,7 +157,7 @@ def _versions(case: Case) -> range:
 
 
 def _send(rank: int, world: int, job: Job, case: Case, checkpoint: str, saved: str) -> Any:
-    """Three versions, each with other weights; the last one is saved for the test to load."""
+    """Send each version with different weights, and save the last one for the test to load."""
     from refit_ranks import Sender, checksums, load_scaled, moved_bytes, save, shard_of
 
     shard = shard_of(checkpoint, case.source, case.dtypes[0])

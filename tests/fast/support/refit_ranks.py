@@ -1,6 +1,6 @@
-"""What the refit tests run inside ranks: both ends of a transfer, models whose weights can be told apart.
+"""Code that the refit tests run inside ranks: both ends of a transfer, and models with distinguishable weights.
 
-Sources and destinations are ranks of different pools, so that each side has a world of its own, as in a run.
+Sources and destinations are in different pools, so each side has its own world, as in a real run.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Job:
 
 
 class Sender:
-    """The trainer side of a job, as `TrainerWorker` drives it. shard: a `TrainerRank` or a `BareShard`."""
+    """The trainer side of a job, as `TrainerWorker` drives it. `shard` is a `TrainerRank` or a `BareShard`."""
 
     def __init__(self, job: Job, rank: int, shard: Any) -> None:
         from megatron_rollout.refit.transports import RefitMember
@@ -78,7 +78,7 @@ class Sender:
 
 
 def moved_bytes(member: Any) -> tuple[int, int]:
-    """What this rank sent to others in its last reshard, and what it received."""
+    """Return the bytes that this rank sent and received in its last reshard."""
     sent = received = 0
     for (sender, receiver), size in getattr(member.joined, "moved", {}).items():
         sent += size * (sender == member.joined.link.rank != receiver)
@@ -97,16 +97,16 @@ def join_as_destination(job: Job, rollout: Any) -> None:
 def on_both(
     sources: RankPool, source: Callable[..., Any], destinations: RankPool, destination: Callable[..., Any], *args: Any
 ) -> tuple[list[Any], list[Any]]:
-    """Run a function on the ranks of each pool at the same time; what each side returned, in rank order.
+    """Run one function on each pool concurrently, and return each side's results in rank order.
 
-    Raises what the first side to fail raised.
+    The error of the side that fails first is raised.
     """
     results: dict[str, Any] = {}
 
     def run(side: str, pool: RankPool, fn: Callable[..., Any]) -> None:
         try:
             results[side] = pool.run(fn, *args)
-        except BaseException as error:  # raised in the test's own thread below
+        except BaseException as error:  # It is raised again below, in the test's thread.
             results[side] = error
             failed.set()
 
@@ -126,7 +126,7 @@ def on_both(
             break
     for thread in threads:
         thread.join()
-    for outcome in results.values():  # in the order in which they ended
+    for outcome in results.values():  # The results are in the order of completion.
         if isinstance(outcome, BaseException):
             raise outcome
     return results["source"], results["destination"]
@@ -134,7 +134,7 @@ def on_both(
 
 @dataclass
 class BareShard:
-    """A model without engine or optimizer, as transports see one."""
+    """A model without an engine or optimizer, which is all that a transport needs."""
 
     model: Any
     weight_map: Any
@@ -151,7 +151,7 @@ def checksums(shard: Any, dtype: str | None = None) -> dict[str, str]:
 
 
 def shard_of(checkpoint: str, layout: Layout, dtype: str = "float32", factor: float = 1.0) -> BareShard:
-    """This rank's part of the checkpoint's model, its weights times `factor`."""
+    """Return this rank's shard of the checkpoint's model, with its weights multiplied by `factor`."""
     import torch
     from megatron.core.process_groups_config import ProcessGroupCollection
     from megatron_ranks import use_layout
@@ -171,7 +171,7 @@ def shard_of(checkpoint: str, layout: Layout, dtype: str = "float32", factor: fl
 
 
 def load_scaled(shard: Any, checkpoint: str, factor: float) -> None:
-    """The checkpoint's weights times `factor`: the same whatever the layout."""
+    """Load the checkpoint's weights multiplied by `factor`. The result does not depend on the layout."""
     import torch
 
     from megatron_rollout.model.weights import load_hf
@@ -183,7 +183,7 @@ def load_scaled(shard: Any, checkpoint: str, factor: float) -> None:
 
 
 def rollout_spec(checkpoint: str, layout: Layout, dtype: str = "float32", *, load: bool = False, **engine: Any) -> Any:
-    """A `RolloutSpec` for a tiny model."""
+    """Return a `RolloutSpec` for a tiny model."""
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.device import on_gpu
     from megatron_rollout.types import RolloutSpec
@@ -194,7 +194,7 @@ def rollout_spec(checkpoint: str, layout: Layout, dtype: str = "float32", *, loa
 
 
 def rollout_of(checkpoint: str, layout: Layout, dtype: str = "float32", *, load: bool = False, **engine: Any) -> Any:
-    """A `RolloutRank` in `layout`, without weights unless `load`."""
+    """Build a `RolloutRank` in `layout`. It has no weights unless `load` is set."""
     import torch
     from megatron_ranks import use_layout
 
@@ -211,7 +211,7 @@ def rollout_of(checkpoint: str, layout: Layout, dtype: str = "float32", *, load:
 
 
 def colocated_rollout(checkpoint: str, trainer: BareShard, case: Any) -> Any:
-    """A `RolloutRank` in the process of `trainer`, as `TrainerWorker` makes it."""
+    """Build a `RolloutRank` in the process of `trainer`, as `TrainerWorker` does."""
     from megatron_rollout.distributed.parallel import second_layout
     from megatron_rollout.rank.rollout_rank import RolloutRank
 
@@ -223,14 +223,14 @@ def colocated_rollout(checkpoint: str, trainer: BareShard, case: Any) -> Any:
 
 
 def save(shard: Any, directory: str, checkpoint: str, writes: bool = True) -> None:
-    """`shard`'s weights as a Hugging Face checkpoint. Collective over the cell."""
+    """Save the weights as a Hugging Face checkpoint. All ranks of the cell must call this."""
     from megatron_rollout.model.weights import save_hf
 
     save_hf(shard, directory, source=checkpoint, writes=writes)
 
 
 def greedy(rollout: Any, count: int = 4, tokens: int = 8) -> dict[str, Any]:
-    """Greedy outputs of a few prompts: {id: (tokens, logprobs)}."""
+    """Decode a few prompts greedily, and return {request id: (tokens, logprobs)}."""
     from megatron_ranks import drain
     from tiny_models import random_prompts
 

@@ -1,4 +1,4 @@
-"""Reward functions as users write them, good and bad: what `test_rewards.py` names with `--custom-rm-path`."""
+"""Working and faulty reward functions, which `test_rewards.py` passes to `--custom-rm-path`."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ async def limited(args: argparse.Namespace, sample: Sample) -> float:
 
 
 async def interrupts(args: argparse.Namespace, sample: Sample) -> None:
-    """Starts a process and gets stuck in a thread, while somebody presses Ctrl-C."""
+    """Start a process and hang in a thread, while the run is interrupted with Ctrl-C."""
     multiprocessing.get_context("fork").Process(target=time.sleep, args=(120,)).start()
     os.kill(os.getppid(), signal.SIGINT)
     await asyncio.to_thread(threading.Event().wait)

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator
 import httpx
 from dist_utils import find_free_port
 
-START_S = 90  # the router needs some 10 s here; a busy machine more
+START_S = 90  # The router takes about 10 s to start, and longer on a busy machine.
 
 
 def metric(url: str, name: str) -> float:
-    """The first value of a metric of the cell at `url`, 0 without one."""
+    """Return the first value of a metric of the cell at `url`, or 0 if there is none."""
     lines = httpx.get(url + "/metrics").text.splitlines()
     return next((float(line.split()[-1]) for line in lines if line.startswith(name)), 0.0)
 
@@ -26,7 +26,7 @@ class Router:
 
     def add(self, url: str, **fields: str) -> None:
         answer = self.client.post("/workers", json={"url": url, "worker_type": "regular", **fields})
-        assert answer.status_code == 202  # queued: the router probes the worker before it takes it
+        assert answer.status_code == 202  # The router probes a worker before it registers it.
 
     def clear(self) -> None:
         for worker in self.client.get("/workers").json()["workers"]:
@@ -45,7 +45,7 @@ class Router:
 
 @contextlib.contextmanager
 def sglang_router() -> Iterator[Router]:
-    """A router without workers, gone at the end of the block."""
+    """Start a router without workers, and stop it when the block ends."""
     port = find_free_port()
     options = {
         "--host": "127.0.0.1", "--port": port, "--prometheus-port": find_free_port(), "--policy": "round_robin",

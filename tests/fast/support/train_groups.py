@@ -74,7 +74,7 @@ def weights(group: TrainGroup) -> dict[int, int]:
 
 
 def after(data: Sequence[Sequence[int]], start: int = 1) -> int:
-    """The weights after a step on each of the lists of samples."""
+    """Return the expected weights after one step on each list of samples."""
     for samples in data:
         start = stepped(start, gradient_of(samples))
     return start

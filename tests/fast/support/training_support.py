@@ -6,7 +6,7 @@ from typing import Any
 
 
 def _batch(samples: int, *, per_token: bool) -> dict[str, Any]:
-    """A batch with uneven lengths, one empty response and one sample that is all masked."""
+    """Return a batch with uneven lengths, one empty response and one fully masked sample."""
     import random
 
     from megatron_rollout.sharding import normalisation
@@ -47,7 +47,7 @@ def _trainer(checkpoint: str, *, tp: int = 1, pp: int = 1, cp: int = 1, **spec: 
     from trainer_hooks.training.rank import TrainerRank
 
     use_layout(tp, pp, cp)
-    InferenceMode.unset_active()  # an engine of an earlier test in this process may have left it on
+    InferenceMode.unset_active()  # An earlier test's engine may have left it active.
     options: dict[str, Any] = dict(temperature=0.7, optimizer=OptimizerSpec(lr=1e-3), max_sequence_length=128)
     return TrainerRank(TrainSpec(checkpoint, tp=tp, pp=pp, cp=cp, **options | spec))
 

@@ -1,9 +1,10 @@
-"""Run by test_true_on_policy.py in a process of its own: the kernels in Triton's interpreter, rollout against training.
+"""Compare rollout with training in Triton's interpreter. test_true_on_policy.py runs this as a subprocess.
 
     TRITON_INTERPRET=1 python true_on_policy.py CHECKPOINT logprobs|gradients
 
-Prints {"exact": {cut: whether all logprobs are equal}, "ordinary": their largest |difference| without the option,
-"tokens": how many}, or the relative difference of the gradients with and without the option.
+`logprobs` prints JSON. "exact" says for each batching whether all logprobs are equal, "ordinary" is their largest
+difference without --true-on-policy, and "tokens" is their number. `gradients` prints the relative difference between
+the gradients with and without the option.
 """
 
 from __future__ import annotations
@@ -22,9 +23,14 @@ CUTS: dict[str, dict[str, Any]] = {
 
 
 def mend_interpreter() -> None:
-    """Triton 3.6 converts arrays of one element with int(), which numpy 2.4 rejects, and patches its language again for each
-    launch, which takes longer than these kernels; megatron-core asks for the GPU. A row of numpy's float32 product has other
-    bits at another place of the tile on some processors, which no tensor core does: double precision hides it."""
+    """Patch Triton's interpreter so that it runs our kernels.
+
+    - Triton 3.6 calls int() on one-element arrays, which numpy 2.4 rejects.
+    - It patches its language again for each launch, which takes longer than the kernels.
+    - megatron-core queries the GPU.
+    - On some CPUs, numpy's float32 matmul rounds a row differently depending on its position in the tile. Tensor cores
+      do not, so the product is computed in double precision.
+    """
     import numpy as np
     from megatron.core.transformer.custom_layers import batch_invariant_kernels
     from triton.runtime import interpreter
@@ -48,7 +54,7 @@ def mend_interpreter() -> None:
     def patched_once(function: Any) -> Any:
         if (module := function.__module__) not in scopes:
             scopes[module] = patch_language(function)
-        return interpreter._LangPatchScope()  # nothing to restore
+        return interpreter._LangPatchScope()  # There is nothing to restore.
 
     interpreter._patch_lang = patched_once
 

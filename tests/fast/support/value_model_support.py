@@ -62,7 +62,7 @@ def sharpened(trainer: Any, factor: float = 10.0) -> Any:
 
 
 def gradients(trainer: Any) -> Any:
-    """The whole gradient of the cell in one order, whatever its layout: float64, by Hugging Face names."""
+    """Return the cell's full gradient in float64, ordered by Hugging Face name so that layouts are comparable."""
     import torch
     import torch.distributed as dist
 
@@ -96,7 +96,7 @@ def measure(
 
     from megatron.core.inference.utils import InferenceMode
 
-    InferenceMode.unset_active()  # an engine of an earlier test in this process may have left it on
+    InferenceMode.unset_active()  # An earlier test's engine may have left it active.
     trainer = build(checkpoint, role, **layout)
     objective = "policy"
     if role == "critic":

@@ -1,4 +1,4 @@
-"""The multi-process helpers themselves: results, errors, deadlines, and that nothing is left behind."""
+"""Tests of the multi-process helpers: results, errors, deadlines and cleanup."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_pool_returns_results_in_rank_order_and_starts_again_after_a_failure()
         assert float(again["sum"]) == 1.0, "others take their place"
 
 
-def test_deadline_names_the_rank_and_shows_where_it_was() -> None:
+def test_a_timeout_names_the_rank_and_shows_its_stack() -> None:
     with RankPool(1) as pool:
         assert pool.run(_hang_on, 7) == [0]  # Start the rank first, so that imports do not use up the next timeout.
         pids = pool.pids
@@ -87,7 +87,8 @@ def test_children_of_a_rank_are_killed_with_it() -> None:
 
 def test_children_die_with_a_killed_parent() -> None:
     code = "import dist_utils, multiprocessing, time; "
-    code += "dist_utils.fork_context = lambda: multiprocessing.get_context('forkserver'); "  # which imports nothing
+    # This fork server preloads nothing.
+    code += "dist_utils.fork_context = lambda: multiprocessing.get_context('forkserver'); "
     code += "p = dist_utils.RankPool(2); print(*p.pids, flush=True); time.sleep(1000)"
     script = f"if __name__ == '__main__':\n    {code}"
     parent = subprocess.Popen(
@@ -97,7 +98,7 @@ def test_children_die_with_a_killed_parent() -> None:
         assert parent.stdout is not None
         pids = [int(word) for word in parent.stdout.readline().split()]
         assert len(pids) == 2
-        time.sleep(1)  # long enough for the children to have asked for the signal; both ways out must work
+        time.sleep(1)  # Give the children time to request the parent-death signal.
         parent.kill()
         wait_for(lambda: not any(map(alive, pids)))
     finally:
@@ -105,7 +106,7 @@ def test_children_die_with_a_killed_parent() -> None:
         parent.wait(timeout=10)
 
 
-def test_only_module_level_functions_and_positive_worlds() -> None:
+def test_local_functions_and_empty_worlds_are_rejected() -> None:
     with pytest.raises(ValueError, match="world must be >= 1, got 0"):
         RankPool(0)
     with RankPool(1) as pool, pytest.raises(ValueError, match="must pickle"):
@@ -127,7 +128,7 @@ def test_loopback_store_is_not_reachable_from_other_addresses() -> None:
     assert server.get("key") == b"value"
     with socket.socket() as other:
         other.settimeout(5)
-        # 127.0.0.2 is this machine as well: a store bound to all interfaces would accept.
+        # 127.0.0.2 is also local, so a store that is bound to all interfaces would accept this.
         assert other.connect_ex(("127.0.0.2", server.port)) != 0
 
 

@@ -37,7 +37,7 @@ HEALTHY = {
         ("framework", {"import": "No module named 'megatron'"}, 1, "PYTHONPATH"),
     ],
 )
-def test_findings(probe, facts, status, text, monkeypatch, capsys):
+def test_each_problem_is_reported_with_its_remedy(probe, facts, status, text, monkeypatch, capsys):
     monkeypatch.setattr(cli, "run_probe", lambda _, name, *rest: HEALTHY[name] | (facts if name == probe else {}))
     assert cli.main(["--framework", "slime", "--rollout-python", "servers/python"]) == status
     assert text in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""benchmarks/run_gpu.py: nothing of a step outlives it, and only what was seen to pass counts as passed."""
+"""benchmarks/run_gpu.py kills every process of a step, and counts only observed passes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ print(json.dumps(run_gpu.run(f"{out}/step.py {{out}}", 1.0, out, out / "log")))
 """
 
 
-def test_a_step_out_of_time_ends_what_it_started(tmp_path: Path) -> None:
+def test_a_step_that_times_out_kills_its_processes(tmp_path: Path) -> None:
     (tmp_path / "step.py").write_text(STEP)
     command = [sys.executable, "-c", RUN, str(tmp_path)]
     done = subprocess.run(command, cwd=BENCHMARKS, stdout=subprocess.PIPE, timeout=100, check=True)

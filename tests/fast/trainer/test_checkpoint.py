@@ -20,11 +20,11 @@ from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args
 
 
-def test_a_snapshot_is_the_state_as_it_was(tmp_path: Path) -> None:
+def test_a_snapshot_is_unaffected_by_later_updates(tmp_path: Path) -> None:
     flat = torch.arange(8.0)
     state = {"a": flat[:4], "b": flat[4:].view(2, 2), "steps": 3, "empty": torch.empty(0)}
     snapshot = Snapshot(state)
-    flat.zero_()  # the optimizer continues
+    flat.zero_()  # The optimizer keeps changing the state.
     digest = snapshot.write(tmp_path / "rank.pt")
     found = read_state(tmp_path / "rank.pt", digest)
     assert found["a"].tolist() == [0, 1, 2, 3] and found["b"].tolist() == [[4, 5], [6, 7]] and found["steps"] == 3
@@ -46,7 +46,7 @@ def test_a_damaged_file_is_not_loaded(tmp_path: Path) -> None:
 
 
 class Group:
-    """Stands in for a train group: one cell of one rank, whose state is a number."""
+    """A fake train group with one single-rank cell, whose state is a number."""
 
     def __init__(self, log: EventLog) -> None:
         self.log, self.arbiter = log, Arbiter(log)
@@ -149,14 +149,14 @@ def test_a_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
 def test_a_failed_save_is_retried_and_three_failures_end_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("megatron_rollout.fault_injection._armed", {})  # the last one stays armed
+    monkeypatch.setattr("megatron_rollout.fault_injection._armed", {})  # Otherwise the last fault would stay armed.
     run = Run(tmp_path, save_interval=4)
     for rollout_id in range(3):
         run.rollout(rollout_id)
     arm_fault("checkpoint", "exception")
     run.rollout(3)
     run.written()
-    run.rollout(4)  # finds that it failed
+    run.rollout(4)  # This rollout discovers the failure.
     run.written()
     run.rollout(5)
     assert run.names() == [4]

@@ -60,7 +60,7 @@ def test_an_unknown_option_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--no-such-option" in line
 
 
-def test_all_violations_come_at_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_violations_are_reported_together(capsys: pytest.CaptureFixture[str]) -> None:
     lines = refuse(
         capsys,
         "--rollout-temperature",
@@ -98,7 +98,7 @@ def test_an_unknown_model_type_is_named(capsys: pytest.CaptureFixture[str], prom
     assert "mamba" in line and "config.json" in line
 
 
-def test_a_layout_that_does_not_divide_the_model(
+def test_a_layout_that_does_not_divide_the_model_is_rejected(
     checkpoints: dict[str, Path], capsys: pytest.CaptureFixture[str], prompts: Path
 ) -> None:
     (line,) = refuse(
@@ -168,7 +168,7 @@ def test_missing_reward_function_is_rejected(
         (["--colocate", "--refit-transport", "disk"], "--refit-transport disk"),
     ],
 )
-def test_layouts_that_are_rejected(capsys: pytest.CaptureFixture[str], options: list[str], part: str) -> None:
+def test_unsupported_layouts_are_rejected(capsys: pytest.CaptureFixture[str], options: list[str], part: str) -> None:
     (line,) = refuse(capsys, *options)
     assert part in line
 
@@ -317,7 +317,7 @@ def test_defaults_specific_to_the_built_in_task(
     assert part in line
 
 
-def test_settings_of_cells_are_not_for_external_servers(capsys: pytest.CaptureFixture[str]) -> None:
+def test_engine_options_are_rejected_for_external_servers(capsys: pytest.CaptureFixture[str]) -> None:
     options = "--rollout-backend sglang --rollout-external-engine-addrs h:1 --rollout-max-requests 4"
     lines = refuse(capsys, *options.split(), "--refit-transport", "broadcast")
     assert ["--rollout-max-requests" in lines[0], "--refit-transport broadcast" in lines[1]] == [True, True]

@@ -144,7 +144,7 @@ def test_a_record_without_text_is_an_error_with_its_number(tmp_path, unit, promp
         PromptData(write_as(unit, records, tmp_path / "data"), input_key="prompt", tokenizer=Templated())
 
 
-def test_slices(write: Any) -> None:
+def test_a_path_suffix_selects_a_slice_of_the_prompts(write: Any) -> None:
     path = write(*numbered(5))
     assert split_slice("a@b.jsonl") == ("a@b.jsonl", slice(None))
     for text, expected in {"[1:3]": [1, 2], "[:2]": [0, 1], "[-1:]": [4], "[:]": [0, 1, 2, 3, 4]}.items():
@@ -179,13 +179,13 @@ def tokenizer(chat_template: str) -> Any:
     return PreTrainedTokenizerFast(tokenizer_object=words, chat_template=chat_template)
 
 
-def test_chat_template(write: Any) -> None:
+def test_prompts_are_rendered_with_the_chat_template(write: Any) -> None:
     path = write({"input": "plain"}, {"input": [{"role": "system", "content": "s"}, {"role": "user", "content": "u"}]})
     data = PromptData(path, input_key="input", tokenizer=Templated())
     assert [p.prompt for p in data.prompts] == ["<user>plain<assistant>", "<system>s<user>u<assistant>"]
 
 
-def test_content_in_parts_is_what_the_server_takes(write: Any) -> None:
+def test_content_parts_are_handled_as_on_the_server(write: Any) -> None:
     parts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]
     path = write({"input": [{"role": "user", "content": parts}]})
     data = PromptData(path, input_key="input", tokenizer=Templated())
@@ -207,7 +207,7 @@ def test_conversations_that_the_template_rejects(write: Any, value: Any, expecte
         PromptData(write({"input": value}), input_key="input", tokenizer=Templated())
 
 
-def test_a_templates_own_switches(write: Any) -> None:
+def test_chat_template_kwargs_reach_the_template(write: Any) -> None:
     path = write({"input": "hi"})
     thinks = tokenizer(
         "{% if enable_thinking is not defined or enable_thinking %}<think>{% endif %}{{ messages[0].content }}"
@@ -222,12 +222,12 @@ def test_invalid_tools_are_rejected_by_name(write: Any) -> None:
         PromptData(write({"input": "hi", "tools": "add"}), input_key="input", tokenizer=Templated())
 
 
-def test_no_chat_template(write: Any) -> None:
+def test_a_missing_chat_template_is_rejected(write: Any) -> None:
     with pytest.raises(ValueError, match="^--apply-chat-template: .* no chat template"):
         PromptData(write({"input": "x"}), input_key="input", tokenizer=object())
 
 
-def test_a_run_continues_another_day_with_the_same_prompts(write: Any) -> None:
+def test_a_run_resumed_on_another_day_gets_the_same_prompts(write: Any) -> None:
     """Llama 3.2's template writes today's date into every prompt."""
     written = """{{ strftime_now("%d %b %Y") }} {{ strftime_now( '%A' ) }}: {{ messages[0].content }}"""
     first = datetime(2024, 7, 26)
@@ -329,7 +329,7 @@ def test_a_position_of_other_data_is_rejected(write: Any) -> None:
 # -- the sample type ------------------------------------------------------------------------------------------------
 
 
-def test_samples_survive_their_dictionary_with_fields_of_a_users_own() -> None:
+def test_sample_dict_round_trip_keeps_custom_fields() -> None:
     sample = Sample(index=3, prompt="p", tokens=[1, 2, 3], response_length=2, status=Sample.Status.TRUNCATED)
     sample.curriculum = "hard"  # type: ignore[attr-defined]
     copy = Sample.from_dict(json.loads(json.dumps(sample.to_dict())))

@@ -20,7 +20,7 @@ def visible(directory: Path) -> dict[str, str]:
     return {path.name: path.read_text() for path in directory.iterdir() if not path.name.startswith(".")}
 
 
-def test_only_what_was_published_is_removed(tmp_path: Path) -> None:
+def test_only_previously_published_files_are_removed(tmp_path: Path) -> None:
     save(tmp_path, index="1", part1="old", config="c")
     (tmp_path / "notes").write_text("mine")
     (tmp_path / "part2").write_text("mine, too")
@@ -38,7 +38,7 @@ def test_an_interrupted_save_keeps_the_previous_files(tmp_path: Path) -> None:
 
 
 def test_a_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
-    (tmp_path / "lost+found").mkdir()  # an empty disk
+    (tmp_path / "lost+found").mkdir()  # A freshly formatted disk has this directory.
     claim(tmp_path)
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "thesis.txt").write_text("mine")

@@ -70,7 +70,7 @@ PAIRS = {
 
 @pytest.fixture(scope="module")
 def ended(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], tuple[Path, str, int]]]:
-    """The runs of `PAIRS`, in parallel: (output directory, what it printed, exit status)."""
+    """Run `PAIRS` in parallel, and provide each one's (output directory, printed text, exit status)."""
     outputs = {name: tmp_path_factory.mktemp("pairs") / "run" for name in PAIRS}
     with ThreadPoolExecutor(len(PAIRS)) as pool:
         runs = {
@@ -103,9 +103,8 @@ def test_run_fails_when_all_generations_fail(ended: Callable[[str], tuple[Path, 
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-def test_own_model_data_and_reward_colocated(tmp_path: Path) -> None:
-    """As a user would: an MoE model, a JSONL with other keys, a reward function in a module of theirs. The cell has
-    two ranks, which both train and generate."""
+def test_custom_model_data_and_reward_colocated(tmp_path: Path) -> None:
+    """Train an MoE model on a JSONL file with custom keys and a custom reward, in one colocated two-rank cell."""
     model = make_checkpoint(tmp_path / "model", characters="0123456789+=", kind="qwen3_moe", tied=False)
     lines = [json.dumps({"question": f"{a}+{b}=", "answer": a + b}) for a in range(5) for b in range(5)]
     (tmp_path / "sums.jsonl").write_text("\n".join(lines) + "\n")
@@ -153,7 +152,7 @@ def test_resumed_run_is_bitwise_identical(tmp_path: Path, colocate: bool) -> Non
     whole = run(tmp_path / "whole", *common, "--num-rollout", "4")
     first = run(tmp_path / "first", *common, "--num-rollout", "4", "--save-interval", "2", "--save-retain", "9")
     checkpoints = tmp_path / "first" / "checkpoints"
-    for path in checkpoints.glob("rollout-*3"):  # as if it had been stopped after the second rollout
+    for path in checkpoints.glob("rollout-*3"):  # Simulate a run that stopped after the second rollout.
         path.rename(tmp_path / "set-aside")
     resumed = run(tmp_path / "resumed", *common, "--num-rollout", "4", "--load", str(checkpoints))
     keys = ("train/loss", "train/grad_norm", "rollout/reward", "rollout/response_length")
@@ -173,7 +172,7 @@ def test_ctrl_c_ends_everything_within_ten_seconds(tmp_path: Path) -> None:
         [*_COMMAND, "--output-dir", str(output)],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # a shell's background jobs ignore it
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # Background jobs of a shell ignore SIGINT.
         text=True,
         start_new_session=True,
     )

@@ -45,7 +45,7 @@ def options(*given: str) -> Namespace:
     return parse_args([*PPO, *given])
 
 
-def test_advantages_and_returns_are_those_of_the_formula() -> None:
+def test_advantages_and_returns_match_the_formula() -> None:
     """gamma = lambda = 1, so that a return is the sum of the rewards that follow, KL included."""
     data, values = rollout()
     columns, metrics = freeze_columns(options("--kl-coef", "0.1", "--kl-loss-type", "k1"), data, values)
@@ -78,7 +78,7 @@ def test_advantages_are_whitened_over_the_whole_rollout() -> None:
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_every_sample_gets_its_own_values_whichever_cell_computed_them(dies: bool, tmp_path: Path) -> None:
-    """Cells are threads here; where one dies before it has answered, the others compute them all."""
+    """Cells are threads here. If one dies before it responds, the others recompute all values."""
     samples = [7, 3, 5, 8, 1]
     data = {"tokens": [[1, 2, 3]] * 5, "response_lengths": [2] * 5, "loss_masks": [[1, 1]] * 5, "rollout_ids": samples}
     with EventLog(tmp_path / "log") as log, Threads() as threads:
@@ -127,7 +127,7 @@ def test_actor_and_critic_layout_problems_are_reported_together() -> None:
     assert all(problem.startswith(start) for problem, start in zip(problems, expected, strict=True)), problems
 
 
-def test_a_critic_has_the_trainers_layout_unless_told_otherwise() -> None:
+def test_the_critic_layout_defaults_to_the_trainer_layout() -> None:
     layout = ("tensor_model_parallel_size", "pipeline_model_parallel_size", "context_parallel_size")
     trainers = [*PPO, "--tensor-model-parallel-size", "2", "--sequence-parallel"]
     args = parse_args(trainers)
@@ -169,8 +169,10 @@ def events(directory: Path) -> list[Event]:
 
 @pytest.mark.timeout(DEADLINE_S + 60)
 def test_a_critic_cell_dies_heals_and_every_sample_is_trained_once_by_each_model(tmp_path: Path) -> None:
-    """One rollout for the critic alone, then one in which a critic cell dies before its vote. The audit also compares
-    the weights of all cells at every version."""
+    """The first rollout trains only the critic. In the second, a critic cell dies before its vote.
+
+    The audit also compares the weights of all cells at every version.
+    """
     metrics = run(
         tmp_path,
         *PPO,

@@ -21,13 +21,13 @@ def rollouts(report: Report, ids: range) -> None:
         report.end(tokens=1, version=1)
 
 
-def test_a_resumed_run_reports_all_of_it(tmp_path: Path) -> None:
+def test_a_resumed_run_reports_the_earlier_rollouts_too(tmp_path: Path) -> None:
     first = Report(str(tmp_path), 4)
     rollouts(first, range(3))
     with open(first.path, "a") as file:
         file.write('{"rollout_id": 3, "half')
     second = Report(str(tmp_path), 4)
-    rollouts(second, range(2, 4))  # the checkpoint was older than the end
+    rollouts(second, range(2, 4))  # The checkpoint predates the end of the first run.
     assert [row["rollout_id"] for row in second.rows] == [0, 1, 2, 3]
     assert [json.loads(line)["rollout_id"] for line in second.path.read_text().splitlines()] == [0, 1, 2, 2, 3]
     assert second.bar.tasks[0].completed == 4

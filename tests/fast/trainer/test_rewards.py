@@ -35,7 +35,7 @@ def answered(response: str, label: Any = "abc", **values: Any) -> Sample:
 
 
 def rewarded(function: str, *samples: Sample, **values: Any) -> list[Any]:
-    """What a function of `reward_functions.py` gives for `samples`."""
+    """Return the rewards that a function of `reward_functions.py` gives to `samples`."""
     with closing(RewardProcess(options(custom_rm_path=f"reward_functions.{function}", **values))) as process:
         process.reward(samples)
     return [sample.reward for sample in samples]
@@ -133,7 +133,7 @@ def test_an_unknown_type_in_metadata_is_found_before_the_run() -> None:
         check_types(options(rm_type="exact_match"), [Prompt("p", 1, {}), Prompt("q", 1, {"rm_type": "magic"})])
 
 
-def test_own_function_plain_and_asynchronous() -> None:
+def test_custom_rewards_may_be_sync_or_async() -> None:
     assert rewarded("plain", answered("abcde"), scale=10) == [0.5]
     samples = [answered("abc"), answered("x")] * 20
     assert rewarded("together", *samples, rm_timeout=60) == [1.0, 0.0] * 20
@@ -144,7 +144,7 @@ def test_stop_iteration_is_reported_as_an_error() -> None:
         rewarded("ends", answered("x"))
 
 
-def test_mappings_need_their_key() -> None:
+def test_a_mapping_needs_the_reward_key() -> None:
     sample = answered("x", metadata={"level": 1})
     assert rewarded("both", sample, reward_key="score") == [0.5]
     assert sample.metadata == {"level": 1, "reward": {"score": 0.5, "format": True}}
@@ -152,7 +152,7 @@ def test_mappings_need_their_key() -> None:
         rewarded("both", answered("x"))
 
 
-def test_numbers_of_any_kind() -> None:
+def test_rewards_may_have_any_numeric_type() -> None:
     assert rewarded("valued", answered("True"), answered("numpy.float32(0.5)")) == [1.0, 0.5]
 
 
@@ -189,8 +189,8 @@ def test_hanging_reward_times_out(never: str) -> None:
         rewarded(never, answered("x", index=5), answered("x", index=6), rm_timeout=0.05)
 
 
-def test_the_limit_counts_from_the_last_reward_that_arrived() -> None:
-    """Samples wait for one another, together longer than the limit. A slow machine makes it end earlier, not fail."""
+def test_the_timeout_restarts_with_each_reward() -> None:
+    """The samples run in turn and together exceed the timeout. On a slow machine the test ends early but passes."""
     samples = [answered("x", index=i) for i in range(5)]
     with pytest.raises(RewardError, match="the first is that of sample"):
         rewarded("one_after_the_other", *samples, rm_timeout=0.5)
@@ -203,17 +203,17 @@ def test_a_plain_function_may_run_an_event_loop() -> None:
 
 
 @pytest.mark.parametrize("function", ["exits", "exits_in_a_child"])
-def test_a_function_that_exits_has_failed(function: str) -> None:
+def test_a_reward_that_calls_exit_is_an_error(function: str) -> None:
     with pytest.raises(RewardError, match=f"reward {function}.*: SystemExit: 0"):
         rewarded(function, answered("x"))
 
 
-def test_a_function_that_ends_its_process_has_failed() -> None:
+def test_a_reward_that_kills_its_process_is_an_error() -> None:
     with pytest.raises(RewardError, match="reward dies: its process ended with status 3"):
         rewarded("dies", answered("x"))
 
 
-def test_a_functions_own_timeout_is_its_own_error() -> None:
+def test_a_timeout_inside_the_reward_is_reported_as_its_error() -> None:
     with pytest.raises(RewardError, match="its_own_timeout of sample 0: TimeoutError: judge"):
         rewarded("its_own_timeout", answered("x"))
 

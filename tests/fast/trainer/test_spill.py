@@ -1,4 +1,4 @@
-"""Finished rollouts survive on disk, exactly, and only for the run that they were made for."""
+"""Spilled rollouts are restored exactly, and only by the run that generated them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_run_with_other_options_ignores_the_spill(tmp_path: Path) -> None:
     assert Spill(tmp_path, args()).read(0) == [sample(0)]
 
 
-def test_what_json_cannot_hold_is_generated_again(tmp_path: Path) -> None:
+def test_samples_that_are_not_json_serializable_are_regenerated(tmp_path: Path) -> None:
     spill, odd = Spill(tmp_path, args()), sample(0)
     odd.metadata = {"tool": object()}
     spill.write(0, [odd])

@@ -1,4 +1,4 @@
-"""Group-relative rewards, returns, GAE, whitening: against plain loops, and on the inputs that usually break them."""
+"""GRPO rewards, returns, GAE and whitening, compared with plain loops and tested on edge cases."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def plain_gae(rewards, values, mask, gamma, lambd):
 def test_a_rollout_of_several_segments_counts_once():
     rewards, rollouts = [1.0, 0.0, 0.0, 0.0], ["A", "B", "B", "B"]
     got = grpo_rewards(rewards, rollouts, [0] * 4, std_normalization=False)
-    assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # the mean is 0.5 (two rollouts), not 0.25
+    assert got.tolist() == [0.5, -0.5, -0.5, -0.5]  # The mean over the two rollouts is 0.5, not 0.25.
     normalised = grpo_rewards(rewards, rollouts, [0] * 4)
     torch.testing.assert_close(normalised, torch.tensor([0.5, -0.5, -0.5, -0.5]).double() / (math.sqrt(0.5) + 1e-6))
     # Segments keep their own rewards. B counts once with its mean of 0.5, so the group's mean is 0.75.
@@ -112,7 +112,7 @@ def test_gae_and_returns_equal_a_plain_loop(lengths, gamma, lambd, seed):
 
 
 def test_tool_tokens_are_skipped():
-    """Mask [1,1,0,0,1]: the result is that of the three tokens alone; the tool tokens get nothing."""
+    """With the mask [1, 1, 0, 0, 1], the three unmasked tokens get the same result as they would alone."""
     values = torch.tensor([0.1, 0.2, 9.0, -9.0, 0.3], dtype=torch.float64)
     mask = torch.tensor([1, 1, 0, 0, 1])
     (reward,) = token_rewards([1.0], [mask])
@@ -122,7 +122,7 @@ def test_tool_tokens_are_skipped():
     assert a[2:4].tolist() == [0, 0] and torch.equal(r, a + values)
 
 
-def test_nothing_but_masked_tokens_and_no_tokens_at_all():
+def test_fully_masked_and_empty_responses():
     masks = [torch.zeros(3, dtype=torch.long), torch.zeros(0)]
     values = [torch.ones(3), torch.zeros(0)]
     advantages, returns = gae(token_rewards([1.0, 1.0], masks), values, masks, gamma=0.9, lambd=0.9)
@@ -182,6 +182,6 @@ def test_explained_variance():
     assert explained_variance(returns, returns) == pytest.approx(1.0)
 
 
-def test_explained_variance_of_nothing_and_of_constant_returns_is_undefined():
+def test_explained_variance_is_undefined_for_empty_or_constant_returns():
     assert explained_variance(torch.zeros(0), torch.zeros(0)) is None
     assert explained_variance(torch.randn(5), torch.full((5,), 0.1)) is None

@@ -29,7 +29,7 @@ def few_at_once(monkeypatch):
 
 
 def reference(logits, targets, temperature):
-    """Plain autograd in the precision of the logits."""
+    """Compute the reference with plain autograd, in the dtype of the logits."""
     log_p = torch.log_softmax(logits / (temperature or 1.0), -1)
     finite = torch.where(log_p > -math.inf, log_p, 0.0)
     return log_p.gather(-1, targets.unsqueeze(-1)).squeeze(-1), -(log_p.exp() * finite).sum(-1)
@@ -46,7 +46,7 @@ def test_logprob_under_the_sampling_temperature(target):
     assert abs(raw - expected) > 0.1 or target == 1
 
 
-def test_temperature_zero_is_raw():
+def test_temperature_zero_gives_unscaled_logprobs():
     logits, targets = torch.randn(4, 9), torch.arange(4)
     assert torch.equal(token_logprobs(logits, targets, temperature=0), token_logprobs(logits, targets, temperature=1))
     assert token_logprobs(logits, targets, temperature=0).isfinite().all()
@@ -78,7 +78,7 @@ def test_values_and_gradients_equal_plain_autograd(n, vocab, temperature, seed):
     torch.testing.assert_close(grad, expected, rtol=1e-9, atol=1e-10)
 
 
-def test_bfloat16_logits_give_float32_results_and_a_gradient_in_their_place():
+def test_bfloat16_logits_give_float32_results_and_an_in_place_gradient():
     logits = torch.randn(6, 11, dtype=torch.bfloat16)
     before, targets = logits.clone().requires_grad_(), torch.randint(0, 11, (6,))
     given = logits.requires_grad_()
@@ -91,7 +91,7 @@ def test_bfloat16_logits_give_float32_results_and_a_gradient_in_their_place():
     torch.testing.assert_close(grad, torch.autograd.grad(expected.sum(), before)[0], rtol=1e-2, atol=1e-3)
 
 
-def test_impossible_tokens():
+def test_logits_of_minus_infinity_keep_entropy_and_gradient_finite():
     """Logits of -inf have probability 0, and entropy and gradients stay finite."""
     logits = torch.tensor([[0.0, -math.inf, -math.inf], [1.0, 2.0, -math.inf]], requires_grad=True)
     logprobs, entropy = token_logprobs_and_entropy(logits, torch.tensor([0, 1]), temperature=0.6)
@@ -118,7 +118,7 @@ def test_no_second_copy_of_the_logits_is_kept():
 
 
 def _vocab_parallel_case():
-    """Made from a seed on each rank: a tensor pickled where megatron-core is imported takes seconds to unpickle."""
+    """Build the case from a seed on each rank, because unpickling its tensors would take seconds."""
     g = torch.Generator().manual_seed(0)
     logits, weights = (torch.randn(n, width, generator=g, dtype=torch.float64) for n, width in ((10, 16), (2, 10)))
     return torch.randint(0, 16, (10,), generator=g), logits, weights
@@ -137,7 +137,7 @@ def _vocab_parallel(rank, world):
 
 
 @pytest.mark.timeout(300)
-def test_vocab_parallel_equals_whole():
+def test_vocab_parallel_matches_the_unsharded_result():
     targets, logits, weights = _vocab_parallel_case()
     results = run_ranks(_vocab_parallel, 2, timeout=240)
     whole = logits.clone().requires_grad_()

@@ -36,7 +36,7 @@ CONFIG = PolicyLossConfig(
 
 @dataclass
 class Batch:
-    """Samples with given hidden states; the "model" is one matrix to logits and one vector to values (float64)."""
+    """Samples with fixed hidden states. The float64 model is one matrix for logits and one vector for values."""
 
     tokens: list[Tensor]
     hidden: list[Tensor]
@@ -57,7 +57,7 @@ class Batch:
 
 
 def make_batch(num_samples: int, seed: int = 0) -> Batch:
-    """Rollouts of one to three segments, tool tokens, an all-zero mask and an empty response among them."""
+    """Build rollouts of one to three segments, with tool tokens, an all-zero mask and an empty response."""
     g = torch.Generator().manual_seed(seed)
     tokens, hidden, masks, rollout_ids = [], [], [], []
     columns: dict[str, list[Tensor]] = {
@@ -85,13 +85,14 @@ def parameters() -> tuple[Tensor, Tensor]:
 
 
 def trained(batch: Batch, shards: list[list[list[int]]], per_token: bool, cp: int = 1) -> dict[str, Tensor]:
-    """Losses, summed metrics and gradients over cells → micro-batches (lists of rows) → context-parallel ranks."""
+    """Sum losses, metrics and gradients over cells, their micro-batches and the context-parallel ranks."""
     policy, value = parameters()
     weights = loss_weights(batch.loss_masks, calculate_per_token_loss=per_token, dtype=torch.float64, **batch.counts)
     totals: dict[str, Tensor] = {}
     for bins in shards:
         for pack in pack_sequences(batch.tokens, bins, multiple_of=2 * cp if cp > 1 else 1):
-            hidden = torch.full((1, pack.total_length, HIDDEN), 1e3, dtype=torch.float64)  # padding may be anything
+            # The padding must not matter.
+            hidden = torch.full((1, pack.total_length, HIDDEN), 1e3, dtype=torch.float64)
             for row, start, length in pack.spans():
                 hidden[0, start : start + length] = batch.hidden[row]
             columns = {name: pack.pack_response(column, fill=math.nan) for name, column in batch.columns.items()}
@@ -125,7 +126,7 @@ def trained(batch: Batch, shards: list[list[list[int]]], per_token: bool, cp: in
 
 
 def by_hand(batch: Batch, per_token: bool) -> dict[str, Tensor]:
-    """The same step from the formulas, sample by sample and token by token, with torch's log_softmax."""
+    """Compute the same step from the formulas, token by token, with torch's log_softmax."""
     policy, value = parameters()
     counts = batch.counts
     loss = torch.zeros((), dtype=torch.float64)
@@ -168,7 +169,7 @@ def assert_same(got: dict[str, Tensor], expected: dict[str, Tensor]) -> None:
 
 @pytest.mark.parametrize("per_token", [True, False], ids=["token_mean", "rollout_mean"])
 def test_any_split_matches_the_reference_loss_and_gradient(per_token):
-    """13 samples over 1-4 cells × micro-batch sizes 1, 2, 4 × token caps, fp64 to 1e-6 relative."""
+    """Split 13 samples over 1 to 4 cells with several micro-batch sizes and token caps, and compare in float64."""
     batch = make_batch(13)
     expected = by_hand(batch, per_token)
     assert expected["policy_grad"].norm() > 0.01 and expected["value_grad"].norm() > 0.01
@@ -191,7 +192,7 @@ def test_any_split_matches_the_reference_loss_and_gradient(per_token):
 def test_context_parallel_parts_sum_to_the_whole(per_token):
     batch = make_batch(5, seed=3)
     whole = trained(batch, [[[0, 1, 2, 3, 4]]], per_token)
-    for cp in (2, 4):  # with CP 4 a short sequence leaves some rank with padding only
+    for cp in (2, 4):  # With CP 4, a short sequence leaves some rank with only padding.
         assert_same(trained(batch, [[[0, 1], [2, 3, 4]]], per_token, cp=cp), whole)
 
 
@@ -210,7 +211,7 @@ def test_cells_of_padding_only_add_exact_zeros():
 
 
 def test_token_mean():
-    """One token with loss 1 in one micro-batch, nine with loss 0 in another: 0.1."""
+    """One token of loss 1 in one micro-batch and nine of loss 0 in another must average to 0.1."""
     masks = [torch.ones(1), torch.ones(9)]
     weights = loss_weights(masks, calculate_per_token_loss=True, global_tokens=10)
     config = PolicyLossConfig()
@@ -237,7 +238,7 @@ def test_weights_without_tokens_need_no_counts():
     assert loss_weights([[0, 0], []], calculate_per_token_loss=True)[0].tolist() == [0, 0]
 
 
-def test_masked_positions_are_never_looked_at():
+def test_masked_positions_are_ignored():
     """NaN and inf where the weight is 0 reach neither the loss, nor a metric, nor a gradient."""
     bad = torch.tensor([0.1, math.nan, math.inf, -0.2])
     weights = torch.tensor([0.5, 0.0, 0.0, 0.5])
@@ -275,7 +276,7 @@ def test_kl_estimators():
 
 
 def test_k3_estimates_the_kl_of_two_distributions():
-    """Expectation over the policy's own tokens: the estimators must agree with the exact divergence."""
+    """The expectation over the policy's tokens must equal the exact KL divergence."""
     p = torch.tensor([0.6, 0.3, 0.1], dtype=torch.float64)
     q = torch.tensor([0.4, 0.4, 0.2], dtype=torch.float64)
     exact = (p * (p / q).log()).sum()
@@ -283,7 +284,7 @@ def test_k3_estimates_the_kl_of_two_distributions():
         torch.testing.assert_close((p * approx_kl(p.log(), q.log(), kind)).sum(), exact)
 
 
-def test_clipping_cuts_the_gradient_and_dual_clip_bounds_the_loss():
+def test_clipping_zeroes_the_gradient_and_dual_clip_bounds_the_loss():
     old, ones = torch.zeros(4), torch.ones(4)
     lp = torch.tensor([0.5, -0.5, 0.5, -0.5], requires_grad=True)
     advantages = torch.tensor([1.0, 1.0, -1.0, -1.0])

@@ -118,7 +118,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "TP2+SP": {"tp": 2, "sequence_parallel": True},
     "PP2": {"pp": 2, "micro_batch_size": 2},
     "CP2": {"cp": 2},
-    "DP2": {"micro_batch_size": 2},  # inside the cell
+    "DP2": {"micro_batch_size": 2},  # This is data parallelism within the cell.
 }
 
 
@@ -162,7 +162,7 @@ def test_layouts_take_the_same_step(
 
 
 def _rollout_against_training(rank: int, world: int, checkpoint: str) -> float:
-    """Worst difference between the rollout's logprobs and those that training recomputes."""
+    """Return the largest difference between the rollout's logprobs and those that training recomputes."""
     from dataclasses import replace
 
     from megatron_ranks import build_rank, drain
@@ -171,7 +171,7 @@ def _rollout_against_training(rank: int, world: int, checkpoint: str) -> float:
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     rollout = build_rank(checkpoint)
-    rollout.engine.suspend()  # the trainer comes first; `resume` wakes it
+    rollout.engine.suspend()  # Training runs first, and `resume` wakes the engine.
     trainer = _trainer(checkpoint)
     spec = trainer.spec
     worst = 0.0
@@ -244,7 +244,7 @@ def _experts_case(rank: int, world: int, checkpoint: str, dtype: str) -> tuple[i
 
 
 @pytest.mark.parametrize(("dtype", "share"), [("float32", 0.0), ("bfloat16", 0.005)])
-def test_training_sends_tokens_through_the_rollouts_experts(
+def test_training_routes_tokens_to_the_same_experts_as_the_rollout(
     one_rank: RankPool, checkpoints: dict[str, Path], dtype: str, share: float
 ) -> None:
     ((tokens, others),) = one_rank.run(_experts_case, str(checkpoints["qwen3_moe"]), dtype)
@@ -280,7 +280,7 @@ def test_a_replay_of_the_routers_own_choices_changes_nothing(one_rank: RankPool,
 
 
 def _send_through(model: Any, experts: Any) -> None:
-    """Let transformers' routers send the tokens of the next sequence through `experts` [tokens - 1, layers, k]."""
+    """Force transformers' routers to use `experts` [tokens - 1, layers, top_k] for the next sequence."""
     import torch
 
     for number, layer in enumerate(model.model.layers):
@@ -308,7 +308,7 @@ def _gradient_case(rank: int, world: int, checkpoint: str, directory: str, repla
         data = _other_experts(trainer, data)
     data["log_probs"] = [
         x.tolist() for x in trainer.logprobs(data)
-    ]  # the ratio is 1: the loss is linear in the logprobs
+    ]  # The ratio is 1, so the loss is linear in the logprobs.
     metrics = trainer.forward_backward(data)
     assert not replay or 0.5 < metrics["train_rollout_routing_diff"] < 1
     ours = {}
@@ -376,9 +376,7 @@ def test_a_resumed_trainer_continues_bitwise(one_rank: RankPool, checkpoints: di
 
 
 def _other_rate_case(rank: int, world: int, checkpoint: str) -> dict[str, float]:
-    """Return the learning rates after loading a state with another --lr, and a new reference's distance from the
-    policy.
-    """
+    """Return the learning rates after loading a state with another --lr, and a new reference model's drift."""
     from trainer_hooks.training.group import OptimizerSpec
 
     data = _batch(3, per_token=False)
@@ -415,7 +413,7 @@ def _hf_case(rank: int, world: int, checkpoint: str, directory: str, layout: dic
 @pytest.mark.parametrize(
     ("family", "layout"), [("glm4_moe", {"tp": 2}), ("qwen3-tied", {"pp": 2}), ("qwen2", {"tp": 2})]
 )
-def test_save_hf_gives_back_what_was_loaded(
+def test_save_hf_round_trips_the_checkpoint(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, family: str, layout: dict[str, Any]
 ) -> None:
     import torch
@@ -426,7 +424,7 @@ def test_save_hf_gives_back_what_was_loaded(
     for name in ("pytorch_model.bin", "pytorch_model.bin.index.json", "model-q8.gguf", "consolidated.00.pth"):
         (source / name).write_text("the weights before training")
     target.mkdir()
-    inode = target.stat().st_ino  # a mount point cannot be replaced
+    inode = target.stat().st_ino  # The target may be a mount point, so it must not be replaced.
     first, second = two_ranks.run(_hf_case, str(source), str(target), layout)
     assert first == second
     (target / "notes.txt").write_text("mine")
@@ -472,12 +470,12 @@ def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
             return operation(*args, **(kwargs or {}))
 
     trainer = _trainer(checkpoint, max_sequence_length=2048, use_dynamic_batch_size=True, max_tokens_per_gpu=2**14)
-    lengths = [120 + 240 * i // 68 for i in range(68)]  # 16,168 tokens
+    lengths = [120 + 240 * i // 68 for i in range(68)]  # These add up to 16,168 tokens.
     columns = {name: [[0.1] * (n - 64) for n in lengths] for name in ("weights", "advantages", "rollout_log_probs")}
     data = {"tokens": [[1 + i % 100 for i in range(n)] for n in lengths], "response_lengths": [n - 64 for n in lengths]}
     packs = trainer.micro_batches({**data, **columns})
     assert len(packs) == 1
-    trainer.micro_batches = lambda _: packs  # they are made on the CPU
+    trainer.micro_batches = lambda _: packs  # Packs are built on the CPU, so they are not counted.
     ordinary = attention.varlen_attention
     attention.varlen_attention = lambda q, k, v, *_: Attention.apply(q, k, v)
     try:
@@ -488,7 +486,7 @@ def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
     return dict(counting.found.most_common())
 
 
-def test_a_pack_takes_few_kernels_and_waits_for_none(one_rank: RankPool, tmp_path: Path) -> None:
+def test_a_packed_step_launches_few_kernels_and_never_synchronizes(one_rank: RankPool, tmp_path: Path) -> None:
     """No operation runs per sequence, and none synchronizes with the GPU.
 
     The step takes 68 sequences with 16k tokens forward and backward through 24 layers.

@@ -20,8 +20,8 @@ from value_model_support import (
     sharpened,
 )
 
-VALUES = 1e-5  # absolute, float32
-GRADIENT = 1e-5  # relative norm, float32
+VALUES = 1e-5  # This tolerance is absolute, in float32.
+GRADIENT = 1e-5  # This tolerance is on the relative norm, in float32.
 TWO_RANKS: dict[str, dict[str, Any]] = {
     "TP2": {"tp": 2},
     "TP2+SP": {"tp": 2, "sequence_parallel": True},
@@ -39,7 +39,7 @@ def same(found: dict[str, Any], expected: dict[str, Any], context: Any) -> None:
             assert float((a - b).abs().max()) <= VALUES, context
 
 
-# --- what the values are ---------------------------------------------------------------------------------------------
+# --- definition of the values ----------------------------------------------------------------------------------------
 
 
 def _against_transformers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
@@ -73,7 +73,7 @@ def test_values_are_the_state_before_each_token(one_rank: RankPool, checkpoints:
         assert torch.equal(response, values[len(values) - len(response) :]), i
 
 
-# --- the same whatever the layout ------------------------------------------------------------------------------------
+# --- independence of the layout --------------------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,7 @@ def test_layouts_give_equal_values_and_gradients(
     one_critic: dict[str, Any], two_ranks: RankPool, checkpoints: dict[str, Path], layout: str
 ) -> None:
     cuts = [PACKED, DYNAMIC] if layout == "CP2" else [PACKED, PADDED, DYNAMIC, DYNAMIC_PADDED]
-    checkpoint = str(checkpoints["qwen3-tied"])  # tied, so that untying it is tried too
+    checkpoint = str(checkpoints["qwen3-tied"])  # A tied model also tests the untying.
     for results in two_ranks.run(measure, checkpoint, TWO_RANKS[layout], cuts, "critic"):
         for cut, found in zip(cuts, results, strict=True):
             same(found, one_critic, (layout, cut))
@@ -127,7 +127,7 @@ def one_policy(one_rank: RankPool, checkpoints: dict[str, Path]) -> dict[str, An
 
 
 @pytest.mark.parametrize("layout", ["TP2+SP", "PP2", "CP2"])
-def test_the_policy_packed_and_padded(
+def test_packed_and_padded_policy_results_agree(
     one_policy: dict[str, Any], two_ranks: RankPool, checkpoints: dict[str, Path], layout: str
 ) -> None:
     cuts = [PACKED, DYNAMIC] if layout == "CP2" else [PACKED, PADDED, DYNAMIC, DYNAMIC_PADDED]
@@ -164,11 +164,13 @@ def _cut_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any], ro
 
 
 @pytest.mark.parametrize("role", ["critic", "actor"])
-def test_one_gradient_for_every_number_of_micro_batches_context_ranks_and_cells(
+def test_the_gradient_is_independent_of_micro_batches_cp_and_cells(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], role: str
 ) -> None:
-    """megatron-core would multiply by CP and divide by the number of micro-batches; the gradient must not show it, and
-    the loss that is logged is the one that was differentiated."""
+    """megatron-core scales the loss by CP over the number of micro-batches, which must not affect the gradient.
+
+    The logged loss must be the one that was differentiated.
+    """
     checkpoint = str(checkpoints["qwen2"])
     (alone,) = one_rank.run(_cut_case, checkpoint, {}, role)
     _, loss, gradient = alone[0]
@@ -179,7 +181,7 @@ def test_one_gradient_for_every_number_of_micro_batches_context_ranks_and_cells(
 
 
 def _autograd(rank: int, world: int, checkpoint: str, layout: dict[str, Any]) -> tuple[float, float, float]:
-    """(logged loss, loss by plain autograd, relative difference of the gradients)"""
+    """Return the logged loss, the loss from plain autograd, and the relative difference of their gradients."""
     import torch
     import transformers
 
@@ -214,7 +216,7 @@ def test_the_gradient_is_that_of_the_logged_loss(
 
 
 def _short_sequences(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
-    """Sequences of which one context-parallel rank holds padding only."""
+    """Train on sequences so short that one context-parallel rank holds only padding."""
     import torch
 
     trainer = build(checkpoint, cp=2)
@@ -258,7 +260,7 @@ def _without_returns(rank: int, world: int, checkpoint: str) -> str:
     return str(error.value)
 
 
-def test_a_column_that_the_loss_lacks_is_named(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_a_missing_loss_column_is_named(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     assert "'returns'" in one_rank.run(_without_returns, str(checkpoints["qwen3"]))[0]
 
 
@@ -308,7 +310,7 @@ def _training(rank: int, world: int, checkpoint: str, directory: str, layout: di
 def test_critic_learns_resumes_and_exports(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, layout: dict[str, Any]
 ) -> None:
-    """The value loss falls; there is one learning rate; a resumed critic continues bitwise; an exported one is itself."""
+    """The value loss falls with a single learning rate, resuming is bitwise exact, and an export loads back."""
     found = two_ranks.run(_training, str(checkpoints["qwen3-tied"]), str(tmp_path / "critic"), layout)[0]
     assert found["losses"][-1] < 0.8 * found["losses"][0]
     assert all(len(rates) == 1 for rates in found["rates"]) and found["rates"][9] == {1e-2}
@@ -338,7 +340,7 @@ def test_the_head_is_initialized_and_never_loaded(
 ) -> None:
     import torch
 
-    checkpoint = str(checkpoints["qwen3"])  # it has an lm_head of [V, H]
+    checkpoint = str(checkpoints["qwen3"])  # This model has an lm_head of [V, H].
     (alone,) = one_rank.run(_heads, checkpoint, {})
     assert alone["head"].shape == (1, 64) and alone["dtype"] == torch.float32
     assert 0 < float(alone["head"].std()) < 0.1 / 8 * 1.5
