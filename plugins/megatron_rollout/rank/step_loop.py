@@ -69,7 +69,7 @@ class StepLoop(threading.Thread):
         self.is_leader = self.group.rank() == 0
         self._alone = self.group.size() == 1
         self._device = device()  # This is the device of the thread that built the engine.
-        self.turns = 0
+        self.turns = self.steps = 0
         #: The current busy period: (start time, end of the last step, number of steps).
         self._busy: tuple[float, float, int] | None = None
         self.error: EngineFailed | None = None
@@ -169,6 +169,7 @@ class StepLoop(threading.Thread):
     def _step(self) -> None:
         begin, _, steps = self._busy or (time.time(), 0.0, 0)
         result = self.rank.engine.step()
+        self.steps += 1
         self._busy = begin, time.time(), steps + 1
         for delta in result.deltas:
             _, on_delta = self._samples.get(delta.request_id, (None, None))
