@@ -14,7 +14,9 @@ from megatron_rollout.distributed.ports import is_loopback
 from megatron_rollout.types import RolloutSpec
 
 KV_MODES = ("persist", "offload", "recompute")
+FP8_MODES = ("auto", "keep", "dequantize")
 _ENGINE_CHOICES = {
+    "fp8_weights": FP8_MODES,
     "kv_cache_management_mode": KV_MODES,
     "cuda_graph_impl": ("local", "none"),
     "dtype": ("float32", "bfloat16"),
@@ -110,6 +112,8 @@ class EngineConfig:
         cuda_graph_impl: "local" captures CUDA graphs on a GPU, and "none" does not.
         num_cuda_graphs: The most graphs for decode steps, and for mixed steps. Fewer start sooner and pad more.
         dtype: The type of weights, activations and KV cache.
+        fp8_weights: For an FP8 checkpoint, "keep" stores and multiplies its weights in FP8, and "dequantize" converts
+            them to `dtype`. "auto" keeps them on Hopper GPUs in bfloat16, unless `true_on_policy` is set.
         attention_backend: "triton" uses Triton kernels, "flash" adds FlashAttention 4 for large prefills, and "torch" is
             the reference, without CUDA graphs. "auto" takes the fastest that is available.
         logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).
@@ -135,6 +139,7 @@ class EngineConfig:
     true_on_policy: bool = False
     return_routed_experts: bool = False
     async_scheduling: bool | None = None
+    fp8_weights: str = "auto"
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -173,6 +178,8 @@ class EngineConfig:
             yield "true_on_policy needs processed_logprobs, got raw_logprobs"
         if self.true_on_policy and attention in ("flash", "torch"):
             yield f"true_on_policy needs the attention backend triton (or auto), got {attention}"
+        if self.true_on_policy and self.fp8_weights == "keep":
+            yield "true_on_policy needs the trainer's exact weights; set fp8_weights to auto or dequantize, not keep"
         if self.true_on_policy and block % INVARIANT_TILE:
             yield f"true_on_policy needs a block_size_tokens divisible by {INVARIANT_TILE}, got {block}"
         if self.deterministic and self.enable_prefix_caching:

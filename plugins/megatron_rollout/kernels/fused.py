@@ -1,6 +1,7 @@
 """Fused elementwise kernels of a generation step: residual add with RMSNorm, and SwiGLU.
 
-They round where the training forward rounds, so fusing them adds nothing to the logprob difference.
+They round where the training forward rounds, so fusing them adds nothing to the logprob difference. With `fp8`, they
+also quantize their result for the FP8 matrix product that follows.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from megatron_rollout.kernels.fp8 import attach_quantized, store_quantized
+
 
 @triton.jit
 def _add_norm(
-    X, RESIDUAL, WEIGHT, OUT, eps, N: tl.constexpr, N_PAD: tl.constexpr, CENTERED: tl.constexpr
+    X, RESIDUAL, WEIGHT, OUT, FP8, SCALES, eps, N: tl.constexpr, N_PAD: tl.constexpr, CENTERED: tl.constexpr
 ):  # fmt: skip
     column = tl.arange(0, N_PAD)
     at, real = tl.program_id(0).to(tl.int64) * N + column, column < N
@@ -24,31 +27,39 @@ def _add_norm(
     rounded = x.to(OUT.dtype.element_ty)
     tl.store(RESIDUAL + at, rounded, mask=real)
     x = rounded.to(tl.float32)
-    tl.store(OUT + at, (x * tl.rsqrt(tl.sum(x * x, 0) / N + eps) * weight).to(OUT.dtype.element_ty), mask=real)
+    out = (x * tl.rsqrt(tl.sum(x * x, 0) / N + eps) * weight).to(OUT.dtype.element_ty)
+    tl.store(OUT + at, out, mask=real)
+    if FP8 is not None:
+        store_quantized(out, FP8, SCALES, 0, N)
 
 
-def add_rms_norm(x: Tensor, residual: Tensor, weight: Tensor, eps: float, centered: bool) -> Tensor:
+def add_rms_norm(x: Tensor, residual: Tensor, weight: Tensor, eps: float, centered: bool, fp8: bool = False) -> Tensor:
     """Add `x` to the contiguous `residual` in place and return its RMSNorm. A centered norm scales by 1 + weight."""
     out, width = torch.empty_like(residual), x.shape[-1]
     _add_norm[(x.numel() // width,)](
-        x.contiguous(), residual, weight, out, eps,
+        x.contiguous(), residual, weight, out, *attach_quantized(out, fp8), eps,
         N=width, N_PAD=triton.next_power_of_2(width), CENTERED=int(centered), num_warps=8,
     )  # fmt: skip
     return out
 
 
 @triton.jit
-def _swiglu(X, OUT, N: tl.constexpr, COLUMNS: tl.constexpr):
+def _swiglu(X, OUT, FP8, SCALES, N: tl.constexpr, COLUMNS: tl.constexpr):
     row = tl.program_id(0).to(tl.int64)
     column = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     gate = tl.load(X + row * 2 * N + column, mask=column < N, other=0.0).to(tl.float32)
     up = tl.load(X + row * 2 * N + N + column, mask=column < N, other=0.0).to(tl.float32)
-    tl.store(OUT + row * N + column, (gate * tl.sigmoid(gate) * up).to(OUT.dtype.element_ty), mask=column < N)
+    out = (gate * tl.sigmoid(gate) * up).to(OUT.dtype.element_ty)
+    tl.store(OUT + row * N + column, out, mask=column < N)
+    if FP8 is not None:
+        store_quantized(out, FP8, SCALES, tl.program_id(1) * COLUMNS, N)
 
 
-def swiglu(x: Tensor) -> Tensor:
+def swiglu(x: Tensor, fp8: bool = False) -> Tensor:
     """Return silu(gate) * up, where the last dimension of `x` holds the gate followed by the up projection."""
     width = x.shape[-1] // 2
     out = x.new_empty(*x.shape[:-1], width)
-    _swiglu[(out.numel() // width, triton.cdiv(width, 1024))](x.contiguous(), out, N=width, COLUMNS=1024)
+    _swiglu[(out.numel() // width, triton.cdiv(width, 1024))](
+        x.contiguous(), out, *attach_quantized(out, fp8), N=width, COLUMNS=1024
+    )
     return out

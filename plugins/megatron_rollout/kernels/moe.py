@@ -6,10 +6,15 @@ tiles, each of which reads its expert's weights once.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 import triton
 import triton.language as tl
 from torch import Tensor
+
+from megatron_rollout.kernels.fp8 import new_accumulator, quantize, scaled_dot
+from megatron_rollout.kernels.fp8_tilings import expert_tiling
 
 #: The number of (token, expert) pairs that a program handles at once.
 _PAIRS = 1024
@@ -45,16 +50,39 @@ def _place(CHOSEN, NEXT, PAIR, pairs, first, EXPERTS: tl.constexpr, PAIRS: tl.co
 
 
 @triton.jit
+def _fp8_products(
+    x, x_scale, x_rows, WEIGHT, W_SCALE, first,
+    LENGTH: tl.constexpr, WIDTH: tl.constexpr, GATED: tl.constexpr, COLUMNS: tl.constexpr, STAGES: tl.constexpr,
+):  # fmt: skip
+    """Multiply the rows at `x` by COLUMNS weight rows from `first` on and, if GATED, by those WIDTH rows further."""
+    ROWS: tl.constexpr = x.shape[0]
+    BLOCKS: tl.constexpr = LENGTH // 128
+    w = WEIGHT + first * LENGTH + tl.arange(0, COLUMNS)[:, None] * LENGTH + tl.arange(0, 128)[None]
+    w_scale = W_SCALE + first // 128 * BLOCKS + tl.zeros([ROWS], tl.int32)  # Triton prefetches no scalars.
+    out, up = new_accumulator(ROWS, COLUMNS), new_accumulator(ROWS, COLUMNS)
+    for block in tl.range(BLOCKS, num_stages=STAGES):
+        a, scale = tl.load(x + block * 128), tl.load(x_scale + block * x_rows)
+        out += scaled_dot(a, tl.load(w + block * 128), scale * tl.load(w_scale + block))
+        if GATED:
+            up_scale = scale * tl.load(w_scale + WIDTH // 128 * BLOCKS + block)
+            up += scaled_dot(a, tl.load(w + WIDTH * LENGTH + block * 128), up_scale)
+    if ROWS < 64:
+        out, up = out.T, up.T
+    return out, up
+
+
+@triton.jit(do_not_specialize=["x_rows"])
 def _multiply(
-    X, WEIGHT, OUT, PAIR, ENDS, TILES, LOW, LORA_B,
+    X, X_SCALE, x_rows, WEIGHT, W_SCALE, OUT, PAIR, ENDS, TILES, LOW, LORA_B,
     GATHER: tl.constexpr, SCATTER: tl.constexpr, RANK: tl.constexpr,
     LENGTH: tl.constexpr, WIDTH: tl.constexpr, CHOSEN: tl.constexpr, PAD: tl.constexpr, GATED: tl.constexpr,
-    ROWS: tl.constexpr, COLUMNS: tl.constexpr, INNER: tl.constexpr,
+    ROWS: tl.constexpr, COLUMNS: tl.constexpr, INNER: tl.constexpr, STAGES: tl.constexpr,
 ):  # fmt: skip
     """Multiply one tile of an expert's rows, each of LENGTH, by COLUMNS of the WIDTH rows of its weight.
 
     Rows are sorted by expert, except that GATHER reads them by token and SCATTER writes them by pair. GATED computes
-    silu(x W_gate) · (x W_up). With a RANK, the LoRA term LOW · LORA_B is added in the accumulator.
+    silu(x W_gate) · (x W_up). With a RANK, the LoRA term LOW · LORA_B is added in the accumulator. With scales, X
+    and WEIGHT are in FP8 and INNER is 128.
     """
     tile = tl.program_id(1)
     experts = tl.arange(0, PAD)
@@ -69,7 +97,7 @@ def _multiply(
     row = rows + (tile - tiles) * ROWS + tl.arange(0, ROWS)
     real = row < tl.load(ENDS + expert)
     pair = tl.load(PAIR + row, mask=real, other=0)
-    source, target = row, row
+    source, target = tl.where(real, row, 0), row
     if GATHER:
         source = pair // CHOSEN
     if SCATTER:
@@ -79,15 +107,21 @@ def _multiply(
     k = tl.arange(0, INNER)
     x = X + source.to(tl.int64)[:, None] * LENGTH + k[None]
     matrix: tl.constexpr = WIDTH * LENGTH * (2 if GATED else 1)
-    w = WEIGHT + expert.to(tl.int64) * matrix + tl.where(inside, column, 0)[None] * LENGTH + k[:, None]
-    out = tl.zeros([ROWS, COLUMNS], tl.float32)
-    up = tl.zeros([ROWS, COLUMNS], tl.float32)
-    for start in range(0, LENGTH, INNER):
-        there = k < LENGTH - start
-        a = tl.load(x + start, mask=real[:, None] & there[None], other=0.0)
-        out = tl.dot(a, tl.load(w + start, mask=there[:, None], other=0.0), out)
-        if GATED:
-            up = tl.dot(a, tl.load(w + start + WIDTH * LENGTH, mask=there[:, None], other=0.0), up)
+    if W_SCALE is not None:
+        first = expert.to(tl.int64) * (matrix // LENGTH) + tl.program_id(0) * COLUMNS
+        out, up = _fp8_products(
+            x, X_SCALE + source, x_rows, WEIGHT, W_SCALE, first, LENGTH, WIDTH, GATED, COLUMNS, STAGES
+        )
+    else:
+        w = WEIGHT + expert.to(tl.int64) * matrix + tl.where(inside, column, 0)[None] * LENGTH + k[:, None]
+        out = tl.zeros([ROWS, COLUMNS], tl.float32)
+        up = tl.zeros([ROWS, COLUMNS], tl.float32)
+        for start in range(0, LENGTH, INNER):
+            there = k < LENGTH - start
+            a = tl.load(x + start, mask=real[:, None] & there[None], other=0.0)
+            out = tl.dot(a, tl.load(w + start, mask=there[:, None], other=0.0), out)
+            if GATED:
+                up = tl.dot(a, tl.load(w + start + WIDTH * LENGTH, mask=there[:, None], other=0.0), up)
     if RANK > 0:
         r = tl.arange(0, 16)
         low = LOW + row.to(tl.int64)[:, None] * RANK + r[None]
@@ -132,16 +166,26 @@ def experts(
     first: int,
     lora1: tuple[Tensor, Tensor] | None = None,
     lora2: tuple[Tensor, Tensor] | None = None,
+    *,
+    scales: Sequence[Tensor | None] = (None, None),
+    ranks: int = 1,
 ) -> Tensor:
-    """Σ score · fc2 (silu(gate x) · up x) over each token's experts, of which this rank has `first` and those after it.
+    """Return the sum of score · fc2(silu(gate x) · up x) over each token's experts on this rank, as [T, H].
 
-    tokens: [T, H]. scores (float32) and chosen: [T, k]. fc1: [experts, 2 F, H], gate over up. fc2: [experts, H, F].
-    lora1, lora2: their LoRA matrices A [experts, rank, in] and B [experts, out, rank]; the rank is a multiple of 16.
+    Args:
+        tokens: [T, H].
+        scores, chosen: The float32 routing weights and the expert indices, each [T, k].
+        fc1, fc2: [experts, 2 F, H] with the gate rows first, and [experts, H, F].
+        first: The index of this rank's first expert.
+        lora1, lora2: The LoRA matrices A [experts, rank, in] and B [experts, out, rank]. 16 must divide the rank.
+        scales: For `fc1` and `fc2` in FP8, the scales of their 128 x 128 blocks.
+        ranks: The number of ranks that the experts are sharded across.
     """
     (count, chosen_each), (here, hidden, size) = chosen.shape, fc2.shape
     pairs = chosen.numel()
     pad = triton.next_power_of_2(here + 1)
-    launch = _tiles(pairs // here)
+    fp8 = any(scale is not None for scale in scales)
+    launch = _tiles(pairs // (here * ranks), fp8=fp8)
     rows = launch["ROWS"]
     ends, tiles, following = torch.empty((3, pad), dtype=torch.int32, device=tokens.device)
     pair = torch.empty(pairs, dtype=torch.int32, device=tokens.device)
@@ -154,21 +198,29 @@ def experts(
     between, parts = tokens.new_empty(pairs, size), tokens.new_empty(pairs, hidden)
     out = torch.empty_like(tokens)
 
-    def multiply(x: Tensor, weight: Tensor, to: Tensor, low: Tensor | None = None, b: Tensor | None = None) -> None:
+    def multiply(
+        x: Tensor, weight: Tensor, scale: Tensor | None, to: Tensor, low: Tensor | None = None, b: Tensor | None = None
+    ) -> None:
         width = to.shape[1]
+        values, x_scale = (x, None) if scale is None else quantize(x)
+        # A 16-bit product beside FP8 ones takes half as many channels at once, to fit the same shared memory.
+        options = launch | {"INNER": 64} if fp8 and scale is None else launch
         _multiply[(triton.cdiv(width, launch["COLUMNS"]), most)](
-            x, weight, to, pair, ends, tiles, low, b,
+            values, x_scale, len(x), weight, scale, to, pair, ends, tiles, low, b, STAGES=launch["num_stages"],
             GATHER=x is tokens, SCATTER=to is parts, RANK=0 if b is None else b.shape[2],
-            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=pad, GATED=to is between, **launch,
+            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=pad, GATED=to is between, **options,
         )  # fmt: skip
 
-    for x, weight, to, lora in ((tokens, fc1, between, lora1), (between, fc2, parts, lora2)):
+    for x, weight, scale, to, lora in (
+        (tokens, fc1, scales[0], between, lora1),
+        (between, fc2, scales[1], parts, lora2),
+    ):
         if lora is None:
-            multiply(x, weight, to)
+            multiply(x, weight, scale, to)
         else:
             low = x.new_empty(pairs, lora[0].shape[1])
-            multiply(x, lora[0], low)
-            multiply(x, weight, to, low, lora[1])
+            multiply(x, lora[0], None, low)
+            multiply(x, weight, scale, to, low, lora[1])
     _add_up[(count, triton.cdiv(hidden, 512))](
         parts, scores, chosen, out, first,
         WIDTH=hidden, EXPERTS=here, COUNT=chosen_each, PAD=triton.next_power_of_2(chosen_each), COLUMNS=512,
@@ -176,8 +228,11 @@ def experts(
     return out
 
 
-def _tiles(rows_each: int) -> dict[str, int]:
+def _tiles(rows_each: int, *, fp8: bool) -> dict[str, int]:
     """Return the tile sizes for an average number of rows per expert, as tuned on an H200."""
+    if fp8:
+        tile = expert_tiling(rows_each)
+        return dict(ROWS=tile.tokens, COLUMNS=tile.outputs, INNER=128, num_warps=tile.warps, num_stages=tile.stages)
     if rows_each <= 32:
         return dict(ROWS=16 if rows_each <= 8 else 32, COLUMNS=64, INNER=128, num_warps=4, num_stages=3)
     return dict(ROWS=128, COLUMNS=128, INNER=64, num_warps=8, num_stages=3)

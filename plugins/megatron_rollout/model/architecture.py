@@ -91,6 +91,7 @@ class Architecture:
         rope_scaling: The resolved RoPE parameters; empty without scaling.
         rotary_share: The fraction of a head that RoPE rotates.
         attention_scale: A factor on attention scores, in addition to 1 / sqrt(head_dim).
+        fp8: Whether matrices are stored in FP8, except those of the Hugging Face modules in `fp8_excluded`.
         kv_copies: The number of TP ranks that hold the same KV head (see `over`).
         rotary_scale: A further factor on the rotated dimensions' part of a score (YaRN with partial RoPE).
     """
@@ -119,6 +120,8 @@ class Architecture:
     pad_token_id: int | None = None
     kv_copies: int = 1
     rotary_scale: float = 1.0
+    fp8: bool = False
+    fp8_excluded: frozenset[str] = frozenset()
 
     def over(self, tp: int) -> Architecture:
         """Return the architecture for a rollout cell of `tp` ranks, replicating KV heads if there are too few."""

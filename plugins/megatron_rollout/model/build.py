@@ -17,12 +17,13 @@ from megatron.core.transformer.attention import Attention
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
-from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
+from megatron.core.transformer.transformer_layer import TransformerLayer, get_transformer_layer_offset
 from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.batch_invariant import make_invariant
+from megatron_rollout.model.fp8_layout import convert_layer
 from megatron_rollout.model.layers.attention import (
     GatedAttention,
     NormedProjection,
@@ -30,6 +31,7 @@ from megatron_rollout.model.layers.attention import (
     ValueProjection,
     layer_spec,
 )
+from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.gated_delta import GatedDelta
 from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import SparseMLP
@@ -175,6 +177,14 @@ def _scaled_frequencies(a: Architecture) -> Tensor:
     return ROPE_INIT_FUNCTIONS[scaling["rope_type"]](config)[0]
 
 
+class _Fp8Layer(TransformerLayer):
+    """A decoder layer that converts itself to FP8 as it is built, so that the whole model never exists in bfloat16."""
+
+    def __init__(self, *args: Any, architecture: Architecture, index: int, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        convert_layer(self, architecture, index)
+
+
 def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
     layer = layer_spec(qk_layernorm=a.qk_norm)
     attention = layer.submodules.self_attention
@@ -194,6 +204,8 @@ def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection
     if a.experts is not None and number in a.experts.layers:
         layer.submodules.mlp = functools.partial(SparseMLP, experts=a.experts, dense=layer.submodules.mlp)
+    if a.fp8:
+        layer.module, layer.params = _Fp8Layer, {"architecture": a, "index": number}
     return layer
 
 
@@ -202,7 +214,13 @@ def randomize(model: torch.nn.Module, *, seed: int, std: float = 0.02) -> None:
     """Fill matrices with normal random values, norm weights with 1 and biases with 0."""
     generator = torch.Generator(device()).manual_seed(seed)
     for name, parameter in model.named_parameters():
-        if parameter.ndim > 1:
+        if isinstance(parameter, Fp8Weight):
+            for matrix in parameter.view(-1, *parameter.shape[-2:]):
+                matrix.copy_(torch.randn(matrix.shape, generator=generator, device=device()))
+            parameter.scale.fill_(std)
+            if parameter.gates is not None:
+                parameter.gates.normal_(0.0, std, generator=generator)
+        elif parameter.ndim > 1:
             parameter.normal_(0.0, std, generator=generator)
         else:
             parameter.fill_(0.0 if name.endswith("bias") else 1.0)

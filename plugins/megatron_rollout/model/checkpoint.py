@@ -13,6 +13,7 @@ from safetensors import SafetensorError, safe_open
 from megatron_rollout.model.quantization import (
     PACKED,
     SCALES,
+    Fp8Matrix,
     TensorInfo,
     check_tensors,
     config_problems,
@@ -139,6 +140,12 @@ class HFReader:
         return name in self.files
 
     def __call__(self, name: str, dim: int, start: int, stop: int) -> torch.Tensor:
+        """Return the range [start, stop) along `dim` of a weight. A quantized weight is converted to float32."""
+        piece = self.keeping_fp8(name, dim, start, stop)
+        return piece.dequantize() if isinstance(piece, Fp8Matrix) else piece
+
+    def keeping_fp8(self, name: str, dim: int, start: int, stop: int) -> torch.Tensor | Fp8Matrix:
+        """Read like a call of the reader, but return an E4M3 weight as it is stored."""
         if f"{name}{PACKED}" in self._stored:
             rows = slice(start, stop) if dim == 0 else slice(None)
             piece = unpacked(self._slice(f"{name}{PACKED}")[rows], self._slice(f"{name}_scale")[rows])
@@ -150,7 +157,8 @@ class HFReader:
         piece = tensor[start:stop] if dim == 0 else tensor[:, start:stop]
         for end in SCALES:
             if f"{name}{end}" in self._stored:
-                return dequantize(piece, self._slice(f"{name}{end}")[...], dim, start)
+                convert = Fp8Matrix if piece.dtype == torch.float8_e4m3fn else dequantize
+                return convert(piece, self._slice(f"{name}{end}")[...], dim, start)
         return piece
 
     def shape(self, name: str) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""Quantized weights: the one validation for checkpoints and updates, and dequantization.
+"""Validates and converts the quantized weights of checkpoints and weight updates.
 
 FP8: the tensor NAME comes with NAME_scale_inv or NAME_scale, which holds one scale per 128 x 128 block or a single
 one.
@@ -12,11 +12,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 
-_FP8_BLOCK = 128
+FP8_BLOCK = 128
 PACKED, SCALES = "_packed", ("_scale_inv", "_scale")
 _SUPPORTED = (
     "supported are FP8 per tensor or in blocks of 128 x 128, and symmetric INT4 in groups by compressed-tensors "
@@ -39,7 +41,7 @@ def config_problems(config: Mapping[str, Any]) -> Iterator[str]:
 
 def _is_supported(quantization: Mapping[str, Any]) -> bool:
     if quantization.get("quant_method") == "fp8":
-        return list(quantization.get("weight_block_size") or ()) in ([], [_FP8_BLOCK, _FP8_BLOCK])
+        return list(quantization.get("weight_block_size") or ()) in ([], [FP8_BLOCK, FP8_BLOCK])
     groups = [group.get("weights") or {} for group in quantization.get("config_groups", {}).values()]
     return quantization.get("format") == "pack-quantized" and all(
         (weights.get("type"), weights.get("num_bits"), weights.get("symmetric")) == ("int", 4, True)
@@ -86,7 +88,7 @@ def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
         columns *= 8
         fits = len(scale_shape) == 2 and scale_shape[0] == rows and scale_shape[1] > 0 and columns % scale_shape[1] == 0
     else:
-        fits = list(scale_shape) in ([], [1], [1, 1], [math.ceil(size / _FP8_BLOCK) for size in shape])
+        fits = list(scale_shape) in ([], [1], [1, 1], [math.ceil(size / FP8_BLOCK) for size in shape])
     return None if fits else f"{name}{suffix} has shape {list(scale_shape)} for a weight of {[rows, columns]}"
 
 
@@ -103,8 +105,55 @@ def dequantize(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: i
     if scale.numel() > 1:
         for axis, size in enumerate(weight.shape):
             first = start if axis == dim else 0
-            scale = scale.repeat_interleave(_FP8_BLOCK, axis).narrow(axis, first, size)
+            scale = scale.repeat_interleave(FP8_BLOCK, axis).narrow(axis, first, size)
     return weight.float() * scale
+
+
+@dataclass(frozen=True)
+class Fp8Matrix:
+    """An E4M3 matrix, or a slice of one, that has not been dequantized.
+
+    Attributes:
+        values: The part of the matrix from `start` on along `dim`.
+        scale: The scales of the whole matrix: one per 128 x 128 block, or a single one.
+    """
+
+    values: torch.Tensor
+    scale: torch.Tensor
+    dim: int = 0
+    start: int = 0
+
+    @classmethod
+    def quantize(cls, weight: torch.Tensor, start: int = 0) -> Fp8Matrix:
+        """Quantize the rows from `start` on of a matrix. The largest magnitude in each block becomes E4M3's maximum."""
+        rows, columns = weight.shape
+        padded = F.pad(weight, (0, -columns % FP8_BLOCK, start, -(start + rows) % FP8_BLOCK))
+        blocks = padded.unflatten(1, (-1, FP8_BLOCK)).unflatten(0, (-1, FP8_BLOCK))
+        scale = blocks.abs().amax((1, 3)).float().clamp(min=1e-10) / torch.finfo(torch.float8_e4m3fn).max
+        values = (blocks / scale[:, None, :, None]).to(torch.float8_e4m3fn).reshape(padded.shape)
+        return cls(values[start : start + rows, :columns], scale, 0, start)
+
+    @property
+    def shape(self) -> torch.Size:
+        return self.values.shape
+
+    def narrow(self, dim: int, start: int, length: int) -> Fp8Matrix:
+        """Slice a whole matrix, like `torch.narrow`."""
+        return Fp8Matrix(self.values.narrow(dim, start, length), self.scale, dim, start)
+
+    def dequantize(self) -> torch.Tensor:
+        """Return the values in float32."""
+        return dequantize(self.values, self.scale, self.dim, self.start)
+
+    def scale_every(self, rows: int) -> torch.Tensor:
+        """Return one scale per `rows` rows and 128 columns of the slice, which must begin at such a boundary."""
+        scale, size = self.scale.float(), (math.ceil(self.shape[0] / rows), self.shape[1] // FP8_BLOCK)
+        if scale.numel() == 1:
+            return scale.expand(size)
+        if rows < FP8_BLOCK:
+            scale = scale.repeat_interleave(FP8_BLOCK // rows, 0)
+        scale = scale[self.start // rows :] if self.dim == 0 else scale[:, self.start // FP8_BLOCK :]
+        return scale[: size[0], : size[1]]
 
 
 def unpacked(packed: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:

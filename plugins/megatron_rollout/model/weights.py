@@ -23,10 +23,12 @@ from megatron_rollout.directories import STAGING, publish, stage
 from megatron_rollout.distributed.parallel import together
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.checkpoint import INDEX, HFReader
+from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
+from megatron_rollout.model.quantization import Fp8Matrix
 
 Shape = tuple[int, ...]
 #: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
-ReadSlice = Callable[[str, int, int, int], torch.Tensor]
+ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]
 
 
 @dataclass(frozen=True)
@@ -208,7 +210,7 @@ class Slice:
     """A rank's part of one Hugging Face tensor of `shape`: [start, stop) along `dim`.
 
     `view` is where it lies in the rank's parameter. For fused QKV it has an extra dimension: [query groups, rows,
-    ...].
+    ...]. `fp8` is that parameter if it is stored in FP8.
     """
 
     name: str
@@ -217,6 +219,7 @@ class Slice:
     start: int
     stop: int
     view: torch.Tensor
+    fp8: Fp8Weight | None = None
 
     @property
     def own_shape(self) -> Shape:
@@ -227,7 +230,14 @@ class Slice:
         piece = read(self.name, self.dim, self.start, self.stop)
         if tuple(piece.shape) != self.own_shape:
             raise ValueError(f"{self.name}: the slice has shape {tuple(piece.shape)}, the model needs {self.own_shape}")
-        self.view.copy_(piece.reshape(self.view.shape))
+        self.write(piece)
+
+    def write(self, piece: torch.Tensor | Fp8Matrix) -> None:
+        """Overwrite the slice with values of `own_shape`, quantizing or dequantizing them as the parameter requires."""
+        if self.fp8 is not None:
+            self.fp8.write(self.view, piece, 0 if self.dim else self.start)
+        else:
+            self.view.copy_((piece.dequantize() if isinstance(piece, Fp8Matrix) else piece).reshape(self.view.shape))
 
 
 @dataclass(frozen=True)
@@ -272,6 +282,7 @@ class WeightMap:
     def slices(self, name: str, local: torch.Tensor) -> list[Slice]:
         """Return, in order, the Hugging Face slices that make up this rank's shard `local` of parameter `name`."""
         mapping = self.mapping(name)
+        fp8, local = local if isinstance(local, Fp8Weight) else None, local.detach()
         tensors = list(mapping.tensors.items())
         if mapping.whole:
             count = len(tensors) // self.tp
@@ -292,7 +303,7 @@ class WeightMap:
             copies = self.tp if mapping.dim is None else mapping.copies.get(hf_name, 1)
             share = size * copies // self.tp
             first = start + self.tp_rank // copies * share
-            found.append(Slice(hf_name, shape, dim, first, first + share, view))
+            found.append(Slice(hf_name, shape, dim, first, first + share, view, fp8))
         return found
 
     def slices_of_all(self, name: str, local: torch.Tensor) -> list[tuple[Slice, ...]]:
@@ -317,7 +328,7 @@ class ModelPart(Protocol):
 def own_parameters(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
     """Iterate over this rank's parameters, except a tied output layer."""
     tied = part.weight_map.architecture.tied_embeddings
-    return ((n, p.detach()) for n, p in part.model.named_parameters() if not (tied and n == "output_layer.weight"))
+    return ((n, plain_values(p)) for n, p in part.model.named_parameters() if not (tied and n == "output_layer.weight"))
 
 
 def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
@@ -389,8 +400,8 @@ def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -
     for name, parameter in model.named_parameters():
         if weights.value_head and name == "output_layer.weight" and "score.weight" not in read:
             continue
-        for piece in weights.slices(name, parameter.detach()):
-            piece.read(read)
+        for piece in weights.slices(name, parameter):
+            piece.read(read.keeping_fp8)
 
 
 def _layer_key(hf_name: str) -> str:

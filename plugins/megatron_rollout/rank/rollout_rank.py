@@ -16,6 +16,7 @@ from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
+from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
@@ -67,6 +68,7 @@ class RolloutRank(WireUpdates):
         if spec.engine.return_routed_experts and self.architecture.experts is None:
             raise ValueError(f"return_routed_experts: the model of {spec.hf_checkpoint} has no experts")
         if model is None:
+            self.architecture = with_fp8(self.architecture, spec.hf_checkpoint, spec.engine)
             config = transformer_config(
                 self.architecture,
                 tp=spec.tp,

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.model.layers.fp8 import plain_dtype
 from megatron_rollout.model.layers.lora import LowRank, attached
 from megatron_rollout.refit.tensors import BadWeights, HFLoader, Named, listed
 
@@ -155,7 +156,8 @@ class Adapter:
         for parameter, rank in ranks.items():
             weight, padded = self._model.get_parameter(parameter), rank + -rank % _RANK_MULTIPLE
             *experts, rows, columns = weight.shape
-            buffers = LowRank(weight.new_zeros(*experts, padded, columns), weight.new_zeros(*experts, rows, padded))
+            shapes = (*experts, padded, columns), (*experts, rows, padded)
+            buffers = LowRank(*(weight.new_zeros(shape, dtype=plain_dtype(weight)) for shape in shapes))
             owner, _, attribute = parameter.rpartition(".")
             self._attachments.enter_context(attached(self._model.get_submodule(owner), attribute, buffers))
             self._buffers[parameter] = buffers

@@ -21,6 +21,7 @@ from megatron.core.resharding.utils import ParameterMetadata, named_persistent_b
 from megatron_rollout.device import synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.refit.buckets import flatten, unflatten
 from megatron_rollout.refit.tensors import BadWeights, Entry, ModelPart, listed
 
@@ -67,6 +68,7 @@ class ReshardTransfer:
         sends = source is not None and (destination is not None or source.groups.dp_cp.rank() == 0)
         self._source = source.model if source is not None and sends else None
         self._destination = destination.model if destination is not None else None
+        self._destination_part = destination
         self._window_bytes = window_bytes
         self._plan: ReshardPlan | None = None
         self._dtypes: dict[str, torch.dtype] = {}  # Maps each local source tensor to its transfer dtype.
@@ -105,17 +107,35 @@ class ReshardTransfer:
         self.moved.clear()
         models = (self._source, self._destination)
         source, destination = ({} if model is None else dict(named_refit_tensors(model)) for model in models)
-        finish: list[Callable[[], None]] = []
+        windows: list[tuple[Callable[[], None], dict[str, torch.Tensor]]] = []
         with torch.no_grad():
             for number, sends, receives in _get_execution_batches(self._plan):
                 ours = {op.task_id: source[op.param_name][op.my_slice].to(self._dtypes[op.param_name]) for op in sends}
-                theirs = {op.task_id: destination[op.param_name][op.my_slice] for op in receives}
-                finish.append(self._post(sends, ours, receives, theirs))
+                # All slices of a parameter are in one window, so an FP8 weight can be quantized at its end.
+                targets = {op.param_name: destination[op.param_name] for op in receives}
+                unquantized = {
+                    name: weight.new_empty(weight.shape, dtype=weight.model_dtype)
+                    for name, weight in targets.items()
+                    if isinstance(weight, Fp8Weight)
+                }
+                targets |= unquantized
+                theirs = {op.task_id: targets[op.param_name][op.my_slice] for op in receives}
+                windows.append((self._post(sends, ours, receives, theirs), unquantized))
                 fault_point("refit_middle" if number else "refit_first_window")
-                if len(finish) > 1:  # Unpack one window while the next one is in flight.
-                    finish.pop(0)()
-            finish.pop()()
+                if len(windows) > 1:  # Unpack one window while the next one is in flight.
+                    self._finish(*windows.pop(0))
+            self._finish(*windows.pop())
         self.link.settle()
+
+    def _finish(self, wait: Callable[[], None], unquantized: Mapping[str, torch.Tensor]) -> None:
+        """Wait for a window, and quantize the new values of its FP8 weights."""
+        wait()
+        if (part := self._destination_part) is None:
+            return
+        for name, values in unquantized.items():
+            targets = part.weight_map.slices(name, part.model.get_parameter(name))
+            for target, new in zip(targets, part.weight_map.slices(name, values), strict=True):
+                target.write(new.view.reshape(new.own_shape))
 
     def _post(self, sends: Ops, ours: Slices, receives: Ops, theirs: Slices) -> Callable[[], None]:
         """Start one window's transfers. The returned function waits for them and copies staged slices into place."""
@@ -168,7 +188,12 @@ def _messages(ops: Ops, slices: Slices, me: int) -> Iterator[tuple[int, list[tor
 def _described(model: torch.nn.Module | None, rank: int) -> list[ParameterMetadata]:
     """Return the metadata of all parameters and persistent buffers. `rank` is the rank in the refit group."""
     experts = getattr(getattr(model, "config", None), "num_moe_experts", None)
-    return _extract_module_metadata(model, rank, experts, rank - dist.get_rank(), {})
+    described = _extract_module_metadata(model, rank, experts, rank - dist.get_rank(), {})
+    parameters = {} if model is None else dict(model.named_parameters())
+    for metadata in described:
+        if isinstance(weight := parameters.get(metadata.name), Fp8Weight):  # It is received unquantized.
+            metadata.dtype, metadata.element_size = weight.model_dtype, weight.model_dtype.itemsize
+    return described
 
 
 def _whole_shape(metadata: ParameterMetadata) -> tuple[int, ...]:

@@ -5,13 +5,22 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
 from megatron_rollout.model.checkpoint import HFReader, fused_experts, is_transposed
-from megatron_rollout.model.quantization import PACKED, SCALES, check_tensors, dequantize, unpacked, weights_among
+from megatron_rollout.model.quantization import (
+    PACKED,
+    SCALES,
+    Fp8Matrix,
+    check_tensors,
+    dequantize,
+    unpacked,
+    weights_among,
+)
 from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, check_tied_head, hf_shapes, own_parameters
 
 Named = tuple[str, torch.Tensor]
@@ -67,8 +76,16 @@ def split_incomplete(tensors: Sequence[Named]) -> tuple[list[Named], list[Named]
     return complete, incomplete
 
 
-def dequantize_all(tensors: Sequence[Named]) -> list[Named]:
-    """Replace each quantized weight and its scale by bfloat16 values. Raises BadWeights for an unsupported format."""
+def dequantize_all(
+    tensors: Sequence[Named], keep_fp8: Callable[[str], bool] = lambda name: False
+) -> list[tuple[str, Any]]:
+    """Replace each quantized weight and its scale by bfloat16 values.
+
+    An E4M3 weight whose name satisfies `keep_fp8` becomes an `Fp8Matrix` instead.
+
+    Raises:
+        BadWeights: A weight has an unsupported format.
+    """
     found = dict(tensors)
     try:
         check_tensors({name: (tensor.dtype, tensor.shape) for name, tensor in tensors})
@@ -76,9 +93,11 @@ def dequantize_all(tensors: Sequence[Named]) -> list[Named]:
         raise BadWeights(str(error)) from None
     weights = []
     for name, stored in weights_among(name for name, _ in tensors):
-        weight = found[stored]
+        weight: Any = found[stored]
         scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
-        if scale is not None:
+        if scale is not None and weight.dtype == torch.float8_e4m3fn and keep_fp8(name):
+            weight = Fp8Matrix(weight, scale)
+        elif scale is not None:
             weight = (unpacked if stored.endswith(PACKED) else dequantize)(weight, scale).to(torch.bfloat16)
         weights.append((name, weight))
     return weights
@@ -115,7 +134,7 @@ class HFLoader:
         self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
         self._slices: dict[str, list[Slice]] = {}
         for name, parameter in part.model.named_parameters():
-            for piece in part.weight_map.slices(name, parameter.detach()):
+            for piece in part.weight_map.slices(name, parameter):
                 self._slices.setdefault(piece.name, []).append(piece)
 
     def check(self, tensors: Sequence[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
@@ -157,6 +176,10 @@ class HFLoader:
             return self._family.head
         return re.sub(r"^model\.(language_model\.)?(?=layers\.|embed_tokens\.|norm\.)", self._family.prefix, name)
 
+    def takes_fp8(self, name: str) -> bool:
+        """Return whether a trainer's FP8 tensor should reach `load_tensors` without being dequantized."""
+        return self.weight_map.architecture.fp8 and self.own_name(name) in self.expected
+
     def _ignored(self, name: str) -> bool:
         """Return whether this loader skips a tensor: a tied output layer, an MTP layer or a vision encoder."""
         tied = name == "lm_head.weight" and "lm_head.weight" not in self.expected
@@ -171,7 +194,7 @@ class HFLoader:
         for piece in self.own(names):
             piece.read(read)
 
-    def load_tensors(self, tensors: Iterable[Named]) -> None:
+    def load_tensors(self, tensors: Iterable[tuple[str, torch.Tensor | Fp8Matrix]]) -> None:
         """Overwrite this rank's slices from whole tensors."""
         whole = dict(tensors)
         self.load(whole, lambda name, dim, start, stop: whole[name].narrow(dim, start, stop - start))

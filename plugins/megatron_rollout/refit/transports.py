@@ -210,7 +210,7 @@ class DiskTransfer:
         loader = self._destination.loader
         for name in loader.expected:
             self.link.check_time(f"reading {reader.directory}")
-            loader.load([name], reader)
+            loader.load([name], reader.keeping_fp8)
 
 
 #: The transports between separate processes, by their --refit-transport name.

@@ -20,6 +20,7 @@ from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
 from megatron_rollout.distributed.parallel import together
 from megatron_rollout.fault_injection import fault_point
+from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
 from megatron_rollout.refit.checksums import hf_checksums
@@ -196,7 +197,7 @@ class WireUpdates:
             self.vision.check_files(reader)
 
         def load() -> None:
-            self.loader.load(self.loader.expected, reader)
+            self.loader.load(self.loader.expected, reader.keeping_fp8)
             self.vision.load_files(reader)
 
         self.updates.refit(version, check, load)
@@ -278,15 +279,15 @@ class WireUpdates:
         self.updates.arrived([name for name, _ in tensors], version)
 
     def _dequantize(self, tensors: list[Named]) -> list[Named]:
-        """Dequantize a bucket. Between begin and end, the tensors of one weight may arrive in different buckets."""
+        """Join quantized weights with their scales, which between begin and end may arrive in different buckets."""
         if not self.updates.has_end:
-            return dequantize_all(tensors)
+            return dequantize_all(tensors, self.loader.takes_fp8)
         if self._bad_format:  # Without the rejected tensor, such as a zero point, the others would be misread.
             raise BadWeights(self._bad_format)
         tensors, rest = split_incomplete([*self._incomplete, *tensors])
         self._incomplete = [(name, tensor.clone()) for name, tensor in rest]  # The sender may reuse its memory.
         try:
-            return dequantize_all(tensors)
+            return dequantize_all(tensors, self.loader.takes_fp8)
         except BadWeights as error:
             self._bad_format = f"this weight update was rejected; begin a new one: {error}"
             raise
@@ -361,6 +362,8 @@ class WireUpdates:
             with self.updates.writing("its weights were reset by check_weights"):
                 for parameter in self.model.parameters():
                     parameter.fill_(float("nan"))
+                    if isinstance(parameter, Fp8Weight) and parameter.gates is not None:
+                        parameter.gates.fill_(float("nan"))
             return {"tensors": len(self.loader.expected)}
         found = self.do_checksum()
         if action == "checksum":

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.config import KV_MODES, ConfigError, EngineConfig
+from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
@@ -77,6 +77,12 @@ def parser() -> argparse.ArgumentParser:
     add("--disable-radix-cache", action="store_true", help="turn the prefix cache off")
     add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context, up to 65536)")
     add("--rollout-attention-backend", default="auto", help="attention kernels: auto, flash, triton or torch")
+    add(
+        "--rollout-fp8-weights",
+        choices=FP8_MODES,
+        default="auto",
+        help="Whether an FP8 checkpoint stays in FP8 or is dequantized to bfloat16 (default: keep it on Hopper GPUs).",
+    )
     add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
     add("--enable-memory-saver", action="store_true", help="allow releasing and restoring the weights' memory")
@@ -230,8 +236,10 @@ def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None
 def make_spec(args: argparse.Namespace) -> RolloutSpec:
     """Build the configuration of the ranks. Raise ConfigError for inconsistent sizes."""
     from megatron_rollout import device  # Imported late, so that option errors do not wait for torch.
+    from megatron_rollout.model.fp8_layout import with_fp8
 
     architecture = read_architecture(args.model_path)
+    architecture = with_fp8(architecture, args.model_path, EngineConfig(fp8_weights=args.rollout_fp8_weights))
     kv_cache_gb = args.rollout_kv_cache_gb
     if args.mem_fraction_static and not kv_cache_gb and device.on_gpu():
         kv_cache_gb = _kv_cache_gb(args, architecture, device.total_memory())
@@ -241,6 +249,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         kv_cache_management_mode=args.rollout_kv_mode,
         enable_prefix_caching=args.rollout_prefix_cache or (False if args.disable_radix_cache else None),
         attention_backend=args.rollout_attention_backend,
+        fp8_weights=args.rollout_fp8_weights,
         deterministic=args.deterministic,
         return_routed_experts=args.enable_return_routed_experts,
         max_requests=args.max_running_requests,

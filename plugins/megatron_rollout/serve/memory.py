@@ -9,16 +9,25 @@ from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
 from megatron_rollout.model.architecture import Architecture
 
 _BFLOAT16_BYTES = 2
+_FP8_BYTES = 1 + 4 / 128**2  # Each block has a float32 scale.
 #: (TP, PP) by number of GPUs. TP stays within a node of eight.
 _LAYOUTS = sorted(((tp, pp) for tp in (8, 4, 2, 1) for pp in (1, 2, 4, 8, 16)), key=math.prod)
 
 
 def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     """Return about how many bytes the weights take on a rank of the fullest pipeline stage."""
-    from megatron_rollout.model.weights import hf_shapes  # Imported late, because it loads torch.
+    from megatron_rollout.model.fp8_layout import fp8_parameters  # These are imported late, because they load torch.
+    from megatron_rollout.model.weights import hf_shapes
 
     share = max(map(len, architecture.stages(pp))) / architecture.num_layers / tp
-    return _BFLOAT16_BYTES * sum(map(math.prod, hf_shapes(architecture).values())) * share
+    total = sum(map(math.prod, hf_shapes(architecture).values()))
+    in_fp8 = sum(
+        math.prod(shape)
+        for layer in range(architecture.num_layers)
+        for mapping in fp8_parameters(architecture, tp, layer).values()
+        for shape in mapping.tensors.values()
+    )
+    return (_BFLOAT16_BYTES * (total - in_fp8) + _FP8_BYTES * in_fp8) * share
 
 
 def room_for_cache(
@@ -52,7 +61,8 @@ def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int)
     """Return a line for the log that says what each GPU holds and how many samples fit."""
     tokens = cache_size(architecture, engine, tp=tp, pp=pp).blocks * engine.block_size_tokens
     return (
-        f"Each GPU has {weight_bytes(architecture, tp, pp) / 2**30:.1f} GiB of weights and {engine.buffer_size_gb:.1f} GiB "
+        f"Each GPU has {weight_bytes(architecture, tp, pp) / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
+        f"and {engine.buffer_size_gb:.1f} GiB "
         f"of cache. That is {tokens:,} tokens, or {tokens // engine.max_sequence_length} samples of the full context of "
         f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
     )

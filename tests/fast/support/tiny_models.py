@@ -87,7 +87,9 @@ OPTIONS["deepseek_v3-mscale"] = OPTIONS["deepseek_v3"] | dict(
 VOCAB = 128
 
 
-def make_model(family: str, directory: Path, *, seed: int = 0, layers: int = 2, vocab: int = VOCAB) -> Path:
+def make_model(
+    family: str, directory: Path, *, seed: int = 0, layers: int = 2, vocab: int = VOCAB, **overrides: Any
+) -> Path:
     """Write config and safetensors of a random model; returns the directory."""
     import torch
     import transformers
@@ -109,7 +111,7 @@ def make_model(family: str, directory: Path, *, seed: int = 0, layers: int = 2, 
         eos_token_id=None,
         pad_token_id=0,
     )
-    options |= OPTIONS.get(family, {})
+    options |= OPTIONS.get(family, {}) | overrides
     config = transformers.AutoConfig.for_model(family.partition("-")[0], **options)
     model = transformers.AutoModelForCausalLM.from_config(config).eval().float()
     with torch.no_grad():

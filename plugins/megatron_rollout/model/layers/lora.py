@@ -6,7 +6,7 @@ B (A x) is added while W x is still in float32, and the sum is rounded once.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
@@ -22,7 +22,8 @@ from megatron.core.tensor_parallel import (
 )
 from torch import Tensor
 
-from megatron_rollout.patches import patched
+from megatron_rollout.model.layers.fp8 import Fp8Weight
+from megatron_rollout.patches import patch, patched
 
 
 class LowRank(NamedTuple):
@@ -40,7 +41,9 @@ def adapter_of(module: torch.nn.Module, parameter: str = "weight") -> LowRank | 
 def lora_linear(x: Tensor, weight: Tensor, adapter: LowRank | None) -> Tensor:
     """Compute x (W + B A)^T, [..., in] to [..., out], with a single rounding of the result."""
     if adapter is None:
-        return F.linear(x, weight)
+        return weight.linear(x, x.dtype) if isinstance(weight, Fp8Weight) else F.linear(x, weight)
+    if isinstance(weight, Fp8Weight):
+        return (x @ adapter.a.t() @ adapter.b.t()).add_(weight.linear(x, torch.float32))
     rows = x.reshape(-1, x.shape[-1])
     return add_product(rows @ adapter.a.t() @ adapter.b.t(), rows, weight.t()).unflatten(0, x.shape[:-1])
 
@@ -67,37 +70,48 @@ def _lora_embedding(module: Any, tokens: Tensor, adapter: LowRank) -> Tensor:
     return reduce_from_tensor_model_parallel_region(output, group=module.tp_group)
 
 
-@contextmanager
-def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
-    """Attach an adapter. Linear and embedding modules apply it; code that reads a parameter calls `adapter_of`."""
+def reroute_linear(module: Any) -> Callable[[], None] | None:
+    """Make a linear module compute with `lora_linear`, which supports adapters and FP8 weights.
+
+    Returns:
+        A function that restores the previous computation, or None if the module is not linear.
+    """
 
     def product(input: Tensor, weight: Tensor, bias: Tensor | None, sequence_parallel: bool, **_: Any) -> Tensor:
         if sequence_parallel:
             input = gather_from_sequence_parallel_region(input, group=module.tp_group)
-        output = lora_linear(input, weight, adapter)
+        output = lora_linear(input, weight, adapter_of(module))
         return output if bias is None else output.add_(bias)
 
+    if isinstance(module, ColumnParallelLinear):
+        module.disable_grad_reduce = True  # Otherwise `product` gets an alias of the input, without its FP8 copy.
+    if isinstance(module, ColumnParallelLinear | RowParallelLinear):
+        previous = patch(
+            module,
+            "_forward_impl",
+            product,
+            reason="Apply FP8 weights and LoRA adapters inside megatron-core's linear layers, before the all-reduce.",
+            params=("input", "weight"),
+        )
+        return lambda: setattr(module, "_forward_impl", previous)
+    if isinstance(module, torch.nn.Linear):
+        previous = patch(
+            module,
+            "forward",
+            lambda x: product(x, module.weight, module.bias, False),
+            reason="Apply FP8 weights and LoRA adapters inside torch's linear layers.",
+        )
+        return lambda: setattr(module, "forward", previous)
+    return None
+
+
+@contextmanager
+def attached(module: Any, parameter: str, adapter: LowRank) -> Iterator[None]:
+    """Attach an adapter. Linear and embedding modules apply it; code that reads a parameter calls `adapter_of`."""
     with ExitStack() as stack:
-        if isinstance(module, ColumnParallelLinear | RowParallelLinear):
-            stack.enter_context(
-                patched(
-                    module,
-                    "_forward_impl",
-                    product,
-                    reason="Add a LoRA adapter inside megatron-core's linear layers, before rounding and all-reduce.",
-                    params=("input", "weight"),
-                )
-            )
-        elif isinstance(module, torch.nn.Linear):
-            stack.enter_context(
-                patched(
-                    module,
-                    "forward",
-                    lambda x: product(x, module.weight, module.bias, False),
-                    reason="Add a LoRA adapter inside torch's linear layers, before rounding.",
-                )
-            )
-        elif isinstance(module, VocabParallelEmbedding):
+        if restore := reroute_linear(module):
+            stack.callback(restore)
+        if isinstance(module, VocabParallelEmbedding):
             stack.enter_context(
                 patched(
                     module,

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
+from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 
 # These layers replace megatron-core's `MoELayer`, whose experts need Transformer Engine. Whole experts are sharded
@@ -155,6 +156,8 @@ class SparseMLP(MegatronModule):
         tokens, scores, chosen = (enter(x, group=self.tp) for x in (tokens, scores, chosen))
         if routing is not None:
             routing[: len(chosen)] = chosen
+        if isinstance(self.fc1, Fp8Weight) and not self.config.sequence_parallel:
+            vars(tokens).update(vars(hidden))  # Keep the FP8 copy that the norm may have attached.
         out = self._experts(tokens, scores, chosen)
         out = leave(out, group=self.tp).view_as(hidden)
         if self.shared is not None:
@@ -170,8 +173,18 @@ class SparseMLP(MegatronModule):
             return self._grouped(tokens, scores, chosen)
         from megatron_rollout.kernels import moe as moe_kernels
 
+        adapters = adapter_of(self, "fc1"), adapter_of(self, "fc2")
+        scales = [weight.scale if isinstance(weight, Fp8Weight) else None for weight in (self.fc1, self.fc2)]
         return moe_kernels.experts(
-            tokens, scores, chosen, self.fc1, self.fc2, self.first, adapter_of(self, "fc1"), adapter_of(self, "fc2")
+            tokens,
+            scores,
+            chosen,
+            self.fc1.data,
+            self.fc2.data,
+            self.first,
+            *adapters,
+            scales=scales,
+            ranks=self.tp.size(),
         )
 
     def _grouped(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
@@ -199,10 +212,13 @@ def record_experts(model: torch.nn.Module, *, wanted: bool) -> None:
 
 def _grouped_linear(x: Tensor, weight: Tensor, ends: Tensor, adapter: LowRank | None) -> Tensor:
     """Multiply the rows of each expert, which end at `ends`, by its weight [experts, out, in] and LoRA adapter."""
-    if adapter is None:
+    if adapter is None and not isinstance(weight, Fp8Weight):
         return F.grouped_mm(x, weight.mT, offs=ends)
-    groups = zip(x.tensor_split(ends[:-1].tolist()), weight, *adapter, strict=True)
-    return torch.cat([lora_linear(rows, w, LowRank(a, b)) for rows, w, a, b in groups])
+    outputs = []
+    for expert, rows in enumerate(x.tensor_split(ends[:-1].tolist())):
+        matrix = weight.dequantized(expert) if isinstance(weight, Fp8Weight) else weight[expert]
+        outputs.append(lora_linear(rows, matrix, adapter and LowRank(adapter.a[expert], adapter.b[expert])))
+    return torch.cat(outputs)
 
 
 def _parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:

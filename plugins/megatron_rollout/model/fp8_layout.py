@@ -1,0 +1,113 @@
+"""Decides which weights of a rollout model stay in FP8, and builds decoder layers that store them so."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.device import device, on_gpu, release_cached_memory
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.layers.fp8 import Fp8Weight
+from megatron_rollout.model.quantization import FP8_BLOCK
+from megatron_rollout.model.weights import Mapping, WeightMap
+
+_DELTA_INPUT = "self_attention.in_proj.weight"
+_DELTA_GATES = (".in_proj_a.weight", ".in_proj_b.weight", ".in_proj_ba.weight")
+_EXPERTS = ("mlp.fc1", "mlp.fc2")
+#: MLA's `linear_kv_up_proj` is left out, because generation absorbs it into queries and outputs head by head.
+_CANDIDATES = (
+    *(f"self_attention.linear_{name}.weight" for name in ("qkv", "proj", "q_down_proj", "q_up_proj", "kv_down_proj")),
+    *(f"{mlp}.linear_fc{number}.weight" for mlp in ("mlp", "mlp.shared") for number in (1, 2)),
+    _DELTA_INPUT,
+    "self_attention.out_proj.weight",
+    *_EXPERTS,
+)
+
+
+def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineConfig) -> Architecture:
+    """Return the architecture with `fp8` set if the checkpoint is in FP8 and `engine.fp8_weights` keeps it so.
+
+    Raises:
+        ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU.
+    """
+    config = json.loads(Path(checkpoint, "config.json").read_text())
+    stated = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config") or {}
+    if (stated.get("quant_method"), stated.get("fmt", "e4m3")) != ("fp8", "e4m3") or engine.fp8_weights == "dequantize":
+        return architecture
+    generation = torch.cuda.get_device_capability()[0] if on_gpu() else None
+    if engine.fp8_weights == "auto" and (generation != 9 or engine.dtype != "bfloat16" or engine.true_on_policy):
+        return architecture
+    if generation not in (None, 9, 10):
+        raise ConfigError(
+            [f"--rollout-fp8-weights keep needs compute capability 9 or 10, but this GPU has {generation}; use auto"]
+        )
+    excluded = stated.get("modules_to_not_convert") or stated.get("ignored_layers") or ()
+    return replace(architecture, fp8=True, fp8_excluded=frozenset(excluded))
+
+
+def _is_excluded(tensor: str, modules: frozenset[str]) -> bool:
+    """Return whether `modules` has the tensor's module, one of its parents, or the last parts of its name."""
+    if not modules or tensor.endswith(_DELTA_GATES):
+        return False
+    parts = tensor.split(".")[:-1]
+    return any(".".join(parts[:i]) in modules or ".".join(parts[i:]) in modules for i in range(len(parts)))
+
+
+def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str, Mapping]:
+    """Return the parameters of a layer that are stored in FP8 on `tp` ranks, by their names within the layer.
+
+    A matrix qualifies if the checkpoint quantizes it and each rank's input channels are whole blocks.
+    """
+    weight_map, found = WeightMap(architecture, tp, 0, layer), {}
+    for name in _CANDIDATES if architecture.fp8 else ():
+        with contextlib.suppress(KeyError):  # The layer has no such parameter.
+            mapping = weight_map.mapping(f"decoder.layers.0.{name}")
+            multiple = FP8_BLOCK * (tp if mapping.dim == 1 else 1)
+            if not any(
+                inputs % multiple
+                or (name in _EXPERTS and outputs % FP8_BLOCK)
+                or _is_excluded(tensor, architecture.fp8_excluded)
+                for tensor, (outputs, inputs) in mapping.tensors.items()
+            ):
+                found[name] = mapping
+    return found
+
+
+def convert_layer(layer: Any, architecture: Architecture, number: int) -> None:
+    """Replace the uninitialized matrices of the new decoder layer with index `number` by FP8 weights."""
+    from megatron_rollout.model.layers.lora import reroute_linear  # Imported late, because it loads megatron-core.
+
+    tp = layer.pg_collection.tp
+    weight_map = WeightMap(architecture, tp.size(), tp.rank(), number)
+    # The old parameters are freed only afterwards, so that the new ones do not fragment their memory.
+    weights = {
+        name: _new_weight(name, layer.get_parameter(name), weight_map)
+        for name in fp8_parameters(architecture, tp.size(), number)
+    }
+    for name, weight in weights.items():
+        owner, _, attribute = name.rpartition(".")
+        setattr(layer.get_submodule(owner), attribute, weight)
+        reroute_linear(layer.get_submodule(owner))
+    release_cached_memory()
+
+
+def _new_weight(name: str, old: torch.Tensor, weight_map: WeightMap) -> Fp8Weight:
+    weight = Fp8Weight(torch.empty(old.shape, dtype=torch.float8_e4m3fn, device=device()), requires_grad=False)
+    vars(weight).update(vars(old))  # megatron-core's attributes say how the parameter is sharded.
+    name, inputs = f"decoder.layers.0.{name}", old.shape[-1]
+    boundaries = list(weight_map.mapping(name).groups)
+    for piece in weight_map.slices(name, weight):
+        boundaries += [weight.first_row(piece.view), piece.start]
+    weight.scale_rows, weight.model_dtype = math.gcd(FP8_BLOCK, *boundaries), old.dtype
+    rows = math.ceil(old.numel() // inputs / weight.scale_rows)
+    weight.scale = weight.new_zeros(rows, inputs // FP8_BLOCK, dtype=torch.float32)
+    if name.endswith(_DELTA_INPUT) and (delta := weight_map.architecture.delta):
+        weight.gates = weight.new_empty(len(old) // sum(delta.rows), 2 * delta.group, inputs, dtype=old.dtype)
+    return weight

@@ -1,0 +1,72 @@
+"""FP8 weights on a GPU: the kernels against torch, and the engine under CUDA graphs against transformers."""
+
+import pytest
+import torch
+from fp8_support import check_experts, check_matmul, check_quantizers, errors, generate, make_checkpoints, send
+from lora_support import load_adapter, random_adapter
+from megatron_ranks import build_rank, drain
+
+from megatron_rollout.kernels.fp8_tilings import DENSE
+from megatron_rollout.types import GenerationRequest, SamplingParams
+
+#: Quantizing the activations changes these models' logprobs by about half of this on average.
+ACTIVATION_ERROR = 0.15
+
+
+def test_fused_and_separate_quantization_agree():
+    check_quantizers("cuda", torch.bfloat16)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "inputs", "scale_rows", "dtype"),
+    [
+        (2560, 9728, 128, torch.bfloat16),
+        (6144, 2560, 128, torch.float32),
+        (19456, 2560, 128, torch.bfloat16),
+        (576, 1152, 128, torch.bfloat16),
+        (1544, 1024, 2, torch.bfloat16),
+    ],
+)
+def test_every_tiling_is_exact_up_to_bfloat16_rounding(outputs, inputs, scale_rows, dtype):
+    check_matmul("cuda", dtype, (1, 333, *(limit - 8 for limit in DENSE)), outputs, inputs, scale_rows, 2**-8)
+
+
+@pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.parametrize("tokens", [7, 40, 700])
+def test_expert_kernels(tokens, lora):
+    check_experts("cuda", torch.bfloat16, tokens, lora, 0.02)
+
+
+@pytest.mark.parametrize("family", ["qwen3", "glm4_moe_lite", "qwen3_5_text"])
+def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
+    first, second = (make_checkpoints(family, tmp_path / str(seed), seed) for seed in range(2))
+    sizes = dict(block_size_tokens=64, max_tokens=256, num_cuda_graphs=1, attention_backend="triton")
+    rank = build_rank(str(first / "fp8"), dtype="bfloat16", fp8_weights="keep", releasable_weights=True, **sizes)
+    graphs = rank.engine.runner.graphs
+
+    def check(current, other):
+        outputs = generate(rank, 24)
+        near, far = (float(errors(outputs, directory / "plain").mean()) for directory in (current, other))
+        print(f"{family}: mean logprob difference {near:.3f}, and {far:.3f} from other weights")
+        assert near < ACTIVATION_ERROR < far / 3
+
+    check(first, second)
+    rank.do_release_memory()
+    rank.do_resume_memory()
+    check(first, second)
+    rank.do_check_weights("reset_tensors")
+    send(rank, second / "fp8")
+    check(second, first)
+    send(rank, first / "original")
+    check(first, second)
+    assert graphs and rank.engine.runner.graphs is graphs
+
+    load_adapter(rank, random_adapter(rank, 0, std=0.08))
+    outputs = generate(rank, 24)
+    for o in outputs:  # Prompt scoring runs the plain forward.
+        scoring = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
+        rank.engine.add(GenerationRequest(o.request_id, o.prompt_ids + o.output_ids, scoring))
+    scored = drain(rank.engine)
+    expected = torch.tensor([scored[o.request_id].prompt_logprobs[-24:] for o in outputs])
+    near = (torch.tensor([o.logprobs for o in outputs]) - expected).abs().mean()
+    assert near < ACTIVATION_ERROR < errors(outputs, first / "plain").mean() / 2
