@@ -3,8 +3,10 @@
     python benchmarks/bench_rollouts.py --model qwen3-4b --sglang "SGLANG_ENV/bin/python -m sglang.launch_server"
     python benchmarks/bench_rollouts.py --quick      # our server alone with a tiny model, on a CPU
 
-Both servers get the same --mem-fraction-static and otherwise their defaults, and both are warmed up. The weights are
-random. The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
+Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
+are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
+
+The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
 is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
 logprobs and those of a Megatron training forward in the same dtype.
 """
@@ -23,7 +25,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -42,13 +44,21 @@ class Plan:
     workloads: tuple[str, ...]
     memory: float = 0.4
     routing: bool = False
+    sglang_flags: str = ""
 
 
 PLANS = {
     "qwen3-4b": Plan(("short", *_CLIFFS, "tail3", "document", "agent", "math", "overflow")),
+    "qwen3-4b-fp8": Plan(("short",)),
     "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
     "moonlight": Plan(("short", "medium")),
-    "qwen3.5-4b": Plan(("short", "document"), memory=0.6),
+    # SGLang picks this strategy by itself only for the multimodal architecture. It then needs five recurrent states per
+    # request, and its default share of the memory would not hold those of 256 requests.
+    "qwen3.5-4b": Plan(
+        ("short", "document"),
+        memory=0.6,
+        sglang_flags="--mamba-radix-cache-strategy extra_buffer --max-mamba-cache-size 1280",
+    ),
     "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent")),
 }
 
@@ -72,6 +82,7 @@ async def run_server(
         port = probe.getsockname()[1]
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
+    flags += plan.sglang_flags.split() if label == "sglang" else []
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     options: dict[str, Any] = dict(vocab=vocab, scale=scale, routing=plan.routing, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []
@@ -111,7 +122,7 @@ def logprob_differences(model: Path, answers: dict[str, list[Answer]]) -> dict[s
 
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     init_megatron()
-    config = EngineConfig.for_device(device.device().type, max_requests=1)
+    config = EngineConfig.for_device(device.device().type, max_requests=1, fp8_weights="dequantize")
     rank = RolloutRank(RolloutSpec(str(model), config, load_weights=False))  # builds no engine
     load_hf(rank.model, rank.weight_map, str(model))
 
@@ -138,7 +149,7 @@ def main() -> int:
     parser.add_argument("--quick", action="store_true")
     args = parser.parse_args()
     name, scale = ("tiny-cpu", 0.02) if args.quick else (args.model, 1.0)
-    plan = Plan(tuple(args.workloads or PLANS[name].workloads), PLANS[name].memory, PLANS[name].routing)
+    plan = replace(PLANS[name], workloads=tuple(args.workloads or PLANS[name].workloads))
     runs, answers = {}, {}
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         model = (args.weights_dir or Path(temporary)) / name

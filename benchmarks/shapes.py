@@ -84,8 +84,12 @@ SHAPES: dict[str, dict[str, Any]] = {
         vocab_size=248320, tie_word_embeddings=True, linear_num_key_heads=16, linear_num_value_heads=32,
         linear_key_head_dim=128, linear_value_head_dim=128, linear_conv_kernel_dim=4, full_attention_interval=4,
         max_position_embeddings=262144,
+        # SGLang's config class for this family ignores a top-level rope_theta.
+        rope_parameters=dict(rope_type="default", rope_theta=1_000_000.0, partial_rotary_factor=0.25),
     ),
 }  # fmt: skip
+_FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
+SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}
 
 
 def hold_all(name: str, engine: Any) -> Any:
@@ -117,11 +121,12 @@ def write_config(name: str, directory: Path, *, tokenizer: bool = False) -> Path
 
 
 def write_checkpoint(name: str, directory: Path) -> Path:
-    """Write a config, a tokenizer and random bfloat16 weights, which are drawn on a GPU if there is one."""
+    """Write a config, a tokenizer and random bfloat16 or FP8 weights, which are drawn on a GPU if there is one."""
     import torch
     from safetensors.torch import save_file
 
     from megatron_rollout.model.hf_config import read_architecture
+    from megatron_rollout.model.quantization import Fp8Matrix
     from megatron_rollout.model.weights import hf_shapes
 
     path = write_config(name, directory, tokenizer=True)
@@ -138,6 +143,9 @@ def write_checkpoint(name: str, directory: Path) -> Path:
                 drawn.normal_(0.0, 0.02, generator=torch.Generator(device).manual_seed(index))
             else:
                 drawn.fill_(0.0 if key.endswith("bias") else 1.0)
+            if "quantization_config" in SHAPES[name] and key.endswith("_proj.weight"):
+                matrix = Fp8Matrix.quantize(drawn)
+                drawn, weights[f"{key}_scale_inv"] = matrix.values.contiguous(), matrix.scale.cpu()
             weights[key] = drawn.cpu()
         save_file(weights, path / file, metadata={"format": "pt"})
         return dict.fromkeys(weights, file)
