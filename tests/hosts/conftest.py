@@ -14,7 +14,12 @@ ROOT = HERE.parents[1]
 PATHS = [str(path) for path in (HERE, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
 sys.path[:0] = PATHS
 os.environ["PYTHONPATH"] = os.pathsep.join([*PATHS, os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
-os.environ |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "SLIME_HOST_IP": "127.0.0.1"}
+os.environ |= {
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_OFFLINE": "1",
+    "SLIME_HOST_IP": "127.0.0.1",
+    "MILES_HOST_IP": "127.0.0.1",
+}
 os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
 import pytest  # noqa: E402

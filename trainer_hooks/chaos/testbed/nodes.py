@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import tempfile
 from collections.abc import Iterator
 from typing import Any
@@ -28,19 +29,30 @@ class Nodes:
 
     def add(self) -> Any:
         options = {"include_dashboard": False, "no_monitor": True, "node_ip_address": "127.0.0.1"}
-        with patched(
-            "ray._private.utils",
-            "get_dashboard_dependency_error",
-            ImportError,
-            reason="The chaos testbed starts faster without Ray's dashboard.",
+        on_sigterm = signal.getsignal(signal.SIGTERM)
+        with (
+            patched(
+                "ray._private.utils",
+                "get_dashboard_dependency_error",
+                ImportError,
+                reason="The chaos testbed starts faster without Ray's dashboard.",
+            ),
+            patched(
+                "ray._private.node.Node",
+                "start_api_server",
+                lambda node, **_: None,
+                reason="Ray's API server queries cloud metadata addresses, even without a dashboard.",
+            ),
         ):
-            return self.cluster.add_node(
+            node = self.cluster.add_node(
                 num_cpus=self._gpus + 5,
                 num_gpus=self._gpus,
                 object_store_memory=100 << 20,
                 temp_dir=self._directory,
                 **options,
             )
+        signal.signal(signal.SIGTERM, on_sigterm)  # Ray's handler drains the node for 30 s before anything ends.
+        return node
 
     def kill(self, node: Any) -> None:
         """Kill a node and every process on it without notice."""
@@ -73,6 +85,7 @@ def local_nodes(gpus: int) -> Iterator[Nodes]:
     with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
         os.environ["RAY_TMPDIR"] = directory  # Otherwise, `ray.init()` in other programs would find this cluster.
         os.environ.update(RAY_worker_niceness="0", RAY_USAGE_STATS_ENABLED="0", RAY_enable_worker_prestart="0")
+        os.environ["TESTBED_GC_THRESHOLD"] = "100000"
         nodes = Nodes(gpus, f"{directory}/ray")
         try:
             nodes.add()

@@ -224,6 +224,7 @@ def main() -> int:
     more += ["--restart-gpu-wait", "10"] if "restart-shrinks" in args.scenarios else []
     command = [sys.executable, "-m", f"trainer_hooks.{HOST}", str(args.checkout / args.script)]
     command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     passed: dict[str, float] = {}
     with local_nodes(gpus_per_node) as nodes:
         run = Scenarios(nodes, [*command, "--output-dir", str(args.output_dir)], args.output_dir)

@@ -1,6 +1,11 @@
 """Installs the CPU stand-ins in every Python process that has this directory on its PYTHONPATH, such as Ray's workers."""
 
+import gc
 import importlib.util
+import os
+
+if threshold := os.environ.get("TESTBED_GC_THRESHOLD"):  # Fewer collections shorten the frameworks' imports.
+    gc.set_threshold(int(threshold))
 
 if importlib.util.find_spec("miles"):  # Both frameworks' environments have it. The rollout servers' does not.
     import trainer_hooks.chaos.testbed.no_gpu  # noqa: F401
