@@ -230,7 +230,7 @@ def test_asynchronous_saves_stay_on_one_cell(tmp_path):
         host = SimpleNamespace(cells=group, timeouts=PATIENT, args=SimpleNamespace(async_save=True), _saver=None)
         group.cells[1].actors[0].worker.save_model = lambda rollout, force_sync: "cell 1"
         group.suspend(0)
-        assert HostCells.save_model(host, 0) == ["cell 1"]
+        assert HostCells._save(host, 0, force_sync=False) == ["cell 1"]
         group.resume(0)
         whole(group)
-        assert HostCells.save_model(host, 1) == ["cell 1"]
+        assert HostCells._save(host, 1, force_sync=False) == ["cell 1"]
