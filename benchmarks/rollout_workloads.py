@@ -30,6 +30,12 @@ class Workload:
     tool_tokens: int = 0
     sampling: dict[str, Any] = field(default_factory=dict)
 
+    def answer_length(self, rng: random.Random) -> float:
+        """Draw the length of one answer."""
+        return min(
+            self.longest, rng.lognormvariate(math.log(self.median), 0.6) if self.median < self.longest else self.median
+        )
+
 
 WORKLOADS = {
     "short": Workload(256, 1, 128, 256, 256),
@@ -50,6 +56,13 @@ WARMUPS = (Workload(32, 8, 128, 12, 48), Workload(3, 4, 4000, 8, 24, turns=3, to
 Answer = tuple[list[int], list[int], list[float]]
 
 
+def conversations(work: Workload, *, vocab: int, seed: str, scale: float) -> list[tuple[list[int], random.Random]]:
+    """Return each conversation's first prompt, and the generator for everything that follows it."""
+    source, length = random.Random(seed), max(1, round(work.prompt_tokens * scale))
+    prompts = [source.choices(range(3, vocab), k=length) for _ in range(work.prompts)]
+    return [(prompt, random.Random(source.random())) for prompt in prompts for _ in range(work.samples)]
+
+
 async def measure(
     http: aiohttp.ClientSession, work: Workload, *, vocab: int, seed: str, scale: float, routing: bool, limit_s: float
 ) -> tuple[dict[str, Any], list[Answer]]:
@@ -66,8 +79,7 @@ async def measure(
 
     async def conversation(history: list[int], rng: random.Random) -> Answer:
         for _ in range(work.turns):
-            length = rng.lognormvariate(math.log(work.median), 0.6) if work.median < work.longest else work.median
-            prompt, wanted = history, scaled(min(work.longest, length))
+            prompt, wanted = history, scaled(work.answer_length(rng))
             sampling = {"max_new_tokens": wanted, "ignore_eos": True, "temperature": 1.0, **work.sampling}
             body = dict(input_ids=prompt, sampling_params=sampling, return_logprob=True, return_routed_experts=routing)
             async with http.post("/generate", json=body) as response:
@@ -83,9 +95,7 @@ async def measure(
             history = prompt + answer + rng.choices(range(3, vocab), k=scaled(work.tool_tokens))
         return prompt, answer, logprobs
 
-    source = random.Random(seed)
-    prompts = [source.choices(range(3, vocab), k=scaled(work.prompt_tokens)) for _ in range(work.prompts)]
-    calls = [conversation(prompt, random.Random(source.random())) for prompt in prompts for _ in range(work.samples)]
+    calls = [conversation(*start) for start in conversations(work, vocab=vocab, seed=seed, scale=scale)]
     start = time.perf_counter()
     answers = await asyncio.wait_for(asyncio.gather(*calls), limit_s)
     seconds = time.perf_counter() - start

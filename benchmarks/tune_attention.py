@@ -73,7 +73,9 @@ class Bench:
 
     def prefill(self, tiling: Tiling, cached: int, count: int) -> int:
         kernel = self._kernel(tiling)
-        items = plan_prefill(np.array([cached]), np.array([count]), first=0, width=0, queries=kernel.prefill_queries)
+        items = plan_prefill(
+            np.array([cached]), np.array([count]), first=0, first_token=0, width=0, queries=kernel.prefill_queries
+        )
         plan = _upload(table=self.blocks, **items)
         return _microseconds(lambda i: kernel.prefill(self.q[:count], *self.cache[i], self.out, plan))
 

@@ -103,6 +103,8 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours
     )
+    noise = "With gumbel, more MTP drafts are accepted, but a seed gives other tokens (default: uniform)"
+    add("--rollout-sampling-noise", ("uniform", "gumbel"), noise, needs=ours)
     kernels = ("auto", "flash", "triton", "torch")
     add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
 

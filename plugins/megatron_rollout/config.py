@@ -22,6 +22,8 @@ _ENGINE_CHOICES = {
     "dtype": ("float32", "bfloat16"),
     "attention_backend": ("auto", "flash", "triton", "torch"),
     "logprobs_mode": ("processed_logprobs", "raw_logprobs"),
+    "speculative_algorithm": (None, "mtp", "ngram"),
+    "sampling_noise": ("uniform", "gumbel"),
 }
 #: NeMo RL's names, which all select the reshard transport. "mcore" also requires `refit_backend`.
 REFIT_TRANSPORTS = (None, "reshard", "mcore", "nccl_reshard")
@@ -34,6 +36,8 @@ _UNSUPPORTED_REFIT_BACKENDS = {
 INVARIANT_TILE = 64
 #: The default token budget of an engine step.
 DEFAULT_MAX_TOKENS = 8192
+#: The most draft tokens per request and step.
+MAX_DRAFT_TOKENS = 8
 EXPERTS_OVER_TP = "experts are sharded across the tensor-parallel ranks; leave it out"
 
 
@@ -121,6 +125,12 @@ class EngineConfig:
         true_on_policy: Use batch-invariant kernels, so that logprobs equal those of training to the bit.
         return_routed_experts: Report the MoE experts of each token, for routing replay.
         async_scheduling: Whether the next step is scheduled while the current one runs. By default it is on a GPU.
+        speculative_algorithm: The source of drafts for speculative decoding: "mtp" for the checkpoint's MTP head, "ngram"
+            for suffix matches, or None. Drafts do not change which tokens are sampled.
+        speculative_num_steps: The most draft tokens per request and step.
+        speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
+        sampling_noise: "uniform" inverts the CDF at one random number, and "gumbel" adds noise to every logit. Both sample
+            the same distribution, but a seed gives different tokens. With "gumbel", more MTP drafts are accepted.
     """
 
     max_sequence_length: int = 4096
@@ -140,6 +150,10 @@ class EngineConfig:
     return_routed_experts: bool = False
     async_scheduling: bool | None = None
     fp8_weights: str = "auto"
+    speculative_algorithm: str | None = None
+    speculative_num_steps: int = 3
+    speculative_adaptive: bool = True
+    sampling_noise: str = "uniform"
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -151,6 +165,27 @@ class EngineConfig:
     def prefix_caching(self) -> bool:
         """Whether the prefix cache is on."""
         return not self.deterministic if self.enable_prefix_caching is None else self.enable_prefix_caching
+
+    @property
+    def draft_tokens(self) -> int:
+        """The most draft tokens per request and step, which is 0 without speculative decoding."""
+        return self.speculative_num_steps if self.speculative_algorithm else 0
+
+    @property
+    def lookahead(self) -> int:
+        """The KV cache that a request reserves for drafts, in tokens: those of the running step and of the next one."""
+        return 2 * self.draft_tokens
+
+    @property
+    def max_verified_tokens(self) -> int:
+        """The most decode tokens in a step with drafts. Larger steps are compute-bound, so drafts would gain nothing."""
+        most = min(1024, (self.max_tokens or 0) // 2, self.max_requests * (self.draft_tokens + 1))
+        return most if self.draft_tokens else 0
+
+    @property
+    def max_decode_tokens(self) -> int:
+        """The most decode tokens in any step."""
+        return max(self.max_requests, self.max_verified_tokens)
 
     def with_chunk_size(self, tokens: int | None) -> EngineConfig:
         """Apply SGLang's `--chunked-prefill-size`: None changes nothing, and a value below 1 means the context length.
@@ -166,6 +201,8 @@ class EngineConfig:
     def _wrong_values(self) -> Iterator[str]:
         for name in ("max_sequence_length", "max_requests", "block_size_tokens", "max_tokens", "num_cuda_graphs"):
             yield from _count(name, getattr(self, name))
+        if type(steps := self.speculative_num_steps) is not int or not 1 <= steps <= MAX_DRAFT_TOKENS:
+            yield f"speculative_num_steps must be an integer from 1 to {MAX_DRAFT_TOKENS}, got {steps!r}"
         yield from _positive("buffer_size_gb", self.buffer_size_gb)
         for name, choices in _ENGINE_CHOICES.items():
             yield from one_of(name, getattr(self, name), choices)

@@ -218,6 +218,28 @@ class TokenDelta:
 
 
 @dataclass(frozen=True)
+class DraftCounts:
+    """The counts of speculative decoding: decode steps, proposed draft tokens, and accepted ones. They can be added."""
+
+    steps: int = 0
+    proposed: int = 0
+    accepted: int = 0
+
+    def __add__(self, other: DraftCounts) -> DraftCounts:
+        return DraftCounts(self.steps + other.steps, self.proposed + other.proposed, self.accepted + other.accepted)
+
+    @property
+    def accept_rate(self) -> float:
+        """The share of the proposed tokens that were accepted."""
+        return self.accepted / max(1, self.proposed)
+
+    @property
+    def tokens_per_step(self) -> float:
+        """The mean number of tokens that a request got from a decode step."""
+        return 1 + self.accepted / max(1, self.steps)
+
+
+@dataclass(frozen=True)
 class GenerationOutput:
     """The result of one request. `output_ids` and `logprobs` have equal lengths; bytes are little-endian.
 
@@ -233,6 +255,7 @@ class GenerationOutput:
         prompt_chosen_logprobs: The float32 logprobs of `PromptScoring.token_ids`, concatenated over the scored
             positions.
         images: The images of the prompt, in outputs that were captured with `capture_media`.
+        drafts: What speculative decoding did in this call. All counts are zero without it.
     """
 
     request_id: str
@@ -254,6 +277,7 @@ class GenerationOutput:
     prompt_top_logprobs: bytes = b""
     prompt_chosen_logprobs: bytes = b""
     images: tuple[PromptImage, ...] = ()
+    drafts: DraftCounts = field(default=DraftCounts(), compare=False)
 
 
 class EngineFailed(RuntimeError):

@@ -43,10 +43,11 @@ def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int
 
 @pytest.mark.parametrize("vocab", [50, 4096, 151_936])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dtype) -> None:
+@pytest.mark.parametrize("gumbel", [False, True])
+def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dtype, gumbel: bool) -> None:
     torch.manual_seed(1)
     n = 300
-    fused, plain = (RequestSampler(vocab, torch.device("cuda")) for _ in range(2))
+    fused, plain = (RequestSampler(vocab, torch.device("cuda"), gumbel=gumbel) for _ in range(2))
     for sampler in (fused, plain):
         for slot in range(n):
             temperature = (0.0, 1.0, 0.7, 1.3)[slot % 4]
@@ -57,9 +58,8 @@ def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dty
     logits[:, vocab:] = 1e4  # padding of the vocabulary must never be drawn
     logits[5, :vocab] = -torch.inf
     logits[5, vocab // 2] = 0.0
-    tokens = torch.full((n,), -1, device="cuda")
-    logprobs = fused._draw_fused(logits, tokens)
-    expected = plain._draw_tokens(logits[:, :vocab])
+    plain.fused = False
+    (tokens, logprobs), (expected, _) = (sampler.draw(logits, sampler._slots) for sampler in (fused, plain))
     scaled = logits[:, :vocab].float() / plain._tables["temperature"][plain._slots][:, None]
     reference = scaled.double().log_softmax(-1).gather(1, tokens[:, None])[:, 0]
 

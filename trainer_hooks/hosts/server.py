@@ -41,6 +41,8 @@ def server_command(args: Any) -> list[str]:
     for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
         if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
             command += [option, str(value)]
+    if noise := getattr(args, "rollout_sampling_noise", None):
+        command += ["--rollout-sampling-noise", noise]
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic

@@ -235,6 +235,8 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Advanced: rollout cells")
     add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
     add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
+    add("--speculative-algorithm", ("mtp", "ngram"), "Draft with the MTP head or with suffix matches.", needs=ours)
+    add("--speculative-num-steps", count, "Most draft tokens per step.", 3, needs="--speculative-algorithm")
     add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)
     add("--max-failed-fraction", fraction, "Fraction of a rollout's samples that may fail before the run stops.", 0.0)
     even = "--balance-data"

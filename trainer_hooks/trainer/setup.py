@@ -323,6 +323,9 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         return_routed_experts=args.use_rollout_routing_replay,
         max_requests=args.rollout_max_requests,
         buffer_size_gb=args.rollout_kv_cache_gb,
+        speculative_algorithm=args.speculative_algorithm,
+        speculative_num_steps=args.speculative_num_steps,
+        sampling_noise=args.rollout_sampling_noise,
     ).with_chunk_size(args.chunked_prefill_size)
     layout = LayoutConfig(
         tensor_model_parallel_size=args.rollout_tensor_model_parallel_size,

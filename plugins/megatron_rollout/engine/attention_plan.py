@@ -15,7 +15,14 @@ _MIN_SHARED = 2
 
 
 def plan_decode(
-    lengths: np.ndarray, table: np.ndarray, shared: np.ndarray, *, block_size: int, workers: int, queries: int
+    lengths: np.ndarray,
+    table: np.ndarray,
+    shared: np.ndarray,
+    *,
+    block_size: int,
+    workers: int,
+    queries: int,
+    width: int = 1,
 ) -> dict[str, np.ndarray]:
     """Divide the keys of a decode step evenly among the workers.
 
@@ -23,28 +30,30 @@ def plan_decode(
     cut into equal shares, so a long request is spread over many workers and short ones share a worker.
 
     Args:
-        lengths: [requests], the keys that each request attends to.
+        lengths: [requests], an upper bound on the keys that each request attends to.
         table: [requests or more, blocks], the block table.
         shared: [requests], the number of leading blocks that other requests may have too.
         block_size: The tokens in a block.
         workers: The number of shares.
-        queries: The most requests that can read a prefix together.
+        queries: The most tokens that can read a segment together.
+        width: The consecutive tokens of each request, which is more than one when drafts are verified.
 
     Returns:
         `decode_items` [items, 6]: table offset, first key, end of the keys, first entry in `members`, number of members,
         and the index of the first member's partial result. `work` [workers + 1]: each worker's first item. `members`:
-        request numbers. `merges` [requests, 5]: the first index and the number of a request's own partial results, then
-        the first index, the number and the stride of those of its shared prefix.
+        token numbers. `merges` [tokens, 6]: the first index, the number and the stride of a token's partial results over
+        its request's own keys, and then the same for its shared prefix.
     """
-    count = len(lengths)
-    grouped, group_starts, group_sizes = _prefix_groups(table, shared, queries)
-    leaders, rows = grouped[group_starts], np.arange(count)
-    segments = np.zeros((count + len(leaders), 6), np.int64)
-    segments[:, 0] = np.concatenate((rows, leaders)) * table.shape[1]
-    segments[grouped, 1] = shared[grouped] * block_size
-    segments[:, 2] = np.concatenate((lengths, shared[leaders] * block_size))
-    segments[:, 3] = np.concatenate((rows, count + group_starts))
-    segments[:count, 4], segments[count:, 4] = 1, group_sizes
+    count = len(lengths) * width
+    tokens = np.arange(count)
+    grouped, group_starts = _prefix_groups(table, shared, tokens // width, queries)
+    members = np.concatenate((tokens, grouped))
+    bounds = np.concatenate((np.flatnonzero(tokens % width % queries == 0), count + group_starts, [len(members)]))
+    firsts, sizes = bounds[:-1], bounds[1:] - bounds[:-1]
+    rows, own = members[firsts] // width, firsts < count
+    prefix = (shared * (shared >= _MIN_SHARED))[rows] * block_size
+    segments = np.zeros((len(rows), 6), np.int64)
+    segments.T[:5] = rows * table.shape[1], prefix * own, np.where(own, lengths[rows], prefix), firsts, sizes
 
     blocks = -((segments[:, 1] - segments[:, 2]) // block_size)
     ends = (blocks + _STARTUP).cumsum()
@@ -62,30 +71,27 @@ def plan_decode(
 
     pieces = np.bincount(segment, minlength=len(segments))
     first_parts = items[pieces.cumsum() - pieces, 5]
-    merges = np.zeros((count, 5), np.int64)
-    merges[:, 0], merges[:, 1] = first_parts[:count], pieces[:count]
-    merges[grouped, 2] = (first_parts[count:] - group_starts).repeat(group_sizes) + np.arange(len(grouped))
-    merges[grouped, 3] = pieces[count:].repeat(group_sizes)
-    merges[grouped, 4] = group_sizes.repeat(group_sizes)
-    members = np.concatenate((rows, grouped))
+    parts = np.array((first_parts - firsts, pieces, sizes)).T.repeat(sizes, 0)
+    parts[:, 0] += np.arange(len(members))
+    merges = np.zeros((count, 6), np.int64)
+    merges[:, :3], merges[grouped, 3:] = parts[:count], parts[count:]
     return {"decode_items": items, "work": begins.searchsorted(cuts), "members": members, "merges": merges}
 
 
-def _prefix_groups(table: np.ndarray, shared: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the requests that have a shared prefix, group after group, and each group's start and size.
+def _prefix_groups(table: np.ndarray, shared: np.ndarray, rows: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the tokens that have a shared prefix, group after group, and each group's start. `rows` are their requests.
 
     A cached block stands for all tokens up to its end, so requests with the same last shared block have the same prefix.
     """
-    rows = np.flatnonzero(shared >= _MIN_SHARED)
-    last = table[rows, shared[rows] - 1]
+    tokens = np.flatnonzero(shared[rows] >= _MIN_SHARED)
+    last = table[rows[tokens], shared[rows[tokens]] - 1]
     order = last.argsort(kind="stable")
     last = last[order]
-    starts = np.flatnonzero((np.arange(len(rows)) - last.searchsorted(last)) % most == 0)
-    return rows[order], starts, np.diff(starts, append=len(rows))
+    return tokens[order], np.flatnonzero((np.arange(len(tokens)) - last.searchsorted(last)) % most == 0)
 
 
 def plan_prefill(
-    cached: np.ndarray, counts: np.ndarray, *, first: int, width: int, queries: int
+    cached: np.ndarray, counts: np.ndarray, *, first: int, first_token: int, width: int, queries: int
 ) -> dict[str, np.ndarray]:
     """Cut the prefills of a step into work items of at most `queries` tokens, the most expensive first.
 
@@ -93,6 +99,7 @@ def plan_prefill(
         cached: [prefills], the tokens that each has in the KV cache already.
         counts: [prefills], the tokens that each has in this step.
         first: The number of decoding requests before them.
+        first_token: The number of decode tokens before them.
         width: The width of the block table.
         queries: The most tokens in an item.
 
@@ -102,6 +109,6 @@ def plan_prefill(
     pieces = -(-counts // queries)
     row = np.arange(len(counts)).repeat(pieces)
     offset = (np.arange(len(row)) - (pieces.cumsum() - pieces)[row]) * queries
-    token, position = first + (counts.cumsum() - counts)[row] + offset, cached[row] + offset
+    token, position = first_token + (counts.cumsum() - counts)[row] + offset, cached[row] + offset
     items = np.stack(((first + row) * width, token, position, np.minimum(queries, counts[row] - offset)), 1)
     return {"prefill_items": items[(-position).argsort(kind="stable")], "prefill_count": np.array([len(items)])}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -12,7 +12,7 @@ from megatron_rollout.types import PromptImage
 
 @dataclass
 class Batch:
-    """One step. The decoding requests come first, with one token each; then come the prefills.
+    """One step. The decoding requests come first, with `width` tokens each; then come the prefills.
 
     The arrays may be views of the scheduler's tables, and are valid until it changes.
 
@@ -31,6 +31,10 @@ class Batch:
             a snapshot, and the token count after which the snapshot is taken (0 for none).
         position_offsets: [decoding], the mRoPE offsets. Like `images`, it is empty until the engine has had an image.
         images: The images of each prefill's request.
+        width: The tokens of each decoding request: its newest token, followed by its drafts.
+        lag: How many drafts of the previous step may have been accepted without the host knowing it yet. For decoding
+            requests, `cached`, `positions` and `places` assume that none was, and the runner corrects them on the device.
+        next_token: The token that follows an incomplete prefill.
     """
 
     decoding: int
@@ -46,6 +50,23 @@ class Batch:
     states: np.ndarray
     position_offsets: Sequence[int] = ()
     images: Sequence[Sequence[PromptImage]] = ()
+    width: int = 1
+    lag: int = 0
+    next_token: int = 0
+
+    @property
+    def decode_tokens(self) -> int:
+        return self.decoding * self.width
+
+    @property
+    def scored_tokens(self) -> int:
+        """The number of tokens that need logits: all decode tokens, and the last token of each complete prefill."""
+        return self.decode_tokens + self.sampling - self.decoding
+
+    @property
+    def speculative(self) -> bool:
+        """Whether this step has drafts, or its positions depend on those of the previous step."""
+        return self.decoding > 0 and (self.width > 1 or self.lag > 0)
 
     @property
     def has_prefill(self) -> bool:
@@ -55,6 +76,13 @@ class Batch:
     def bounds(self) -> np.ndarray:
         """[requests + 1], where each request's tokens begin, and their total."""
         return np.concatenate(([0], self.counts.cumsum()))
+
+    def for_drafting(self) -> Batch:
+        """Return the decoding requests with one token each, which may be moved to the position of any of their drafts."""
+        n, first = self.decoding, slice(0, self.decode_tokens, self.width)
+        arrays = {name: getattr(self, name)[:n] for name in ("slots", "cached", "table", "states")}
+        arrays |= {name: getattr(self, name)[first] for name in ("tokens", "positions", "places")}
+        return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 
     @classmethod
     def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool) -> Batch:

@@ -20,7 +20,9 @@ class CacheSize:
     snapshots: int
 
 
-def kv_bytes_per_token(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16") -> int:
+def kv_bytes_per_token(
+    architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
+) -> int:
     """Return the KV cache of one token on a rank of the fullest pipeline stage. With MLA, every TP rank has the latent."""
     a = architecture.over(tp)
     recurrent = a.delta.layers if a.delta else frozenset()
@@ -30,7 +32,7 @@ def kv_bytes_per_token(architecture: Architecture, *, tp: int = 1, pp: int = 1, 
         if a.latent
         else 2 * a.num_kv_heads * a.kv_copies // tp * a.head_dim
     )
-    return max(1, layers) * width * _ITEM_BYTES[dtype]
+    return max(1, layers + mtp) * width * _ITEM_BYTES[dtype]
 
 
 def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16") -> int:
@@ -60,7 +62,13 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
         min(4 * config.max_requests, int(total * _SNAPSHOT_SHARE / state)) if state and config.prefix_caching else 0
     )
     left = total - (config.max_requests + 1 + snapshots) * state
-    block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype)
+    if delta is not None:  # Its layers keep their inputs until the drafts have been verified.
+        layers = max(len(delta.layers.intersection(stage)) for stage in architecture.stages(pp))
+        left -= (
+            layers * config.max_verified_tokens * delta.key_heads // tp * sum(delta.rows) * _ITEM_BYTES[config.dtype]
+        )
+    mtp = config.speculative_algorithm == "mtp"
+    block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype, mtp=mtp)
     return CacheSize(blocks=max(1, left // block - 1), snapshots=snapshots)  # one block takes the padding tokens
 
 

@@ -63,7 +63,10 @@ class PagedContext(DynamicInferenceContext):
         lru = PrefixCachingEvictionPolicy.LRU
         options = InferenceConfig(
             # A prompt that fills the context still gets one token.
-            max_sequence_length=min(config.max_sequence_length, size.blocks * config.block_size_tokens) + 1,
+            max_sequence_length=min(
+                config.max_sequence_length + config.lookahead, size.blocks * config.block_size_tokens
+            )
+            + 1,
             buffer_size_gb=0,
             block_size_tokens=config.block_size_tokens,
             max_requests=config.max_requests,
@@ -77,6 +80,8 @@ class PagedContext(DynamicInferenceContext):
         )
         super().__init__(model_config, options)
         self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
+        # megatron-core keeps this on the GPU, where each write would wait for the running step.
+        self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
         spare = config.max_requests  # the slot of warm-up steps
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
         self.slots: dict[int, int] = {}
@@ -111,6 +116,10 @@ class PagedContext(DynamicInferenceContext):
         matched, _ = self._find_kv_match_count(req, 0, blocks)
         return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
 
+    def can_decode(self, free_blocks: int) -> bool:
+        """Return whether `free_blocks` suffice for the next step of all rows."""
+        return free_blocks >= self.total_request_count or bool(self.can_prepare_requests())
+
     def add_request(self, req: DynamicInferenceRequest, prefill_chunk_length: int | None = None) -> None:
         """Add a prompt, or its next chunk, as the last row."""
         row, continued = self.total_request_count, req.request_id in self.slots
@@ -141,7 +150,7 @@ class PagedContext(DynamicInferenceContext):
         if self.snapshots is not None:
             states[:decoding, :2] = slots[:decoding, None]
             states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
-            self._snapshot_responses(self.snapshots, positions[:decoding] + 1, states)
+            self._snapshot_responses(self.snapshots, self.request_kv_length_offsets.numpy()[:decoding] + 1, states)
             self.snapshots.end_step()
         if chunked:
             self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
@@ -161,6 +170,7 @@ class PagedContext(DynamicInferenceContext):
             places=self.token_to_block_idx.numpy()[:tokens] * self.block_size_tokens
             + positions % self.block_size_tokens,
             states=states,
+            next_token=int(self.chunked_prefill_next_prompt_token),
         )
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
@@ -172,9 +182,10 @@ class PagedContext(DynamicInferenceContext):
                 states[row, 2:] = slot, 1
 
     def cache_response(self, request_id: int, hashes: list[int]) -> None:
-        """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its computed tokens."""
+        """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its tokens."""
         row = self.running.index(request_id)
         count = int(self.request_kv_length_offsets[row] + self.request_query_lengths[row]) // self.block_size_tokens
+        count = min(count, len(hashes))  # Drafts may have been accepted beyond a stop.
         self.kv_block_allocator.register_kv_block_hashes(self.blocks_of(request_id)[:count], hashes[:count])
         if self.snapshots is not None and count:
             self.snapshots.rename(~request_id, hashes[count - 1])

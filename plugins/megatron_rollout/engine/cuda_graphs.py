@@ -6,7 +6,9 @@ their own. A step that is larger than all graphs keeps the GPU busy for longer t
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
+from typing import Any
 
 import torch
 from megatron.core.parallel_state import get_global_memory_buffer
@@ -27,16 +29,36 @@ def graph_sizes(largest: int, *, prefill: bool, multiple: int = 1, most: int | N
     return sorted(ordered[:: -(-len(ordered) // (most or len(ordered)))])
 
 
-class CudaGraphs(dict[tuple[bool, int], torch.cuda.CUDAGraph]):
-    """Graphs by (has a prefill, tokens). They share one memory pool, so capture the largest first."""
+class CudaGraphs(dict[tuple[bool | str, int], torch.cuda.CUDAGraph]):
+    """Graphs by (kind, tokens), where the decoder's kind is whether the step has a prefill.
+
+    They share one memory pool, so capture the largest first.
+    """
 
     def __init__(self) -> None:
         super().__init__()
-        self._pool = torch.cuda.graph_pool_handle()
-        self._stream = torch.cuda.Stream()
         self._buffers: list[torch.Tensor] = []
 
-    def capture(self, key: tuple[bool, int], run: Callable[[], object]) -> None:
+    @functools.cached_property
+    def _pool(self) -> Any:
+        return torch.cuda.graph_pool_handle()
+
+    @functools.cached_property
+    def _stream(self) -> torch.cuda.Stream:
+        return torch.cuda.Stream()
+
+    def size(self, kind: str, tokens: int) -> int:
+        """Return the size of the smallest graph of a kind that holds `tokens`, or `tokens` if there is none."""
+        return min((size for other, size in self if other == kind and size >= tokens), default=tokens)
+
+    def run(self, kind: str, size: int, run: Callable[[int], object]) -> None:
+        """Replay the graph of `run(size)`, or call it if there is none."""
+        if (graph := self.get((kind, size))) is None:
+            run(size)
+        else:
+            graph.replay()
+
+    def capture(self, key: tuple[bool | str, int], run: Callable[[], object]) -> None:
         """Call `run` once to compile its kernels, and then record it."""
         graph = torch.cuda.CUDAGraph()
         torch.cuda.synchronize()

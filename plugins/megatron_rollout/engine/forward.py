@@ -26,6 +26,17 @@ from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
 
 
+def output_logits(model: Any, hidden: Tensor) -> Tensor:
+    """Apply the output layer to `hidden` [tokens, 1, hidden], which all TP ranks have. Return [tokens, vocabulary]."""
+    weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else None
+    head = model.output_layer
+    sharded, head.sequence_parallel = head.sequence_parallel, False
+    try:
+        return head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
+    finally:
+        head.sequence_parallel = sharded
+
+
 class Forward:
     """Runs this rank's layers on the batch that was loaded last.
 
@@ -59,7 +70,7 @@ class Forward:
     ) -> None:
         self.model, self.architecture, self.cache, self.config = model, architecture, cache, config
         self.scale = architecture.attention_scale * architecture.head_dim**-0.5
-        self.table_width = min(blocks, -(-config.max_sequence_length // config.block_size_tokens))
+        self.table_width = min(blocks, -(-(config.max_sequence_length + config.lookahead) // config.block_size_tokens))
         self._padding_place = blocks * config.block_size_tokens
         model.rotary_pos_emb.inv_freq = model.rotary_pos_emb.inv_freq.to(device())
         angles = model.rotary_pos_emb.get_freqs_non_repeated(self.table_width * config.block_size_tokens)
@@ -71,37 +82,78 @@ class Forward:
             self.routing = torch.zeros(shape, dtype=torch.int32, device=device())
 
     def _capacities(self, tokens: int) -> dict[str, int]:
-        per_request = dict.fromkeys(("slots", "lengths", "bounds", "last_tokens"), self.config.max_requests + 1)
-        return dict.fromkeys(("tokens", "positions", "places"), tokens) | per_request
+        config = self.config
+        sizes = dict.fromkeys(("tokens", "positions", "places"), tokens)
+        sizes |= dict.fromkeys(("slots", "lengths", "bounds"), config.max_requests + 1)
+        sizes["scored"] = config.max_requests + config.max_verified_tokens
+        if config.draft_tokens:
+            sizes["visible"] = config.max_decode_tokens
+        if self.cache.recurrent:
+            sizes.update(state_requests=6 * config.max_requests, request_count=1, token_rows=tokens)
+        return sizes
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         bounds = batch.bounds
-        return {
+        arrays = {
             "tokens": padded(batch.tokens, size),
             "positions": padded(batch.positions, size),
             "places": padded(batch.places, size, self._padding_place),
             "slots": batch.slots,
             "lengths": batch.cached + batch.counts,
             "bounds": bounds,
-            "last_tokens": bounds[1:] - 1,
+            "scored": np.concatenate((np.arange(batch.decode_tokens), bounds[batch.decoding + 1 :] - 1)),
             "table": batch.table,
         }
+        if self.config.draft_tokens:
+            arrays["visible"] = arrays["lengths"][: batch.decoding]
+        if self.cache.recurrent:
+            arrays["state_requests"] = np.column_stack((bounds[:-1], batch.counts, batch.states))
+            arrays["request_count"] = np.array([len(batch.slots)])
+            arrays["token_rows"] = padded(np.arange(len(batch.slots)).repeat(batch.counts), size, -1)
+        return arrays
 
     def load(self, batch: Batch, size: int) -> None:
         """Upload a batch, padded to `size` tokens."""
         self.batch = batch
         self.inputs.upload(self._arrays(batch, size))
 
+    def relocate(self, locations: Tensor) -> None:
+        """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
+        _, requests, width = locations.shape
+        for name, values in zip(("positions", "places", "visible"), locations, strict=True):
+            self.inputs[name][: requests * width].view(requests, width).copy_(values)
+        self.inputs["lengths"][:requests] = locations[2, :, -1]
+
     def with_images(self, hidden: Tensor, images: ImageTokens) -> Tensor:
-        """Run a step that has image tokens. Its `positions` must be the indices of its tokens."""
+        """Run a step that has image tokens. Its RoPE tables have one row per token, because mRoPE mixes three positions."""
         if self.model.pre_process:
             images.embed(hidden)
-        cos, sin = self.rope
-        self.rope = images.per_token(cos), images.per_token(sin)
+        rope, positions, n = self.rope, self.inputs["positions"], self.batch.decode_tokens
+        cos, sin = (torch.cat((table[positions[:n]], images.per_token(table)[n:])) for table in rope)
+        rows = torch.arange(len(positions), dtype=positions.dtype, device=device()).clamp_(max=len(cos) - 1)
+        self.rope, self.inputs["positions"] = (cos, sin), rows
         try:
             return self(hidden, images)
         finally:
-            self.rope = cos, sin
+            self.rope, self.inputs["positions"] = rope, positions
+
+    def cache_keys(self, layer: Any, residual: Tensor) -> None:
+        """Write the step's keys and values of an attention layer into the KV cache, and skip the rest of the layer."""
+        x, module = layer.input_layernorm(residual), layer.self_attention
+        cache = self.cache.attention[layer.layer_number - 1]
+        if (latent := self.architecture.latent) is None:
+            self._project_and_cache(module, x, cache)
+        else:
+            q_rope, q = x.new_zeros(len(x), 1, latent.qk_rope_head_dim), x.new_empty(len(x), 1, cache[0].shape[-1])
+            self._append_latent(q_rope, module.linear_kv_down_proj(x)[:, 0], q, cache[0], module.kv_layernorm)
+
+    def commit_states(self, size: int) -> None:
+        """Advance the Gated DeltaNet states over the accepted tokens, which `state_requests` must name by now."""
+        for layer in self.model.decoder.layers:
+            if (number := layer.layer_number - 1) in self.cache.recurrent:
+                self._advance_states(
+                    layer.self_attention, self.cache.unverified[number][:size], *self.cache.recurrent[number]
+                )
 
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         """Run this pipeline stage, overwriting its input. The last stage includes the final norm."""
@@ -111,7 +163,9 @@ class Forward:
             norm = layer.input_layernorm
             x = norm(residual) if update is None else self._add_norm(update, residual, norm)
             if number in self.cache.recurrent:
-                mixed = self._gated_delta(mixer, mixer.in_proj(x)[0][:, 0], *self.cache.recurrent[number])
+                projected, unverified = mixer.in_proj(x)[0][:, 0], self.cache.unverified[number]
+                unverified[: len(projected)] = projected[: len(unverified)]
+                mixed = self._gated_delta(mixer, projected, *self.cache.recurrent[number])
                 update, _ = mixer.out_proj(mixed[:, None])
             else:
                 attention = self._latent_attention if self.architecture.latent else self._attention
@@ -159,17 +213,22 @@ class Forward:
         return torch.cat((first * cos - second * sin, second * cos + first * sin, rest), -1)
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
-        batch, n = self.batch, self.batch.decoding
+        batch, n, d = self.batch, self.batch.decoding, self.batch.decode_tokens
         table, lengths = self.inputs["table"][: batch.table.size].view(batch.table.shape), self.inputs["lengths"]
         out = torch.zeros_like(q)
-        out[:n, None] = paged_attention.kvcache(
-            q[:n, None], keys, values, lengths[:n], block_table=table[:n], softmax_scale=self.scale
-        )
+        out[:d] = paged_attention.kvcache(
+            q[:d].unflatten(0, (n, batch.width)),
+            keys,
+            values,
+            lengths[:n],
+            block_table=table[:n],
+            softmax_scale=self.scale,
+        ).flatten(0, 1)
         if batch.has_prefill:
             bounds = torch.from_numpy(batch.bounds[n:])
             key_bounds = bounds + torch.from_numpy(np.append(0, batch.cached[n:].cumsum()))
-            out[n:] = paged_attention.varlen(
-                q[n:], keys, values, bounds, key_bounds, 0, 0, block_table=table[n:], softmax_scale=self.scale
+            out[d:] = paged_attention.varlen(
+                q[d:], keys, values, bounds, key_bounds, 0, 0, block_table=table[n:], softmax_scale=self.scale
             )
         return out
 
@@ -212,13 +271,27 @@ class Forward:
         self._store(cache, torch.cat((norm(latent), self._rotate(deinterleave(k_rope))), -1))
         q[..., len(norm.weight) :] = self._rotate(deinterleave(q_rope))
 
+    def _advance_states(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
+        """Run the decode tokens of a speculative step on copies of the states, and store what `state_requests` asks for."""
+        n, width, states = self.batch.decoding, self.batch.width, states.mT
+        _, count, source, target, snapshot, after = self.inputs["state_requests"].view(-1, 6)[:n].long().T
+        copies, rows, outputs = (history[source], states[source]), torch.arange(n, device=device()), []
+        for done, tokens in enumerate(x[: n * width].unflatten(0, (n, width)).unbind(1), 1):
+            outputs.append(module.decode(tokens, rows, *copies))
+            for slots, due in ((target, count), (snapshot, after)):
+                now = rows[(due == done) & (done <= count) & (target >= 0)]
+                history[slots[now]], states[slots[now]] = copies[0][now], copies[1][now]
+        return torch.stack(outputs, 1).flatten(0, 1)
+
     def _gated_delta(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
         batch, n, states = self.batch, self.batch.decoding, states.mT
         out = x.new_zeros(len(x), states.shape[1] * states.shape[3])
-        if n:
+        if batch.speculative:
+            out[: batch.decode_tokens] = self._advance_states(module, x, history, states.mT)
+        elif n:
             out[:n] = module.decode(x[:n], self.inputs["slots"][:n].long(), history, states)
-        for _, target, snapshot, _ in batch.states[:n][batch.states[:n, 3] > 0].tolist():
-            history[snapshot], states[snapshot] = history[target], states[target]
+            for _, target, snapshot, _ in batch.states[:n][batch.states[:n, 3] > 0].tolist():
+                history[snapshot], states[snapshot] = history[target], states[target]
         bounds = batch.bounds.tolist()
         for row, (source, target, snapshot, after) in enumerate(batch.states[n:].tolist(), n):
             start = bounds[row]

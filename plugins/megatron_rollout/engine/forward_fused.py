@@ -56,25 +56,29 @@ class FusedForward(_KernelForward):
         sizes, requests = super()._capacities(tokens), self.config.max_requests
         if self.attention:
             workers, items = self.attention.workers, tokens // self.attention.prefill_queries + requests
-            sizes.update(decode_items=6 * (2 * requests + workers), work=workers + 1, members=2 * requests)
-            sizes.update(merges=5 * requests, prefill_items=4 * items, prefill_count=1)
-        if self.cache.recurrent:
-            sizes.update(state_requests=6 * requests, request_count=1, token_rows=tokens)
+            decoded = self.config.max_decode_tokens
+            sizes.update(decode_items=6 * (2 * decoded + workers), work=workers + 1, members=2 * decoded)
+            sizes.update(merges=6 * decoded, prefill_items=4 * items, prefill_count=1)
         return sizes
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays, n = super()._arrays(batch, size), batch.decoding
         if kernel := self.attention:
             sizes = dict(block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
-            arrays |= plan_decode(arrays["lengths"][:n], batch.table, batch.shared, **sizes)
-            arrays["merges"] = padded(arrays["merges"], self._rows(size))
+            arrays |= plan_decode(
+                arrays["lengths"][:n] + batch.lag, batch.table, batch.shared, width=batch.width, **sizes
+            )
+            arrays["merges"] = padded(arrays["merges"], min(size, self.config.max_decode_tokens))
             if batch.has_prefill:
                 width, queries = batch.table.shape[1], kernel.prefill_queries
-                arrays |= plan_prefill(batch.cached[n:], batch.counts[n:], first=n, width=width, queries=queries)
-        if self.cache.recurrent:
-            arrays["state_requests"] = np.column_stack((arrays["bounds"][:-1], batch.counts, batch.states))
-            arrays["request_count"] = np.array([len(batch.slots)])
-            arrays["token_rows"] = padded(np.arange(len(batch.slots)).repeat(batch.counts), size, -1)
+                arrays |= plan_prefill(
+                    batch.cached[n:],
+                    batch.counts[n:],
+                    first=n,
+                    first_token=batch.decode_tokens,
+                    width=width,
+                    queries=queries,
+                )
         return arrays
 
     def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
@@ -104,7 +108,7 @@ class FusedForward(_KernelForward):
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
         assert self.attention is not None
-        rows = self._rows(len(q))
+        rows = min(len(q), self.config.max_decode_tokens)
         out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], self.attention.width)
         self.attention.decode(q, keys, values, out, self.inputs, rows)
         if self.batch.has_prefill:
@@ -113,6 +117,8 @@ class FusedForward(_KernelForward):
 
     def _gated_delta(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
         return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)))
+
+    _advance_states = _gated_delta
 
 
 class FlashForward(FusedForward):
@@ -128,7 +134,7 @@ class FlashForward(FusedForward):
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = super()._arrays(batch, size)
         if batch.has_prefill:
-            arrays["prefill_bounds"] = arrays["bounds"][batch.decoding :] - batch.decoding
+            arrays["prefill_bounds"] = arrays["bounds"][batch.decoding :] - batch.decode_tokens
             arrays["table"] = batch.table.clip(min=0)
         return arrays
 
@@ -140,7 +146,7 @@ class FlashForward(FusedForward):
             return super()._attend(q, keys, values)
         assert self.attention is not None
         out, _ = flash_attn_varlen_func(
-            q[n:],
+            q[batch.decode_tokens :],
             keys,
             values,
             cu_seqlens_q=self.inputs["prefill_bounds"][: rows - n + 1],
@@ -151,8 +157,8 @@ class FlashForward(FusedForward):
             causal=True,
         )
         if n:
-            out = torch.cat((q[:n], out))
-            self.attention.decode(q, keys, values, out, self.inputs, n)
+            out = torch.cat((q[: batch.decode_tokens], out))
+            self.attention.decode(q, keys, values, out, self.inputs, batch.decode_tokens)
         out[len(batch.tokens) :] = 0
         return out
 

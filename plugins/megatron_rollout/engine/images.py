@@ -102,18 +102,16 @@ class ImageTokens:
 
 
 def place_images(batch: Batch, encoder: VisionEncoder, model: Any) -> tuple[Batch, ImageTokens | None]:
-    """Return the batch with the RoPE table rows as its `positions`, and its image tokens if it has any."""
+    """Return the batch with the temporal mRoPE axis as its `positions`, and its image tokens if it has any."""
     positions, bounds, n = np.tile(batch.positions, (3, 1)), batch.bounds, batch.decoding
-    positions[:, :n] += np.array(batch.position_offsets, positions.dtype)
+    positions[:, : batch.decode_tokens] += np.array(batch.position_offsets, positions.dtype).repeat(batch.width)
     spans: list[Span] = []
     for row, images in enumerate(batch.images, n):
         if images:
             at, start, count = int(bounds[row]), int(batch.cached[row]), int(batch.counts[row])
             positions[:, at : at + count] = mrope_positions(images, start + count)[:, start:]
             spans += _spans(images, start, start + count, at)
-    if not spans:
-        return replace(batch, positions=positions[0]), None
-    return replace(batch, positions=np.arange(len(batch.tokens))), ImageTokens(encoder, model, positions, spans)
+    return replace(batch, positions=positions[0]), ImageTokens(encoder, model, positions, spans) if spans else None
 
 
 @contextlib.contextmanager

@@ -27,12 +27,14 @@ class KVCache:
         slots: The number of recurrent states.
         tp: The tensor-parallel size.
         dtype: The type of keys and values.
+        unverified: The most decode tokens in a step with drafts.
 
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
             the same tensor, which holds the latent and the RoPE key.
         recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
             float32 states [slots, value heads, value, key].
+        unverified: For each Gated DeltaNet layer, its inputs [tokens, width], kept until the drafts have been verified.
     """
 
     def __init__(
@@ -45,6 +47,7 @@ class KVCache:
         slots: int,
         tp: int,
         dtype: torch.dtype,
+        unverified: int = 0,
     ) -> None:
         a, delta = architecture, architecture.delta
         recurrent = [layer for layer in layers if delta and layer in delta.layers]
@@ -59,12 +62,14 @@ class KVCache:
             channels = delta.key_heads // tp * sum(delta.rows[:3])
             shapes.append(((len(recurrent), slots, delta.window - 1, channels), dtype))
             shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
+            shapes.append(((len(recurrent), unverified, delta.key_heads // tp * sum(delta.rows)), dtype))
         kv, *states = self._allocate(shapes)
         kv = kv.transpose(3, 4)  # a head's part of a block is contiguous, which is how attention reads it
         self.attention = {layer: (kv[i, 0], kv[i, -1]) for i, layer in enumerate(attention)}
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
+        self.unverified = {layer: states[2][i] for i, layer in enumerate(recurrent)}
         self._by_block = [part for layer in kv for part in layer]
-        self._by_slot = [layer for kind in states for layer in kind]
+        self._by_slot = [layer for kind in states[:2] for layer in kind]
         self._offloaded: list[tuple[Tensor, Tensor, Tensor]] = []
         self.resident = True
 

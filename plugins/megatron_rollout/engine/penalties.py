@@ -47,7 +47,7 @@ class Penalties:
         self._samples.pop(slot, None)
 
     def enter(self, slots: Sequence[int]) -> bool:
-        """Make `slots` the batch, and return whether any of them has a penalty."""
+        """Make `slots` the batch, with separate counts for each row, and return whether any of them has a penalty."""
         found = {i: self._samples[slot] for i, slot in enumerate(slots) if slot in self._samples}
         if not found:
             return False
@@ -79,6 +79,7 @@ class Penalties:
         logits[at, ends] = logits[at, ends].masked_fill(drawn[at] < least, -torch.inf)
         return logits
 
-    def count(self, tokens: torch.Tensor) -> None:
-        """Count the tokens that the batch has just drawn."""
-        self._counts.scatter_add_(1, tokens[self._at, None], torch.ones_like(self._counts[:, :1]))
+    def count(self, tokens: torch.Tensor, times: torch.Tensor | None = None) -> None:
+        """Count `tokens` [n] or [n, several] for the rows of the batch, once each or as often as `times` says."""
+        tokens = tokens[self._at].long().view(len(self._at), -1)
+        self._counts.scatter_add_(1, tokens, (torch.ones_like(tokens) if times is None else times[self._at]).int())

@@ -92,6 +92,9 @@ class StateSnapshots:
         self._reading: set[int] = set()
         self._writing: dict[int, int] = {}
 
+    def __contains__(self, key: int) -> bool:
+        return key in self._saved
+
     def longest(self, hashes: Sequence[int]) -> int:
         """Return the length, in blocks, of the longest prefix that has a snapshot."""
         return next((count for count in range(len(hashes), 0, -1) if hashes[count - 1] in self._saved), 0)

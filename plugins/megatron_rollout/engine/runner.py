@@ -7,7 +7,7 @@ import contextlib
 import functools
 import importlib.util
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,7 +25,7 @@ from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
-from megatron_rollout.engine.forward import Forward
+from megatron_rollout.engine.forward import Forward, output_logits
 from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.sample import Sample
@@ -94,14 +94,29 @@ class Launched:
         ids: Their ids at the launch.
         version: The version of the weights at the launch.
         routing: The tokens' places in the KV cache and their experts, if experts are recorded.
+        batch: The step. Only its counts remain valid, since its arrays may be views.
+        accepted: How many drafts of each decoding request were accepted, if the step had drafts.
     """
 
     samples: list[Sample]
     ids: list[int]
     version: int
     draws: Draws | None
-    routing: tuple[np.ndarray, Tensor] | None
+    routing: tuple[Tensor, Tensor] | None
     done: torch.cuda.Event
+    batch: Batch
+    accepted: Tensor | None = None
+
+    def rows(self) -> Iterable[tuple[int, Sample, int]]:
+        """Return the rows of `draws` that are not after a rejected draft, each with its sample and that sample's id."""
+        if self.accepted is None:
+            return zip(range(len(self.ids)), self.samples, self.ids, strict=True)
+        batch = self.batch
+        owners = np.append(np.arange(batch.decoding).repeat(batch.width), np.arange(batch.decoding, batch.sampling))
+        valid = np.ones(len(owners), bool)
+        valid[: batch.decode_tokens] = (np.arange(batch.width) <= self.accepted.numpy()[:, None]).ravel()
+        rows = zip(np.flatnonzero(valid).tolist(), owners[valid].tolist(), strict=True)
+        return [(row, self.samples[owner], self.ids[owner]) for row, owner in rows]
 
 
 class ModelRunner:
@@ -132,14 +147,16 @@ class ModelRunner:
         )  # Triton compiles again for sizes that 16 does not divide
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
+        layers = [layer.layer_number - 1 for layer in model.decoder.layers]
         self.cache = KVCache(
             architecture,
-            [layer.layer_number - 1 for layer in model.decoder.layers],
+            layers + [architecture.num_layers] * (config.speculative_algorithm == "mtp"),
             blocks=size.blocks + 1,
             block_size=config.block_size_tokens,
             slots=config.max_requests + 1 + size.snapshots,
             tp=groups.tp.size(),
             dtype=self._dtype,
+            unverified=config.max_verified_tokens,
         )
         kind = choose_forward(config, architecture)
         self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)
@@ -147,36 +164,40 @@ class ModelRunner:
         self._newest = torch.zeros(config.max_requests + 1, dtype=torch.int32, device=device())
         rows = max(config.max_requests, MAX_PREFILL_GRAPH) if on_gpu() else 0
         self._graph_hidden = torch.zeros(rows, 1, architecture.hidden_size, dtype=self._dtype, device=device())
-        self.graphs: dict[tuple[bool, int], torch.cuda.CUDAGraph] = {}
+        self.graphs = CudaGraphs()
 
     @_generating()
     def warm_up(self) -> None:
         """Compile every kernel and capture the CUDA graphs, replacing earlier ones. Running requests are not disturbed."""
         if not on_gpu():
             return
-        config, graphs = self.config, CudaGraphs()
         synchronize()
-        self.graphs = graphs
+        config, self.graphs = self.config, CudaGraphs()
         # Only bfloat16 MoE layers have kernels with fixed shapes.
         if config.cuda_graph_impl == "local" and (not self.architecture.experts or self._dtype == torch.bfloat16):
             sizes = functools.partial(graph_sizes, multiple=self._shards, most=config.num_cuda_graphs)
             if self.forward.captures_decode:
-                self._sizes[False] = sizes(config.max_requests, prefill=False)
+                self._sizes[False] = sizes(config.max_decode_tokens, prefill=False)
             if self.forward.captures_prefill:
                 self._sizes[True] = sizes(self._max_tokens, prefill=True)
-        dummy = functools.partial(Batch.dummy, self._spare_block, config.block_size_tokens, config.max_requests)
-        logits = self._logits(self._decoder(dummy(prefill=True), self._max_tokens), dummy(prefill=True))
+        logits = self._logits(self._decoder(self._dummy(prefill=True), self._max_tokens), self._dummy(prefill=True))
         for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):  # MoE kernels differ
-            self._decoder(dummy(prefill=True), self._padded_size(2**power, prefill=True))
+            self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
         for top_p in (1.0, 0.5):
             self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
             self.sampler.sample(logits, [config.max_requests])
-        for prefill in (True, False):
-            for size in reversed(self._sizes[prefill]):
-                self.forward.load(dummy(prefill=prefill), size)
-                graphs.capture((prefill, size), functools.partial(self._run_in_place, size))
+        self._capture()
         synchronize()
         release_cached_memory()
+
+    def _dummy(self, *, prefill: bool) -> Batch:
+        return Batch.dummy(self._spare_block, self.config.block_size_tokens, self.config.max_requests, prefill=prefill)
+
+    def _capture(self) -> None:
+        for prefill in (True, False):
+            for size in reversed(self._sizes[prefill]):
+                self.forward.load(self._dummy(prefill=prefill), size)
+                self.graphs.capture((prefill, size), functools.partial(self._run_in_place, size))
 
     def _run_in_place(self, size: int) -> None:
         hidden = self._graph_hidden[: size // self._shards]
@@ -191,33 +212,43 @@ class ModelRunner:
     def launch(self, batch: Batch, samples: list[Sample], version: int) -> Launched:
         """Queue a step on the device. `samples` are the first `batch.sampling` requests of the batch."""
         hidden = self._decoder(batch, self._padded_size(len(batch.tokens), prefill=batch.has_prefill))
-        draws = routing = None
-        if samples:
-            slots = batch.slots[: batch.sampling].tolist()
-            for slot, sample in zip(slots[batch.decoding :], samples[batch.decoding :], strict=True):
-                self.sampler.register(slot, sample.params, sample.seed, sample.generated)
-                self.sampler.penalties.register(slot, sample.params, sample.output_ids, sample.stop_ids)
-            tokens, draws = self.sampler.sample(self._logits(hidden, batch), slots)
-            self._newest[self.forward.inputs["slots"][: len(slots)]] = tokens.int()
+        for row, sample in enumerate(samples[batch.decoding :], batch.decoding):
+            slot = int(batch.slots[row])
+            self.sampler.register(slot, sample.params, sample.seed, sample.generated)
+            self.sampler.penalties.register(slot, sample.params, sample.output_ids, sample.stop_ids)
+        step = Launched(samples, [sample.id for sample in samples], version, None, None, torch.cuda.Event(), batch)
+        self._sample(step, hidden)
         if self.forward.routing is not None:
             experts = self.forward.routing[: len(batch.tokens)].clone()
             if self.groups.pp.size() > 1:  # each stage has written its own layers
                 dist.all_reduce(experts, group=self.groups.pp)
-            routing = batch.places, to_host(experts)
-        done = torch.cuda.Event()
-        done.record()
-        return Launched(samples, [sample.id for sample in samples], version, draws, routing, done)
+            step.routing = to_host(self.forward.inputs["places"][: len(batch.tokens)].clone()), to_host(experts)
+        step.done.record()
+        return step
+
+    def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
+        """Set the step's draws, and return its tokens on the device, [scored tokens]."""
+        batch = step.batch
+        if not batch.sampling:
+            return self._newest[:0]
+        tokens, step.draws = self.sampler.sample(self._logits(hidden, batch), batch.slots[: batch.sampling].tolist())
+        self._newest[self.forward.inputs["slots"][: batch.sampling]] = tokens = tokens.int()
+        return tokens
+
+    def _complete_inputs(self, batch: Batch) -> None:
+        """Fill in the decode tokens, which only the device knows."""
+        inputs, n = self.forward.inputs, batch.decoding
+        torch.index_select(self._newest, 0, inputs["slots"][:n], out=inputs["tokens"][:n])
 
     def _decoder(self, batch: Batch, size: int) -> Tensor:
         images = None
         if self._vision and (batch.position_offsets or batch.images):
             batch, images = place_images(batch, self._vision, self.model)
         self.forward.load(batch, size)
-        inputs, model = self.forward.inputs, self.model
+        self._complete_inputs(batch)
+        model = self.model
         if model.pre_process:
-            tokens = inputs["tokens"][:size]
-            torch.index_select(self._newest, 0, inputs["slots"][: batch.decoding], out=tokens[: batch.decoding])
-            hidden = model.embedding(tokens[None], None)
+            hidden = model.embedding(self.forward.inputs["tokens"][None, :size], None)
         else:
             hidden = self._graph_hidden.new_empty(size // self._shards, 1, self.architecture.hidden_size)
             recv_from_prev_pipeline_rank_(hidden, self.groups.pp)
@@ -233,19 +264,13 @@ class ModelRunner:
         return hidden
 
     def _logits(self, hidden: Tensor, batch: Batch) -> Tensor:
-        """Return [sampling requests, vocabulary] on every rank."""
-        model, pipeline, n = self.model, self.groups.pp, batch.sampling
+        """Return [scored tokens, vocabulary] on every rank."""
+        model, pipeline, n = self.model, self.groups.pp, batch.scored_tokens
         if model.post_process:
             if self._shards > 1:
                 hidden = gather_from_sequence_parallel_region(hidden, group=self.groups.tp)
-            hidden = hidden.index_select(0, self.forward.inputs["last_tokens"][:n]) if batch.has_prefill else hidden[:n]
-            weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else None
-            head = model.output_layer
-            sharded, head.sequence_parallel = head.sequence_parallel, False
-            try:
-                logits = head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
-            finally:
-                head.sequence_parallel = sharded
+            hidden = hidden.index_select(0, self.forward.inputs["scored"][:n]) if batch.has_prefill else hidden[:n]
+            logits = output_logits(model, hidden)
         else:
             logits = hidden.new_empty(n, self.architecture.vocab_size)
         if pipeline.size() > 1:

@@ -8,7 +8,7 @@ from zlib import crc32
 import numpy as np
 
 from megatron_rollout.engine.images import position_offset
-from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
+from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 
 class Sample:
@@ -39,7 +39,7 @@ class Sample:
         self.nucleus: list[bytes] = []
         self.nucleus_logprobs: list[float] = []
         self.scores: dict[str, Any] = {}
-        self.cached_tokens = 0
+        self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = False
         self.id = self.due = -1
         self.hashes: list[int] = []
@@ -94,5 +94,6 @@ class Sample:
             nucleus_logprobs=tuple(self.nucleus_logprobs),
             cached_tokens=self.cached_tokens,
             routed_experts=routed_experts,
+            drafts=DraftCounts(self.decode_steps, self.drafted, self.accepted),
             **self.scores,
         )

@@ -1,8 +1,8 @@
 """Sampling with a random generator per request.
 
 A token's random number is a hash of the request's seed and the token's index in the response. It does not depend on the
-cell, the batch, the chunking of the prefill or a preemption. The token is found by inverting the cumulative distribution,
-with Triton kernels on a GPU and with torch elsewhere.
+cell, the batch, the chunking of the prefill or a preemption. The token is found by inverting the cumulative distribution
+or, as an option, by the Gumbel-max trick. Both have Triton kernels for a GPU and torch code for a CPU.
 
 Logprobs are log_softmax(logits / temperature) before top-k, top-p and penalties, which is what training recomputes. Greedy
 requests, and all requests of an engine with raw logprobs, report log_softmax(logits).
@@ -32,13 +32,25 @@ def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
     return (x >> bits) & ((1 << (64 - bits)) - 1)
 
 
-def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
-    """Return number `draw` of each seed's sequence as float32 in (0, 1). The generator is splitmix64 and has no state."""
+def _random_bits(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
+    """Return number `draw` of each seed's sequence as int64. The generator is splitmix64 and has no state."""
     x = seed + draw * _MIX[0]
     x = (x ^ _shift(x, 30)) * _MIX[1]
     x = (x ^ _shift(x, 27)) * _MIX[2]
-    x = x ^ _shift(x, 31)
-    return (_shift(x, 40).float() + 0.5).clamp(max=_BELOW_ONE) / (1 << 24)
+    return x ^ _shift(x, 31)
+
+
+def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
+    """Return number `draw` of each seed's sequence as float32 in (0, 1)."""
+    return (_shift(_random_bits(seed, draw), 40).float() + 0.5).clamp(max=_BELOW_ONE) / (1 << 24)
+
+
+def gumbel_noise(seed: torch.Tensor, draw: torch.Tensor, vocab_size: int) -> torch.Tensor:
+    """Return Gumbel noise [n, vocabulary] that depends only on the seed, the token's index `draw` and the token id."""
+    bits = _random_bits(_random_bits(seed, draw)[:, None], torch.arange(vocab_size, device=seed.device))
+    # Large noise comes from numbers near zero, where float32 is precise, so rare tokens keep their probability.
+    near_zero = ((_shift(bits, 24).float() + 0.5) / (1 << 40)).clamp(max=_BELOW_ONE / (1 << 24))
+    return -(-(-near_zero).log1p()).log()
 
 
 def signed_seed(seed: int) -> int:
@@ -56,6 +68,20 @@ class _Parameters(NamedTuple):
     draw: int
     temperature: float
     top_p: float
+
+
+class Chains(NamedTuple):
+    """The rows of a step with drafts, on the device. A request has one row for its newest token and one per draft.
+
+    Attributes:
+        inputs: [n or more], the input token of each decode row.
+        ahead: [n], the number of drafts that each row assumes to be right.
+        siblings: [n, width], all rows of each row's request. A prefill's single row is repeated.
+    """
+
+    inputs: torch.Tensor
+    ahead: torch.Tensor
+    siblings: torch.Tensor
 
 
 @dataclass
@@ -106,11 +132,19 @@ class RequestSampler(Sampling):
         device: Where the logits are.
         raw_logprobs: Report logprobs at temperature 1.
         invariant: Compute logprobs with the batch-invariant kernel that training uses too.
+        gumbel: Take the largest logit after adding Gumbel noise, instead of inverting the CDF.
     """
 
     def __init__(
-        self, vocab_size: int, device: torch.device, *, raw_logprobs: bool = False, invariant: bool = False
+        self,
+        vocab_size: int,
+        device: torch.device,
+        *,
+        raw_logprobs: bool = False,
+        invariant: bool = False,
+        gumbel: bool = False,
     ) -> None:
+        self.gumbel = gumbel
         self.vocab_size = vocab_size
         self.raw_logprobs = raw_logprobs
         self.invariant = invariant
@@ -175,8 +209,15 @@ class RequestSampler(Sampling):
     def _column(self, name: str) -> torch.Tensor:
         return self._tables[name][self._slots]
 
-    def sample(self, logits: torch.Tensor, slots: list[int]) -> tuple[torch.Tensor, Draws]:
+    def sample(
+        self, logits: torch.Tensor, slots: list[int], chains: Chains | None = None
+    ) -> tuple[torch.Tensor, Draws]:
         """Draw a token for each row of `logits` without waiting for the device.
+
+        Args:
+            logits: [n, at least the vocabulary].
+            slots: Each row's request.
+            chains: The drafts, if a request has several rows. No token counts as generated until `commit` is called.
 
         Returns:
             The tokens on the device, and everything that the host needs.
@@ -184,18 +225,12 @@ class RequestSampler(Sampling):
         self._enter(slots)
         allowed = logits = logits[:, : self.vocab_size]
         if self._penalized:
-            allowed = self.penalties.apply(logits, self._column("draw"))
+            allowed = self._penalize(logits, chains)
         normalizers = None
         if self._cuts:
             allowed, normalizers = self._truncate(allowed)
-        if self.fused:
-            tokens = torch.empty(len(slots), dtype=torch.long, device=self.device)
-            within = self._draw_fused(allowed, tokens)
-        else:
-            tokens = self._draw_tokens(allowed)
-            within = _pick((allowed.float() / self._column("temperature")[:, None]).log_softmax(-1), tokens)
-            self._tables["draw"][self._slots] += 1
-        if self._penalized:
+        tokens, within = self.draw(allowed, self._slots, None if chains is None else chains.ahead)
+        if self._penalized and chains is None:
             self.penalties.count(tokens)
 
         if self.invariant:
@@ -218,6 +253,24 @@ class RequestSampler(Sampling):
             draws.kept = self._nucleus_rows, mask[rows], to_host(within.masked_fill(greedy, 0))
         return tokens, draws
 
+    def _penalize(self, logits: torch.Tensor, chains: Chains | None) -> torch.Tensor:
+        if chains is None:
+            return self.penalties.apply(logits, self._column("draw"))
+        drafts = chains.inputs[chains.siblings[:, 1:]]
+        earlier = (torch.arange(drafts.shape[1], device=self.device) < chains.ahead[:, None]).int()
+        self.penalties.count(drafts, earlier)
+        allowed = self.penalties.apply(logits, self._column("draw") + chains.ahead)
+        self.penalties.count(drafts, -earlier)
+        return allowed
+
+    def commit(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
+        """Count as generated the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
+        counts = counts[self._slots]
+        self._tables["draw"][self._slots] += counts  # The rows of a request all write the same value.
+        if self._penalized:
+            kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[:, None]
+            self.penalties.count(tokens[chains.siblings], kept)
+
     def _truncate(self, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
         if self.fused and logits.dtype == torch.bfloat16:  # penalized logits are float32
@@ -231,18 +284,41 @@ class RequestSampler(Sampling):
         outside = torch.cat([apply_top_k_top_p(*rows).isneginf() for rows in zip(*slices, strict=True)])
         return logits.masked_fill(outside, -torch.inf), None
 
-    def _draw_fused(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
-        from megatron_rollout.kernels.sampling import sample
+    def draw(
+        self, logits: torch.Tensor, slots: torch.Tensor, ahead: torch.Tensor | None = None
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return tokens and logprobs [n] at each request's temperature, without truncation or penalties.
 
-        t = self._tables
-        return sample(logits, self._slots, t["temperature"], t["greedy"], t["seed"], t["draw"], tokens, self.vocab_size)
+        Args:
+            logits: [n, at least the vocabulary].
+            slots: int64 [n], on the device. These requests must have been in a call of `sample`.
+            ahead: int64 [n], how many random numbers to skip. If it is given, the generators do not advance.
+        """
+        tables = [self._tables[name] for name in ("temperature", "greedy", "seed", "draw")]
+        if self.fused:
+            from megatron_rollout.kernels.sampling import sample
 
-    def _draw_tokens(self, logits: torch.Tensor) -> torch.Tensor:
-        cumulative = (logits.float() / self._column("temperature")[:, None]).softmax(-1).cumsum_(-1)
-        target = uniform(self._column("seed"), self._column("draw")) * cumulative[:, -1]
-        # Take the first token whose cumulative probability passes the target. A token of probability 0 never does.
-        tokens = torch.searchsorted(cumulative, target[:, None], right=True)[:, 0].clamp_(max=logits.shape[1] - 1)
-        return torch.where(self._column("greedy"), logits.argmax(-1), tokens)
+            tokens = torch.empty(len(slots), dtype=torch.long, device=self.device)
+            temperature, greedy, seed, draw = tables
+            return tokens, sample(
+                logits, slots, temperature, greedy, seed, draw, tokens, self.vocab_size, ahead, self.gumbel
+            )
+        temperature, greedy, seed, draw = (table[slots] for table in tables)
+        if ahead is None:
+            self._tables["draw"][slots] += 1
+        else:
+            draw += ahead
+        logits = logits[:, : self.vocab_size]
+        scaled = logits.float() / temperature[:, None]
+        if self.gumbel:
+            tokens = (scaled + gumbel_noise(seed, draw, scaled.shape[1])).argmax(-1)
+        else:
+            cumulative = scaled.softmax(-1).cumsum_(-1)
+            target = uniform(seed, draw) * cumulative[:, -1]
+            # Take the first token whose cumulative probability passes the target. A token of probability 0 never does.
+            tokens = torch.searchsorted(cumulative, target[:, None], right=True)[:, 0].clamp_(max=logits.shape[1] - 1)
+        tokens = torch.where(greedy, logits.argmax(-1), tokens)
+        return tokens, _pick(scaled.log_softmax(-1), tokens)
 
     def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
         from megatron_rollout.kernels.logprobs import logprobs

@@ -107,7 +107,7 @@ class Scheduler(DynamicInferenceEngine):
         context = self.context
         ending = np.flatnonzero(self._tokens_left() <= 0)  # their last token is on its way
         self.remove([self.samples[int(context.request_ids[row])] for row in ending])
-        while self.free_blocks < context.total_request_count and not context.can_prepare_requests():
+        while not context.can_decode(self.free_blocks):
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()

@@ -149,6 +149,18 @@ class _Metrics(Collector):
         for reason, count in frontend.finished.items():
             samples.add_metric([reason], count)
         yield samples
+        if steps := frontend.client.spec.engine.draft_tokens:
+            drafts = status.drafts
+            for name, text, value in (
+                ("accept_length", "Tokens per decode step, over all finished samples", drafts.tokens_per_step),
+                ("accept_rate", "Share of draft tokens accepted, over all finished samples", drafts.accept_rate),
+                ("num_steps", "Most draft tokens per step", steps),
+                ("num_draft_tokens", "Most verified tokens per step", steps + 1),
+            ):
+                yield GaugeMetricFamily(f"sglang:spec_{name}", text, value=float(value))
+            yield CounterMetricFamily(
+                "sglang:spec_verify_calls", "Decode steps of finished samples", value=drafts.steps
+            )
 
 
 def serve(app: Starlette, sock: socket.socket) -> ServerHandle:

@@ -48,6 +48,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
     from megatron_rollout.device import nccl_version  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
+    speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if spec.engine.draft_tokens else {}
     known = {
         "model_path": spec.hf_checkpoint,
         "tokenizer_path": spec.hf_checkpoint,
@@ -71,7 +72,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "max_running_requests": spec.engine.max_requests,
         "cell": frontend.client.cell,
         "status": status.state,
-        "internal_states": [{**_load(frontend), "world_size": spec.tp * spec.pp}],
+        "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],
         "backend": "megatron",
         "nccl_version": nccl_version(),
     }

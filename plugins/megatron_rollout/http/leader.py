@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
+from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 if TYPE_CHECKING:
     from megatron_rollout.rank.step_loop import StepLoop
@@ -43,6 +43,7 @@ class EngineStatus:
     used_tokens: int
     kv_capacity_tokens: int
     adapter: str = ""
+    drafts: DraftCounts = DraftCounts()
 
     @property
     def kv_usage(self) -> float:
@@ -143,6 +144,7 @@ class LeaderClient:
             used_tokens=used,
             kv_capacity_tokens=capacity,
             adapter=self._rollout.adapter.name,
+            drafts=engine.draft_counts,
         )
 
     def _state(self) -> tuple[str, str]:

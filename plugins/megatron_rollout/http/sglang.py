@@ -25,7 +25,7 @@ from megatron_rollout.http.logprobs import (
 )
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, parse
 from megatron_rollout.http.tokenization import Prompt, split_prompts
-from megatron_rollout.types import GREEDY_BELOW, GenerationOutput
+from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput
 
 #: How deeply one prompt's value of these fields is nested in lists. A batch adds one level.
 _LIST_DEPTH = {"token_ids_logprob": 1, "token_ids_logprob_positions": 2}
@@ -226,7 +226,20 @@ def meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[s
         meta["routed_experts"] = b64encode(output.routed_experts[asked.routed_experts_start_len * row :]).decode()
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
+    if output is not None and output.drafts.steps:
+        meta |= _speculation_fields(output.drafts, len(sample.ids))
     return meta | _logprob_fields(frontend, sample, asked)
+
+
+def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
+    """Report acceptance under SGLang's names, including the older ones that slime and Miles read."""
+    return {
+        "spec_verify_ct": drafts.steps,
+        "spec_accept_rate": drafts.accept_rate,
+        "spec_accept_length": tokens / drafts.steps,
+        **dict.fromkeys(("spec_num_correct_drafts", "spec_accepted_drafts", "spec_accept_token_num"), drafts.accepted),
+        **dict.fromkeys(("spec_num_proposed_drafts", "spec_proposed_drafts", "spec_draft_token_num"), drafts.proposed),
+    }
 
 
 def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:

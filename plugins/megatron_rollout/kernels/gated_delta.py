@@ -4,7 +4,8 @@ The kernels read the step's requests from device memory, so CUDA graphs can hold
 state is read once and written once per step, and a snapshot for the prefix cache can be saved at any token.
 
 A row of REQUESTS holds: first token, token count, source slot (-1 for an empty state), target slot, snapshot slot, and
-the token count after which the snapshot is taken (0 for none).
+the token count after which the snapshot is taken (0 for none). With a target of -1, nothing is written, which is how
+drafts are verified.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ def _save_history(
             tl.load(request + 5),
         )
         channel, i = tl.program_id(1) * CHANNELS + tl.arange(0, CHANNELS)[None], tl.arange(0, BACK_PAD)[:, None]
-        real = (channel < HEADS * MIXED) & (i < BACK)
-        wanted = real & (after > 0)
+        real = (channel < HEADS * MIXED) & (i < BACK) & (target >= 0)
+        wanted = real & (after > 0) & (after <= count)
         last = _conv_input(X, HISTORY, first, source, count - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK)
         saved = _conv_input(X, HISTORY, first, source, after - BACK + i, channel, wanted, MIXED, PER_HEAD, HEADS, BACK)
         tl.debug_barrier()  # the target is usually the source
@@ -139,8 +140,8 @@ def _recur(
             out = tl.sum(state * q.to(tl.float32)[None], 1) * q_scale
             tl.store(OUT + ((first + i) * HEADS * GROUP + head) * V + column, out, mask=column < V)
             if i + 1 == after:
-                tl.store(states + snapshot * SLOT, state, mask=real)
-        tl.store(states + target * SLOT, state, mask=real)
+                tl.store(states + snapshot * SLOT, state, mask=real & (target >= 0))
+        tl.store(states + target * SLOT, state, mask=real & (target >= 0))
 
 
 @triton.jit

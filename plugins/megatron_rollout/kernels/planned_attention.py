@@ -64,7 +64,7 @@ def _attend(
 
 @triton.jit
 def _decode(
-    Q, K, V, OUT, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, MERGES, scale,
+    Q, K, V, OUT, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, MERGES, VISIBLE, scale,
     K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
     D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
     TILE: tl.constexpr, ROWS: tl.constexpr,
@@ -79,16 +79,22 @@ def _decode(
         real = member < tl.load(item + 4)
         token = tl.load(MEMBERS + tl.load(item + 3) + member, mask=real, other=0)
         part = (tl.load(item + 5) + member) * HEADS + head
-        merge = MERGES + tl.load(MEMBERS + tl.load(item + 3)) * 5
-        only_part = tl.load(merge + 1) + tl.load(merge + 3) == 1
+        merge = MERGES + tl.load(MEMBERS + tl.load(item + 3)) * 6
+        only_part = tl.load(merge + 1) + tl.load(merge + 4) == 1
+        if VISIBLE is not None:  # With drafts, the plan has only upper bounds, and a token may see no key of an item.
+            last_visible = tl.minimum(tl.load(VISIBLE + token, mask=real, other=0), stop)[:, None] - 1
+            stop = tl.minimum(stop, tl.load(VISIBLE + tl.load(MEMBERS + tl.load(item + 3) + tl.load(item + 4) - 1)))
+        else:
+            last_visible = stop - 1
         row = Q + (token * HEADS + head) * (D + ROPE)
         q = _load_rows(row, real, D, D_PAD, True)
         q_rope = _load_rows(row + D, real, ROPE, ROPE_PAD, True)
         acc, total, largest = _attend(
-            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -float("inf"), tl.float32),
-            q, q_rope, stop - 1, K + kv_head * K_HEAD, V + kv_head * K_HEAD, blocks, start, stop, scale,
+            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -1e30, tl.float32),
+            q, q_rope, last_visible, K + kv_head * K_HEAD, V + kv_head * K_HEAD, blocks, start, stop, scale,
             K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
         )  # fmt: skip
+        total = tl.where(total == 0, 1.0, total)
         out, inside = acc * (1 / total)[:, None], real[:, None] & (dims < D)
         if only_part:
             tl.store(OUT + (token * HEADS + head)[:, None] * D + dims, out.to(OUT.dtype.element_ty), mask=inside)
@@ -105,9 +111,9 @@ def _merge(
     token = tl.program_id(0)
     head = tl.program_id(1) * AT_ONCE + tl.arange(0, AT_ONCE)
     dims = tl.arange(0, D_PAD)
-    merge = MERGES + token * 5
-    own_first, own, shared_first = tl.load(merge), tl.load(merge + 1), tl.load(merge + 2)
-    count, stride = own + tl.load(merge + 3), tl.load(merge + 4)
+    merge = MERGES + token * 6
+    own_first, own, own_stride = tl.load(merge), tl.load(merge + 1), tl.load(merge + 2)
+    shared_first, count, stride = tl.load(merge + 3), own + tl.load(merge + 4), tl.load(merge + 5)
     if count == 1:  # `_decode` has written the result itself
         return
     largest = tl.full([AT_ONCE], -1e30, tl.float32)
@@ -116,7 +122,8 @@ def _merge(
     for first in range(0, count, SPLITS):
         split = first + tl.arange(0, SPLITS)
         part = (
-            tl.where(split < own, own_first + split, shared_first + (split - own) * stride)[:, None] * HEADS
+            tl.where(split < own, own_first + split * own_stride, shared_first + (split - own) * stride)[:, None]
+            * HEADS
             + head[None]
         )
         real = (split < count)[:, None] & (head < HEADS)[None]
@@ -239,7 +246,7 @@ class PlannedAttention:
 
     @property
     def decode_queries(self) -> int:
-        """The most requests in a decode work item."""
+        """The most tokens in a decode work item."""
         return max(1, self.decode_tiling.rows // self.group)
 
     @property
@@ -258,14 +265,14 @@ class PlannedAttention:
         """Write the attention of the decoding tokens into `out`, and zeros into the rest of its first `rows` rows.
 
         `q` is [tokens, heads, key width] and `out` is [tokens, heads, width], both contiguous. `plan` holds the block
-        table and the arrays of `plan_decode`.
+        table and the arrays of `plan_decode`. With speculative decoding, its `visible` has each token's number of keys.
         """
         most = 2 * rows + self.workers * min(rows, self.decode_queries)
         parts = torch.empty((most, self.heads, self.width), dtype=torch.float32, device=q.device)
         lse = torch.empty((most, self.heads), dtype=torch.float32, device=q.device)
         _decode[(self.heads // self.group, self.workers)](
             q, keys, values, out, parts, lse, plan["table"], plan["work"], plan["decode_items"], plan["members"],
-            plan["merges"], self.scale, **self._options(self.decode_tiling),
+            plan["merges"], plan.get("visible"), self.scale, **self._options(self.decode_tiling),
         )  # fmt: skip
         splits = 2 if rows >= 2 * self.workers else 8 if 4 * rows >= self.workers else 32
         at_once = max(1, 2048 // (splits * _padded(self.width)))

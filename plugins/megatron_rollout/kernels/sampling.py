@@ -10,7 +10,7 @@ from megatron_rollout.kernels.logprobs import VOCAB_CHUNK
 
 # This is inverse-transform sampling in one pass over the logits. The first kernel reduces each chunk of a row to its
 # maximum, sum of exponentials and argmax. The second finds the chunk in which the CDF crosses the row's uniform draw,
-# and searches only that chunk.
+# and searches only that chunk. With Gumbel noise, the first kernel finds each chunk's winner, and the second the best.
 
 
 @triton.jit
@@ -22,6 +22,17 @@ def _mix(x):
 
 
 @triton.jit
+def _random_bits(seed, index):
+    return _mix(seed.to(tl.uint64) + index.to(tl.uint64) * tl.full([], 0x9E3779B97F4A7C15, tl.uint64))
+
+
+@triton.jit
+def _gumbel(bits):
+    u = tl.minimum(((bits >> 24).to(tl.int64).to(tl.float32) + 0.5) / 1099511627776.0, 16777215.0 / 16777216.0)
+    return -tl.log(tl.where(u < 0.03, u * (1 + u * (0.5 + u * (1 / 3 + u * 0.25))), -tl.log(1 - u)))
+
+
+@triton.jit
 def _scaled(LOGITS, row, column, row_stride, temperature, VOCAB: tl.constexpr):
     x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
     return tl.div_rn(x, temperature)
@@ -29,24 +40,32 @@ def _scaled(LOGITS, row, column, row_stride, temperature, VOCAB: tl.constexpr):
 
 @triton.jit
 def _reduce_chunks(
-    LOGITS, SLOT, TEMPERATURE, LARGEST, TOTAL, PLACE, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
     chunk = tl.program_id(1)
-    temperature = tl.load(TEMPERATURE + tl.load(SLOT + row))
+    slot = tl.load(SLOT + row)
+    temperature = tl.load(TEMPERATURE + slot)
     column = chunk * CHUNK + tl.arange(0, CHUNK)
     x = _scaled(LOGITS, row, column, row_stride, temperature, VOCAB)
     largest = tl.max(x, 0)
     safe = tl.where(largest == -float("inf"), 0.0, largest)
     tl.store(LARGEST + row * CHUNKS + chunk, largest)
     tl.store(TOTAL + row * CHUNKS + chunk, tl.sum(tl.exp(x - safe), 0))
+    if NOISY is not None:
+        drawn = tl.load(DRAW + slot)
+        if AHEAD is not None:
+            drawn += tl.load(AHEAD + row)
+        noise = _gumbel(_random_bits(_random_bits(tl.load(SEED + slot), drawn), column))
+        x += tl.where(tl.load(GREEDY + slot) != 0, 0.0, noise)
+        tl.store(NOISY + row * CHUNKS + chunk, tl.max(x, 0))
     tl.store(PLACE + row * CHUNKS + chunk, chunk * CHUNK + tl.argmax(x, 0, tie_break_left=True))
 
 
 @triton.jit
 def _draw(
-    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, LARGEST, TOTAL, PLACE, TOKEN, LOGPROB, row_stride,
+    LOGITS, SLOT, TEMPERATURE, GREEDY, SEED, DRAW, AHEAD, LARGEST, TOTAL, PLACE, NOISY, TOKEN, LOGPROB, row_stride,
     VOCAB: tl.constexpr, CHUNK: tl.constexpr, CHUNKS: tl.constexpr, CHUNKS_PAD: tl.constexpr,
 ):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
@@ -63,8 +82,12 @@ def _draw(
     whole = tl.sum(weight, 0)
 
     drawn = tl.load(DRAW + slot)
-    tl.store(DRAW + slot, drawn + 1)
-    noise = _mix(tl.load(SEED + slot).to(tl.uint64) + drawn.to(tl.uint64) * tl.full([], 0x9E3779B97F4A7C15, tl.uint64))
+    if AHEAD is not None:
+        drawn += tl.load(AHEAD + row)
+    else:
+        tl.debug_barrier()  # Every warp has to read the counter first.
+        tl.store(DRAW + slot, drawn + 1)
+    noise = _random_bits(tl.load(SEED + slot), drawn)
     uniform = tl.minimum((noise >> 40).to(tl.int32).to(tl.float32) + 0.5, 16777215.0) / 16777216.0
     target = uniform * whole
     # Pick the first chunk with nonzero weight whose cumulative sum exceeds the target. If rounding leaves no such
@@ -82,6 +105,9 @@ def _draw(
     sampled = tl.min(tl.where((mass > 0) & (inside > rest), column, last_inside), 0)
     most_likely = tl.min(tl.where(largest == top, place, VOCAB - 1), 0)
     token = tl.where(tl.load(GREEDY + slot) != 0, most_likely, sampled)
+    if NOISY is not None:
+        noisy = tl.load(NOISY + row * CHUNKS + chunks, mask=real, other=-float("inf"))
+        token = tl.min(tl.where(noisy == tl.max(noisy, 0), place, VOCAB - 1), 0)
     chosen_logit = tl.div_rn(tl.load(LOGITS + row * row_stride + token).to(tl.float32), temperature)
     tl.store(TOKEN + row, token.to(tl.int64))
     tl.store(LOGPROB + row, chosen_logit - top - tl.log(whole))
@@ -96,6 +122,8 @@ def sample(
     draw: torch.Tensor,
     tokens: torch.Tensor,
     vocab_size: int,
+    ahead: torch.Tensor | None = None,
+    gumbel: bool = False,
 ) -> torch.Tensor:
     """Sample one token per row, and return the logprobs as float32 [n].
 
@@ -108,17 +136,31 @@ def sample(
         draw: int64 table of RNG counters, which this call increments.
         tokens: [n], receives the sampled tokens.
         vocab_size: Columns beyond it are padding.
+        ahead: int64 [n], added to the counters, which are then left unchanged.
+        gumbel: Use the Gumbel-max trick instead of the inverse CDF.
     """
     n, chunks = logits.shape[0], triton.cdiv(vocab_size, VOCAB_CHUNK)
-    scratch = torch.empty((3, n, chunks), dtype=torch.float32, device=logits.device)
+    # Triton would compile again for each alignment of these arrays, so the rows are rounded up.
+    scratch = torch.empty((4, -(-n // 4) * 4, chunks), dtype=torch.float32, device=logits.device)
     largest, total, place = scratch[0], scratch[1], scratch[2].view(torch.int32)
     logprobs = torch.empty(n, dtype=torch.float32, device=logits.device)
     sizes = dict(VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, CHUNKS=chunks)
-    _reduce_chunks[(n, chunks)](
-        logits, slots, temperature, largest, total, place, logits.stride(0), **sizes, num_warps=8
+    shared = (
+        logits,
+        slots,
+        temperature,
+        greedy,
+        seed,
+        draw,
+        ahead,
+        largest,
+        total,
+        place,
+        scratch[3] if gumbel else None,
     )
+    _reduce_chunks[(n, chunks)](*shared, logits.stride(0), **sizes, num_warps=8)
     _draw[(n,)](
-        logits, slots, temperature, greedy, seed, draw, largest, total, place, tokens, logprobs, logits.stride(0),
+        *shared, tokens, logprobs, logits.stride(0),
         **sizes, CHUNKS_PAD=triton.next_power_of_2(chunks), num_warps=8,
     )  # fmt: skip
     return logprobs

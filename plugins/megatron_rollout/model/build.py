@@ -133,7 +133,7 @@ def build_model(
     model = GPTModel(
         config=config,
         transformer_layer_spec=TransformerBlockSubmodules(
-            layer_specs=[_layer_spec(architecture, number) for number in layers], layer_norm=RMSNorm
+            layer_specs=[decoder_layer_spec(architecture, number) for number in layers], layer_norm=RMSNorm
         ),
         vocab_size=architecture.vocab_size,
         max_sequence_length=max_sequence_length,
@@ -185,7 +185,8 @@ class _Fp8Layer(TransformerLayer):
         convert_layer(self, architecture, index)
 
 
-def _layer_spec(a: Architecture, number: int) -> ModuleSpec:
+def decoder_layer_spec(a: Architecture, number: int) -> ModuleSpec:
+    """Return megatron-core's specification of the layer with index `number`."""
     layer = layer_spec(qk_layernorm=a.qk_norm)
     attention = layer.submodules.self_attention
     if a.delta is not None:

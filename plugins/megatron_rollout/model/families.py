@@ -22,6 +22,26 @@ class ExpertNames:
 
 
 @dataclass(frozen=True)
+class MTPNames:
+    """The Hugging Face names of a multi-token prediction (MTP) head. In each, `{}` stands for the prefix of its layer.
+
+    Attributes:
+        prefix: What precedes `layers.0.` in its layer's names, or None if it is numbered as the decoder's next layer.
+        token_norm, hidden_norm: The norms of the next token's embedding and of the decoder's output.
+        projection: The matrix that combines the two.
+        final_norm: The norm before the output layer.
+        hidden_first: Whether the decoder's output is the first half of the projection's input.
+    """
+
+    prefix: str | None = None
+    token_norm: str = "{}enorm"
+    hidden_norm: str = "{}hnorm"
+    projection: str = "{}eh_proj"
+    final_norm: str = "{}shared_head.norm"
+    hidden_first: bool = False
+
+
+@dataclass(frozen=True)
 class Family:
     """What a `model_type` implies beyond the keys of its config.
 
@@ -40,6 +60,7 @@ class Family:
         head: The name of the output layer's weight.
         partial_rotary: Whether the family reads `partial_rotary_factor`.
         config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
+        mtp: The names of the MTP head, if the family's checkpoints may have one.
     """
 
     qkv_bias: bool | str = False
@@ -56,6 +77,7 @@ class Family:
     head: str = "lm_head.weight"
     partial_rotary: bool = False
     config_type: str = ""
+    mtp: MTPNames | None = None
 
     @property
     def text_only(self) -> bool:
@@ -64,14 +86,18 @@ class Family:
 
 _SHARED = ExpertNames(shared="mlp.shared_experts")
 _GATED_SHARED = ExpertNames(shared="mlp.shared_expert", shared_gate="mlp.shared_expert_gate")
-_MLA = Family(experts=_SHARED, normalized=True, sigmoid=True, latent=True)
-_QWEN3_5 = Family(qk_norm=True, partial_rotary=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"))
+_MIMO_MTP = MTPNames("model.mtp_", "{}token_layernorm", "{}hidden_layernorm", "{}input_proj", "{}final_layernorm", True)
+_QWEN_MTP = MTPNames("mtp.", "mtp.pre_fc_norm_embedding", "mtp.pre_fc_norm_hidden", "mtp.fc", "mtp.norm")
+_MLA = Family(experts=_SHARED, normalized=True, sigmoid=True, latent=True, mtp=MTPNames())
+_QWEN3_5 = Family(
+    qk_norm=True, partial_rotary=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"), mtp=_QWEN_MTP
+)
 _VLM_PREFIX = "model.language_model."
 
 FAMILIES = {
     "llama": Family(),
     "qwen2": Family(qkv_bias=True),
-    "mimo": Family(qkv_bias=True, config_type="qwen2"),
+    "mimo": Family(qkv_bias=True, config_type="qwen2", mtp=_MIMO_MTP),
     "qwen3": Family(qk_norm=True),
     "glm": Family(qkv_bias="attention_bias", partial_rotary=True, interleaved_rope=True, joint_gate_up=True),
     "glm4": Family(
@@ -89,6 +115,7 @@ FAMILIES = {
         experts=_SHARED,
         normalized=True,
         sigmoid=True,
+        mtp=MTPNames(),
     ),
     "glm4_moe_lite": _MLA,
     "deepseek_v3": _MLA,
@@ -98,7 +125,12 @@ FAMILIES = {
         _MLA, config_type="deepseek_v3", prefix="language_model.model.", head="language_model.lm_head.weight"
     ),
     "qwen3_next": Family(
-        qk_norm=True, experts=_GATED_SHARED, normalized=True, partial_rotary=True, delta=("in_proj_qkvz", "in_proj_ba")
+        qk_norm=True,
+        experts=_GATED_SHARED,
+        normalized=True,
+        partial_rotary=True,
+        delta=("in_proj_qkvz", "in_proj_ba"),
+        mtp=_QWEN_MTP,
     ),
     "qwen3_vl": Family(qk_norm=True, prefix=_VLM_PREFIX, config_type="qwen3_vl_text"),
     "qwen3_vl_moe": Family(

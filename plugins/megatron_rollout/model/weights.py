@@ -199,6 +199,11 @@ def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
     return table
 
 
+def layer_shapes(a: Architecture, number: int) -> dict[str, Shape]:
+    """Return the shape of every tensor of one decoder layer."""
+    return {name: shape for mapping in _layer(a, number).values() for name, shape in mapping.tensors.items()}
+
+
 def hf_shapes(a: Architecture) -> dict[str, Shape]:
     """Return the shape of every tensor in a policy's checkpoint."""
     tables = [_outside(a, False), *(_layer(a, number) for number in range(a.num_layers))]

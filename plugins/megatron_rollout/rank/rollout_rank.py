@@ -14,10 +14,13 @@ import torch.distributed as dist
 from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
+from megatron_rollout.engine.speculation.support import without_unusable_drafts
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
+from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.mtp import MTPHead
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.refit.lora import Adapter
@@ -53,7 +56,7 @@ class RolloutRank(WireUpdates):
     ) -> None:
         from megatron.core.process_groups_config import ProcessGroupCollection
 
-        self.spec = spec
+        self.spec = spec = without_unusable_drafts(spec)
         self.groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         self.cell_group: dist.ProcessGroup = cell_group or dist.group.WORLD
         self.cell_rank = self.cell_group.rank()
@@ -87,9 +90,16 @@ class RolloutRank(WireUpdates):
         self.weight_map = WeightMap.of(self.architecture, model.config, self.groups)
         if spec.load_weights and not self.shares_model:
             load_hf(model, self.weight_map, spec.hf_checkpoint)
-        self._memory = WeightMemory(model, captured=True) if spec.releasable_weights and not self.shares_model else None
+        self.mtp = MTPHead(self.architecture, model) if spec.engine.speculative_algorithm == "mtp" else None
+        weights = model if self.mtp is None else torch.nn.ModuleList([model, self.mtp])
+        self._memory = (
+            WeightMemory(weights, captured=True) if spec.releasable_weights and not self.shares_model else None
+        )
         self.vision = VisionEncoder(spec.hf_checkpoint, model.config.params_dtype)
         self.loader = HFLoader(self)
+        if self.mtp is not None:  # It is loaded even without `load_weights`, because no refit has to bring it.
+            self.loader.add_optional(self.mtp, self.mtp.weight_map)
+            self.loader.load(self.loader.optional, HFReader(spec.hf_checkpoint).keeping_fp8)
         self.adapter = Adapter(self.loader)
         has_weights = self.shares_model or spec.load_weights
         self.engine = Engine(
@@ -100,6 +110,7 @@ class RolloutRank(WireUpdates):
             tokenizer=tokenizer,
             deferred=not has_weights,
             vision=self.vision,
+            mtp=self.mtp,
         )
         self.updates = WeightUpdates(
             self.engine,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
+from collections import ChainMap, Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,7 +21,15 @@ from megatron_rollout.model.quantization import (
     unpacked,
     weights_among,
 )
-from megatron_rollout.model.weights import ModelPart, ReadSlice, Slice, check_tied_head, hf_shapes, own_parameters
+from megatron_rollout.model.weights import (
+    ModelPart,
+    ReadSlice,
+    Slice,
+    WeightMap,
+    check_tied_head,
+    hf_shapes,
+    own_parameters,
+)
 
 Named = tuple[str, torch.Tensor]
 _LISTED = 20
@@ -125,17 +133,30 @@ class HFLoader:
 
     Attributes:
         expected: The shape of every tensor of the full model, by name.
+        optional: The same for the MTP head, whose tensors an update may leave out.
     """
 
     def __init__(self, part: ModelPart) -> None:
         self.model, self.weight_map = part.model, part.weight_map
         a = part.weight_map.architecture
         self.expected, self._family = hf_shapes(a), a.family
+        self.optional: dict[str, tuple[int, ...]] = {}
         self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
         self._slices: dict[str, list[Slice]] = {}
         for name, parameter in part.model.named_parameters():
             for piece in part.weight_map.slices(name, parameter):
                 self._slices.setdefault(piece.name, []).append(piece)
+
+    def add_optional(self, module: torch.nn.Module, weight_map: WeightMap) -> None:
+        """Also load the tensors of `module` whenever an update has them."""
+        for name, parameter in module.named_parameters():
+            self.optional |= weight_map.mapping(name).tensors
+            for piece in weight_map.slices(name, parameter):
+                self._slices.setdefault(piece.name, []).append(piece)
+
+    def names_in(self, read: HFReader) -> list[str]:
+        """Return the tensors of a checkpoint that this loader takes."""
+        return [name for name in (*self.expected, *self.optional) if name in read]
 
     def check(self, tensors: Sequence[tuple[str, Sequence[int]]], *, whole: bool = False) -> None:
         """Validate (name, shape) pairs; with `whole`, they must cover the model.
@@ -156,7 +177,7 @@ class HFLoader:
         if missing := sorted(set(self.expected) - set(counts)) if whole else []:
             problems.append(f"missing: {listed(missing)}")
         for name, shape in tensors:
-            wanted = self.expected.get(name, tuple(shape))
+            wanted = self.expected.get(name) or self.optional.get(name, tuple(shape))
             if tuple(shape) != wanted:
                 problems.append(f"{name} has shape {list(shape)}, the model's is {list(wanted)}")
         if problems:
@@ -165,7 +186,7 @@ class HFLoader:
     def check_files(self, read: HFReader) -> None:
         """Raise BadWeights unless the checkpoint has every tensor of the model with the right shape."""
         try:
-            self.check([(name, read.shape(name)) for name in read.files if name in self.expected], whole=True)
+            self.check([(name, read.shape(name)) for name in self.names_in(read)], whole=True)
         except BadWeights as error:
             raise BadWeights(f"{read.directory}: {error}") from None
         check_tied_head(self.weight_map.architecture, read)
@@ -178,10 +199,10 @@ class HFLoader:
 
     def takes_fp8(self, name: str) -> bool:
         """Return whether a trainer's FP8 tensor should reach `load_tensors` without being dequantized."""
-        return self.weight_map.architecture.fp8 and self.own_name(name) in self.expected
+        return self.weight_map.architecture.fp8 and self.own_name(name) in ChainMap(self.expected, self.optional)
 
     def _ignored(self, name: str) -> bool:
-        """Return whether this loader skips a tensor: a tied output layer, an MTP layer or a vision encoder."""
+        """Return whether an unexpected tensor is allowed: a tied output layer, an MTP layer or a vision encoder."""
         tied = name == "lm_head.weight" and "lm_head.weight" not in self.expected
         return tied or "mtp" in name or name.startswith(self._others)
 

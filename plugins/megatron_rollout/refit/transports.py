@@ -208,7 +208,7 @@ class DiskTransfer:
             return
         fault_point("refit_first_window")
         loader = self._destination.loader
-        for name in loader.expected:
+        for name in loader.names_in(reader):
             self.link.check_time(f"reading {reader.directory}")
             loader.load([name], reader.keeping_fp8)
 

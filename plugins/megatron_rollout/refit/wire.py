@@ -197,7 +197,7 @@ class WireUpdates:
             self.vision.check_files(reader)
 
         def load() -> None:
-            self.loader.load(self.loader.expected, reader.keeping_fp8)
+            self.loader.load(self.loader.names_in(reader), reader.keeping_fp8)
             self.vision.load_files(reader)
 
         self.updates.refit(version, check, load)

@@ -24,6 +24,7 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.ignored_flags import HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache
+from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
@@ -147,6 +148,7 @@ def parser() -> argparse.ArgumentParser:
         default=1,
         help="ignored; MoE experts are sharded across the TP ranks",
     )
+    add_speculation_flags(made)
     return made
 
 
@@ -254,6 +256,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         return_routed_experts=args.enable_return_routed_experts,
         max_requests=args.max_running_requests,
         buffer_size_gb=kv_cache_gb,
+        **speculation_settings(args),
     )
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(

@@ -16,6 +16,7 @@ def _rollout(rank, world, checkpoint, layout):
     [
         ("qwen3_5", {}),
         ("qwen3_5_moe", {}),
+        ("qwen3_5", dict(speculative_algorithm="ngram", speculative_adaptive=False)),
         ("qwen3_vl_moe", {}),
         ("qwen3_vl", dict(tp=2, sequence_parallel=True)),
         ("qwen3_vl", dict(pp=2)),

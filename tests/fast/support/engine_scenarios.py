@@ -19,7 +19,11 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
 
     architecture, layout = read_architecture(checkpoint), dict(tp=tp, pp=pp, dtype="float32")
     options = dict(max_sequence_length=40960, block_size_tokens=BLOCK, async_scheduling=True, max_requests=8) | options
-    size = (blocks + 1) * options["block_size_tokens"] * kv_bytes_per_token(architecture, **layout)
+    size = (
+        (blocks + 1)
+        * options["block_size_tokens"]
+        * kv_bytes_per_token(architecture, **layout, mtp=options.get("speculative_algorithm") == "mtp")
+    )
     if state := state_bytes(architecture, **layout):
         size = (size + (options["max_requests"] + 1) * state) * 8 / 7
     options |= dict(buffer_size_gb=size / 2**30, return_routed_experts=architecture.experts is not None)
@@ -46,6 +50,7 @@ def _requests(rng, reference, count):
         boundary = -len(prompt) % BLOCK + 1  # the length of a response that has just filled a block
         boundary = boundary if boundary < 20 else rng.randint(1, 20)
         extra = rng.choice(({}, {}, {"top_p": 0.9}, {"frequency_penalty": 0.5}, {"temperature": 0.0}))
+        extra = extra | {"top_logprobs": 2} if number % 5 == 0 else extra
         sampling = SamplingParams(max_new_tokens=max(1, boundary + rng.choice((-1, 0, 1, 8, 16))), seed=number, **extra)
         request = GenerationRequest(str(number), prompt, sampling)
         expected = run_alone(reference, request)
@@ -63,6 +68,8 @@ def _check(request, output, expected, tolerance):
         assert (count, output.finish_reason) == ((stops[0], "stop") if stops else (len(whole), "length"))
     for found, alone in zip(output.logprobs, expected.logprobs[:count], strict=True):
         assert abs(found - alone) <= tolerance, (found, alone)
+    for found, alone in zip(output.top_logprobs, expected.top_logprobs[len(request.output_ids) : count], strict=True):
+        assert abs(found[0][1] - alone[0][1]) <= tolerance, (found, alone)
     if expected.routed_experts and count > len(request.output_ids):
         per_token = len(expected.routed_experts) // (len(request.prompt_ids) + len(whole) - 1)
         assert output.routed_experts is not None, "no experts"
@@ -71,11 +78,16 @@ def _check(request, output, expected, tolerance):
         )
 
 
-def live(engine, reference, seed, count=24, tolerance=1e-5):
-    """Drive `engine` with random arrivals, aborts, pauses and updates. Return how often each thing happened."""
+def live(engine, reference, seed, count=24, tolerance=1e-5, answers=None):
+    """Drive `engine` with random arrivals, aborts, pauses and updates. Return how often each thing happened.
+
+    `answers` is a dict that receives each request's expected output before the engine starts.
+    """
     rng, seen = random.Random(seed), Counter()
     pairs = _requests(rng, reference, count)
     expected = {request.request_id: output for request, output in pairs}
+    if answers is not None:
+        answers.update(expected)
     arriving, running, streamed = [request for request, _ in pairs], {}, {}
     engine.drop_prefix_cache()
     free = engine.context.kv_block_allocator.pool_avail

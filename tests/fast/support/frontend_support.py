@@ -161,6 +161,7 @@ class FakeEngine:
     def spec(self):
         limits = SimpleNamespace(
             max_requests=64,
+            draft_tokens=0,
             max_sequence_length=self.max_context_length,
             dtype="float32",
             return_routed_experts=self.return_routed_experts,

@@ -53,18 +53,20 @@ def check_top_k_top_p(device, vocab):
     torch.testing.assert_close(normalizers[:, 0] / temperature + normalizers[:, 1], scaled.logsumexp(-1).float())
 
 
-def check_sampling(device):
+def check_sampling(device, gumbel):
     from megatron_rollout.engine.sampling import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     torch.manual_seed(0)
     logits, results = torch.randn(12, 9000, device=device).mul(3), []
     for fused in (True, False):
-        sampler = RequestSampler(9000, torch.device(device))
+        sampler = RequestSampler(9000, torch.device(device), gumbel=gumbel)
         sampler.fused = fused
         for slot in range(12):
             sampler.register(slot, SamplingParams(temperature=slot % 4 / 2, top_k=slot % 3 * 5), seed=slot, drawn=slot)
-        results.append(sampler.sample(logits, list(range(12)))[0])
+        tokens, _ = sampler.sample(logits, list(range(12)))
+        slots = torch.arange(3, device=device)
+        results.append(torch.cat((tokens, sampler.draw(logits[:3], slots, ahead=slots)[0])))
     assert torch.equal(*results)
 
 
@@ -79,6 +81,7 @@ if __name__ == "__main__":
     mend_interpreter()
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     check_top_k_top_p("cpu", 5000)
-    check_sampling("cpu")
+    check_sampling("cpu", gumbel=False)
+    check_sampling("cpu", gumbel=True)
     for path in sys.argv[1:]:
         check_engine(path)

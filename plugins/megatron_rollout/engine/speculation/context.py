@@ -1,0 +1,105 @@
+"""The scheduler's record of requests that advance by several tokens per step.
+
+The next step is scheduled before the host knows how many drafts the running one accepts. So the record holds lower bounds,
+which `accept` raises later, and every request owns enough KV blocks for the upper bound. Rejected drafts need no cleanup,
+because the next step overwrites their keys and values.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from megatron.core.process_groups_config import ProcessGroupCollection
+from megatron.core.transformer.transformer_config import TransformerConfig
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache_size import CacheSize
+from megatron_rollout.engine.context import PagedContext
+from megatron_rollout.engine.prefix_cache import StateSnapshots
+from megatron_rollout.engine.speculation.draft_length import DraftLength
+from megatron_rollout.model.architecture import Architecture
+
+
+class SpeculativeContext(PagedContext):
+    """A context whose decode steps have as many drafts as `draft_length` chooses."""
+
+    def __init__(
+        self,
+        model_config: TransformerConfig,
+        config: EngineConfig,
+        size: CacheSize,
+        groups: ProcessGroupCollection,
+        architecture: Architecture,
+    ) -> None:
+        super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
+        self.draft_length = DraftLength(architecture, config, tp=groups.tp.size())
+        self._lookahead = config.lookahead
+        self._drafts = self._in_flight = (
+            0  # These count the drafts per request of the next step and of unfinished ones.
+        )
+        #: For each slot, its response's snapshot holds only block boundaries beyond this length.
+        self._snapshot_since = np.zeros(config.max_requests, np.int64)
+
+    def _computed(self) -> np.ndarray:
+        """Return the least number of tokens that each row has in the KV cache after its latest step."""
+        rows = self.total_request_count
+        return self.request_kv_length_offsets.numpy()[:rows] + self.request_query_lengths.numpy()[:rows]
+
+    def _missing_blocks(self) -> np.ndarray:
+        needed = (self._computed() + self._lookahead) // self.block_size_tokens + 1
+        return needed - self.request_kv_block_counts.numpy()[: len(needed)]
+
+    def can_decode(self, free_blocks: int) -> bool:
+        return bool(self._missing_blocks().sum() <= free_blocks)
+
+    def prepare_requests(self) -> None:
+        """Begin a step: allocate blocks, choose the draft length, and give each row its decode tokens."""
+        table, counts = self.request_to_kv_block_ids.numpy(), self.request_kv_block_counts.numpy()
+        while len(rows := np.flatnonzero(self._missing_blocks() > 0)):
+            table[rows, counts[rows]] = self.kv_block_allocator.allocate_memory_blocks(len(rows)).numpy()
+            counts[rows] += 1
+        cached, n = self._computed(), self.total_request_count
+        self.request_kv_length_offsets.numpy()[:n], self.request_query_lengths.numpy()[:n] = cached, 1
+        self._drafts = self.draft_length.choose(n, int(cached.sum())) if n else 0
+        positions = cached[:, None] + np.arange(self._drafts + 1)
+        self.active_token_count = tokens = positions.size
+        self.token_to_pos_ids.numpy()[:tokens] = positions.ravel()
+        self.token_to_block_idx.numpy()[:tokens] = table[
+            np.arange(n)[:, None], positions // self.block_size_tokens
+        ].ravel()
+
+    def take_batch(self) -> Batch:
+        batch = super().take_batch()
+        batch.width, batch.lag, batch.counts = self._drafts + 1, self._in_flight, batch.counts.copy()
+        batch.counts[: batch.decoding] = batch.width
+        if self._drafts:
+            batch.states[: batch.decoding, 1] = -1  # Recurrent states are written after the verification.
+        self._in_flight += self._drafts
+        return batch
+
+    def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int) -> None:
+        """Advance the decoding requests of a finished step by the `accepted` ones of their `drafts`, if they still run."""
+        self._in_flight -= drafts
+        self.draft_length.observe(accepted, drafts)
+        if drafts and (running := self.running):
+            counts = dict(zip(request_ids, accepted.tolist(), strict=True))
+            self.request_kv_length_offsets.numpy()[: len(running)] += [counts.get(key, 0) for key in running]
+
+    def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
+        """Give a snapshot slot to each request that may fill a block. The device writes it only if the request does."""
+        to_boundary = -lengths % self.block_size_tokens
+        for row in np.flatnonzero(to_boundary <= self._in_flight + self._drafts):
+            if (key := ~int(self.request_ids[row])) in snapshots:
+                states[row, 2:] = snapshots.read(key), 1
+            elif (slot := snapshots.write(key)) is not None:
+                states[row, 2:] = slot, 1
+                self._snapshot_since[self.slots[~key]] = lengths[row] - 1 + self._in_flight
+
+    def cache_response(self, request_id: int, hashes: list[int]) -> None:
+        """Cache a response, but keep its recurrent state only if it is certain to be that of the last full block."""
+        if self.snapshots is not None:
+            least, block = int(self._computed()[self.running.index(request_id)]), self.block_size_tokens
+            boundary = min(least // block, len(hashes)) * block
+            if least + self._in_flight >= boundary + block or boundary <= self._snapshot_since[self.slots[request_id]]:
+                self.snapshots.discard(~request_id)
+        super().cache_response(request_id, hashes)

@@ -1,0 +1,55 @@
+"""The interface of a source of drafts."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Protocol
+
+from torch import Tensor
+
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cuda_graphs import CudaGraphs
+from megatron_rollout.engine.sample import Sample
+
+
+@dataclass
+class Verified:
+    """What a step has computed. The tensors are on the device.
+
+    Attributes:
+        batch: The step.
+        samples: The requests that got tokens.
+        slots: [samples], their slots.
+        hidden: [padded tokens, 1, hidden], the decoder's output after its final norm.
+        tokens: int32 [scored tokens], what was sampled, also after rejected drafts.
+        last: [samples], the index in `tokens` of each request's newest token.
+        counts: [samples], how many tokens each request got.
+    """
+
+    batch: Batch
+    samples: list[Sample]
+    slots: Tensor
+    hidden: Tensor
+    tokens: Tensor
+    last: Tensor | slice
+    counts: Tensor | int
+
+
+class Drafter(Protocol):
+    """Guesses tokens without waiting for the device. Any guess is safe, provided that all ranks make the same one."""
+
+    def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
+        """Add CUDA graphs to those of the decoder, using a decode batch that touches no running request."""
+
+    def propose(self, batch: Batch, slots: Tensor, locations: Tensor, chain: Tensor) -> None:
+        """Write the drafts into `chain[:, 1:]`.
+
+        Args:
+            batch: The step that will verify them.
+            slots: [decoding], the requests.
+            locations: [3, decoding, width + 1], as for `Forward.relocate`, from each request's last cached token on.
+            chain: int32 [decoding, width], whose first column has the newest tokens.
+        """
+
+    def observe(self, step: Verified) -> None:
+        """Learn from a step. Every step is observed, with drafts or without."""

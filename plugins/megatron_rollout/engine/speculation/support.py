@@ -1,0 +1,42 @@
+"""Decides whether the requested drafts can be used. Without them, the engine gives the same samples."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.mtp_weights import MTPWeightMap
+from megatron_rollout.types import RolloutSpec
+
+logger = logging.getLogger(__name__)
+
+
+def without_unusable_drafts(spec: RolloutSpec) -> RolloutSpec:
+    """Return `spec`, or warn and return it without speculative decoding."""
+    if not spec.engine.speculative_algorithm or (reason := _obstacle(spec)) is None:
+        return spec
+    logger.warning("speculative-algorithm has no effect on Megatron rollout cells here: %s", reason)
+    return replace(spec, engine=replace(spec.engine, speculative_algorithm=None))
+
+
+def _obstacle(spec: RolloutSpec) -> str | None:
+    if spec.engine.speculative_algorithm == "ngram":
+        return (
+            "n-gram drafts depend on earlier requests, which --deterministic excludes"
+            if spec.engine.deterministic
+            else None
+        )
+    if spec.pp > 1 or (spec.sequence_parallel and spec.tp > 1):
+        return "MTP drafts do not support pipeline or sequence parallelism"
+    if (architecture := read_architecture(spec.hf_checkpoint)).family.mtp is None:
+        return "this model family has no MTP head"
+    try:
+        read = HFReader(spec.hf_checkpoint)
+    except FileNotFoundError as error:
+        return f"the MTP head cannot be loaded: {error}"
+    for name, shape in MTPWeightMap.for_rank(architecture).shapes().items():
+        if name not in read or read.shape(name) != shape:
+            return f"the checkpoint has no MTP tensor {name} of shape {list(shape)}"
+    return None
