@@ -23,7 +23,7 @@ from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.ignored_flags import HARMLESS
-from megatron_rollout.serve.memory import describe, room_for_cache
+from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
 
@@ -238,13 +238,16 @@ def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None
 def make_spec(args: argparse.Namespace) -> RolloutSpec:
     """Build the configuration of the ranks. Raise ConfigError for inconsistent sizes."""
     from megatron_rollout import device  # Imported late, so that option errors do not wait for torch.
+    from megatron_rollout.engine.speculation.support import without_unusable_drafts
     from megatron_rollout.model.fp8_layout import with_fp8
 
     architecture = read_architecture(args.model_path)
     architecture = with_fp8(architecture, args.model_path, EngineConfig(fp8_weights=args.rollout_fp8_weights))
-    kv_cache_gb = args.rollout_kv_cache_gb
+    drafting = EngineConfig.for_device("cuda", deterministic=args.deterministic, **speculation_settings(args))
+    drafting = without_unusable_drafts(RolloutSpec(args.model_path, drafting, tp=args.tp_size, pp=args.pp_size)).engine
+    loaded, kv_cache_gb = with_draft_layer(architecture, drafting), args.rollout_kv_cache_gb
     if args.mem_fraction_static and not kv_cache_gb and device.on_gpu():
-        kv_cache_gb = _kv_cache_gb(args, architecture, device.total_memory())
+        kv_cache_gb = _kv_cache_gb(args, loaded, device.total_memory())
     engine = EngineConfig.for_device(
         "cuda" if device.on_gpu() else "cpu",
         max_sequence_length=args.context_length or architecture.max_positions,
@@ -256,7 +259,9 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         return_routed_experts=args.enable_return_routed_experts,
         max_requests=args.max_running_requests,
         buffer_size_gb=kv_cache_gb,
-        **speculation_settings(args),
+        speculative_algorithm=drafting.speculative_algorithm,
+        speculative_num_steps=drafting.speculative_num_steps,
+        sampling_noise=drafting.sampling_noise,
     )
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(
@@ -267,7 +272,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
         source = f"a GPU of {total / 1e9:.0f} GB"
-        room_for_cache(architecture, args.tp_size, args.pp_size, budget=total, source=source, needed=cache)
+        room_for_cache(loaded, args.tp_size, args.pp_size, budget=total, source=source, needed=cache)
         print(describe(architecture, engine, args.tp_size, args.pp_size), file=sys.stderr)
     return RolloutSpec(
         hf_checkpoint=args.model_path,

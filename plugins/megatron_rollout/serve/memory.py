@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
@@ -12,6 +13,14 @@ _BFLOAT16_BYTES = 2
 _FP8_BYTES = 1 + 4 / 128**2  # Each block has a float32 scale.
 #: (TP, PP) by number of GPUs. TP stays within a node of eight.
 _LAYOUTS = sorted(((tp, pp) for tp in (8, 4, 2, 1) for pp in (1, 2, 4, 8, 16)), key=math.prod)
+
+
+def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
+    """Return the model whose weights are about those that the engine loads. An MTP head counts as one more layer."""
+    if engine.speculative_algorithm != "mtp":
+        return a
+    experts = a.experts and replace(a.experts, layers=a.experts.layers | {a.num_layers})
+    return replace(a, num_layers=a.num_layers + 1, experts=experts)
 
 
 def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
@@ -60,8 +69,9 @@ def room_for_cache(
 def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int) -> str:
     """Return a line for the log that says what each GPU holds and how many samples fit."""
     tokens = cache_size(architecture, engine, tp=tp, pp=pp).blocks * engine.block_size_tokens
+    weights = weight_bytes(with_draft_layer(architecture, engine), tp, pp)
     return (
-        f"Each GPU has {weight_bytes(architecture, tp, pp) / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
+        f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
         f"and {engine.buffer_size_gb:.1f} GiB "
         f"of cache. That is {tokens:,} tokens, or {tokens // engine.max_sequence_length} samples of the full context of "
         f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
