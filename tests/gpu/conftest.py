@@ -8,6 +8,8 @@ themselves.
 from __future__ import annotations
 
 import gc
+import importlib.util
+import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -40,6 +42,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             _share_the_gpu()
         elif found < needed and not (needed > 1 and os.environ.get("REHEARSE_ON_CPU") == "1"):
             item.add_marker(pytest.mark.skip(reason=f"needs {needed} GPU(s), {found} found"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _references_in_torch() -> None:
+    """With flash-linear-attention installed, transformers would call its kernels even for a model on the CPU."""
+    for family in ("qwen3_5", "qwen3_5_moe", "qwen3_next") if importlib.util.find_spec("fla") else ():
+        module = importlib.import_module(f"transformers.models.{family}.modeling_{family}")
+        for name in ("torch_chunk_gated_delta_rule", "torch_recurrent_gated_delta_rule"):
+            setattr(module, name, inspect.unwrap(getattr(module, name)))
 
 
 @pytest.fixture(scope="session")

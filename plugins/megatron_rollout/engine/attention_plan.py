@@ -12,6 +12,8 @@ import numpy as np
 _STARTUP = 1
 #: A shorter shared prefix, in blocks, is not worth a work item of its own.
 _MIN_SHARED = 2
+#: For a shorter Gated DeltaNet prefill, launching the chunked kernels takes longer than the recurrence.
+MIN_CHUNKED = 2048
 
 
 def plan_decode(
@@ -112,3 +114,21 @@ def plan_prefill(
     token, position = first_token + (counts.cumsum() - counts)[row] + offset, cached[row] + offset
     items = np.stack(((first + row) * width, token, position, np.minimum(queries, counts[row] - offset)), 1)
     return {"prefill_items": items[(-position).argsort(kind="stable")], "prefill_count": np.array([len(items)])}
+
+
+def plan_chunked(requests: np.ndarray) -> tuple[list[list[int]], np.ndarray]:
+    """Give each long Gated DeltaNet prefill, up to its snapshot, to the chunked kernels.
+
+    Args:
+        requests: [requests, 6], as in `kernels.gated_delta`.
+
+    Returns:
+        Those parts in the same format, and what to add to `requests` so that they describe only the remaining tokens.
+    """
+    _, count, source, target, _, after = requests.T
+    length = np.where(after > 0, after, count)
+    long, zero = length >= MIN_CHUNKED, np.zeros_like(length)
+    parts = requests[long]
+    parts[:, 1] = length[long]
+    skipped = np.minimum(length, count - 1)  # The kernel loads a request's first token even if it has none.
+    return parts.tolist(), np.column_stack((skipped, -length, target - source, zero, zero, -after)) * long[:, None]

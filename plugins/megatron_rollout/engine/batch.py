@@ -85,19 +85,19 @@ class Batch:
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 
     @classmethod
-    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool) -> Batch:
-        """Return a batch of one token that writes only to a spare `block` and a spare state `slot`."""
+    def dummy(cls, block: int, block_size: int, slot: int, *, prefill: bool, tokens: int = 1) -> Batch:
+        """Return a batch of one request that writes only to a spare `block` and a spare state `slot`."""
         zero = np.zeros(1, np.int32)
         return cls(
             decoding=int(not prefill),
             sampling=1,
             slots=zero + slot,
             cached=zero,
-            counts=zero + 1,
-            table=np.array([[block]], np.int32),
+            counts=zero + tokens,
+            table=np.full((1, -(-tokens // block_size)), block, np.int32),
             shared=zero[: not prefill],
-            tokens=zero,
-            positions=zero,
-            places=zero + block * block_size,
+            tokens=zero.repeat(tokens),
+            positions=zero.repeat(tokens),
+            places=zero.repeat(tokens) + block * block_size,
             states=np.array([[-1, slot, 0, 0]], np.int32),
         )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -10,7 +12,8 @@ import torch
 from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
-from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
+from megatron_rollout.device import on_gpu
+from megatron_rollout.engine.attention_plan import plan_chunked, plan_decode, plan_prefill
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.forward import Forward
@@ -42,6 +45,12 @@ class FusedForward(_KernelForward):
     """Fused Triton kernels between the model's matrix products."""
 
     captures_prefill = True
+    _chunked: Sequence[Sequence[int]] = ()
+
+    @functools.cached_property
+    def _has_chunked_kernels(self) -> bool:
+        wanted = bool(self.cache.recurrent) and on_gpu() and self.config.dtype == "bfloat16"
+        return wanted and self.config.attention_backend != "triton" and importlib.util.find_spec("fla") is not None
 
     @functools.cached_property
     def attention(self) -> PlannedAttention | None:
@@ -59,6 +68,8 @@ class FusedForward(_KernelForward):
             decoded = self.config.max_decode_tokens
             sizes.update(decode_items=6 * (2 * decoded + workers), work=workers + 1, members=2 * decoded)
             sizes.update(merges=6 * decoded, prefill_items=4 * items, prefill_count=1)
+        if self._has_chunked_kernels:
+            sizes["after_chunks"] = sizes["state_requests"]
         return sizes
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
@@ -79,6 +90,9 @@ class FusedForward(_KernelForward):
                     width=width,
                     queries=queries,
                 )
+        self._chunked = ()
+        if size > MAX_PREFILL_GRAPH and batch.has_prefill and self._has_chunked_kernels:
+            self._chunked, arrays["after_chunks"] = plan_chunked(arrays["state_requests"])
         return arrays
 
     def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
@@ -116,9 +130,10 @@ class FusedForward(_KernelForward):
         return out
 
     def _gated_delta(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
-        return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)))
+        return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)), self._chunked)
 
-    _advance_states = _gated_delta
+    def _advance_states(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
+        return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)))
 
 
 class FlashForward(FusedForward):

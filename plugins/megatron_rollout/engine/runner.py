@@ -22,6 +22,7 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
+from megatron_rollout.engine.attention_plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
@@ -183,6 +184,10 @@ class ModelRunner:
         logits = self._logits(self._decoder(self._dummy(prefill=True), self._max_tokens), self._dummy(prefill=True))
         for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):  # MoE kernels differ
             self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
+        if self.cache.recurrent and min(
+            self._max_tokens, self.forward.table_width * config.block_size_tokens
+        ) > MIN_CHUNKED:
+            self._decoder(self._dummy(prefill=True, tokens=MIN_CHUNKED), self._max_tokens)
         for top_p in (1.0, 0.5):
             self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
             self.sampler.sample(logits, [config.max_requests])
@@ -190,8 +195,10 @@ class ModelRunner:
         synchronize()
         release_cached_memory()
 
-    def _dummy(self, *, prefill: bool) -> Batch:
-        return Batch.dummy(self._spare_block, self.config.block_size_tokens, self.config.max_requests, prefill=prefill)
+    def _dummy(self, *, prefill: bool, tokens: int = 1) -> Batch:
+        return Batch.dummy(
+            self._spare_block, self.config.block_size_tokens, self.config.max_requests, prefill=prefill, tokens=tokens
+        )
 
     def _capture(self) -> None:
         for prefill in (True, False):

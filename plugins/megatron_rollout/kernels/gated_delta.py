@@ -3,12 +3,16 @@
 The kernels read the step's requests from device memory, so CUDA graphs can hold steps that mix prefill and decode. A
 state is read once and written once per step, and a snapshot for the prefix cache can be saved at any token.
 
+Long prefills, which run outside the graphs, go through the chunked kernels of flash-linear-attention instead.
+
 A row of REQUESTS holds: first token, token count, source slot (-1 for an empty state), target slot, snapshot slot, and
 the token count after which the snapshot is taken (0 for none). With a target of -1, nothing is written, which is how
 drafts are verified.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import torch
 import triton
@@ -17,6 +21,8 @@ from torch import Tensor
 
 #: Channels of the convolution per program.
 _CHANNELS = 1024
+#: For the recurrence: the values per program, its warps, and the most requests that run side by side.
+_RECURRENCE = 8, 1, 64
 
 
 @triton.jit
@@ -160,8 +166,34 @@ def _gated_norm(
     tl.store(OUT + at, out.to(OUT.dtype.element_ty), mask=real)
 
 
+def _chunked(conv: Tensor, scalars: Tensor, state: Tensor, heads: int) -> tuple[Tensor, Tensor]:
+    """Run the recurrence over one sequence in parallel chunks. Return the outputs and the final state."""
+    from fla.ops.gated_delta_rule import chunk_gated_delta_rule
+
+    value_heads, value, key = state.shape
+    q, k, v = conv.view(1, len(conv), heads, -1).tensor_split([key, 2 * key], -1)
+    scales = scalars[:, :: value_heads // heads, :2].split(1, -1)
+    # The library's own normalization would compile again for other lengths, while requests wait.
+    q, k = (torch.mul(x, scale, out=x.new_empty(x.shape)) for x, scale in zip((q, k), scales, strict=True))
+    v, decay, beta = (
+        v.reshape(1, -1, value_heads, value),
+        scalars[None, ..., 2].log().clamp_(min=-80),
+        scalars[None, ..., 3],
+    )
+    out, final = chunk_gated_delta_rule(
+        q, k, v, decay, beta, scale=1.0, initial_state=state[None], output_final_state=True, state_v_first=True
+    )
+    return out[0].flatten(1), final[0]
+
+
 def gated_delta(
-    layer: torch.nn.Module, x: Tensor, history: Tensor, states: Tensor, plan: dict[str, Tensor], rows: int
+    layer: torch.nn.Module,
+    x: Tensor,
+    history: Tensor,
+    states: Tensor,
+    plan: dict[str, Tensor],
+    rows: int,
+    chunked: Sequence[Sequence[int]] = (),
 ) -> Tensor:
     """Run a `GatedDelta` layer between its two projections, and update its states in place.
 
@@ -172,6 +204,7 @@ def gated_delta(
         states: The recurrent states in float32, [slots, value heads, value, key].
         plan: The step's `state_requests`, `request_count` and `token_rows`.
         rows: An upper bound on the number of requests.
+        chunked: The beginnings of long prefills, as rows of REQUESTS. The plan's `after_chunks` removes them.
 
     Returns:
         The input of the output projection, [tokens, value heads * value]. Padding tokens get zeros.
@@ -192,9 +225,17 @@ def gated_delta(
     _token_scalars[(tokens,)](
         x, conv, layer.A_log, layer.dt_bias, scalars, **sizes, GROUP=group, K=key, K_PAD=pad(key), PAD=pad(value_heads)
     )
-    _recur[(triton.cdiv(value, 8), value_heads, min(rows, 64))](
+    if chunked:  # Only the device knows the final rows of the decoding requests, so the host supplies differences.
+        requests = requests + plan["after_chunks"]
+    for first, length, source, target, snapshot, after in chunked:
+        span, state = slice(first, first + length), states[source] if source >= 0 else torch.zeros_like(states[0])
+        read[span], states[target] = _chunked(conv[span], scalars[span], state, heads)
+        if after == length:
+            states[snapshot] = states[target]
+    columns, warps, side_by_side = _RECURRENCE
+    _recur[(triton.cdiv(value, columns), value_heads, min(rows, side_by_side))](
         conv, scalars, states, read, requests, count,
-        MIXED=channels // heads, HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value, COLUMNS=8, num_warps=1,
+        MIXED=channels // heads, HEADS=heads, GROUP=group, K=key, K_PAD=pad(key), V=value, COLUMNS=columns, num_warps=warps,
     )  # fmt: skip
     _gated_norm[(tokens,)](
         read, x, layer.norm, out, plan["token_rows"], layer.config.layernorm_epsilon,
