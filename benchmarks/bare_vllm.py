@@ -55,7 +55,7 @@ def seconds(llm: Any, point: Point) -> float:
     answers = llm.generate([{"prompt_token_ids": p} for p in work.prompts], sampling, use_tqdm=False)
     taken = time.perf_counter() - begin
     if [len(answer.outputs[0].token_ids) for answer in answers] != work.outputs:
-        raise RuntimeError("vLLM gave samples of another length than asked for")
+        raise RuntimeError("vLLM returned samples that do not have the requested length")
     return taken
 
 

@@ -270,7 +270,7 @@ class Sides:
         if alone:
             generation.dispatcher.cell_up(1)
         if wrong := [o for o, n in zip(outputs, work.outputs, strict=True) if len(o.output_ids) != n]:
-            raise RuntimeError(f"{len(wrong)} samples have another length than asked for; the first: {wrong[0].error}")
+            raise RuntimeError(f"{len(wrong)} samples do not have the requested length; the first: {wrong[0].error}")
         return seconds
 
     def _of_cells(self, measure: Callable[[], float]) -> tuple[float, float]:
@@ -302,11 +302,11 @@ def _ratios(of: dict[str, list[float]]) -> dict[str, float]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="one point, 2 repeats, on the CPU a smaller one")
+    parser.add_argument("--quick", action="store_true", help="run one point twice (a smaller one on the CPU)")
     parser.add_argument("--repeats", type=int, help="default 5 on the CPU, 3 on a GPU, with --quick 2")
     parser.add_argument("--points", nargs="+", type=Point.parse, metavar="POINT")
-    parser.add_argument("--in-turn", action="store_true", help="never the bare engine and the cells at a time")
-    parser.add_argument("--output", type=Path, help="keep the results in this file, and go on from what it has")
+    parser.add_argument("--in-turn", action="store_true", help="stop the bare engine before starting the cells")
+    parser.add_argument("--output", type=Path, help="store the results in this file, and skip the points it has")
     args = parser.parse_args()
 
     import ray

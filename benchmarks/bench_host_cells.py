@@ -112,7 +112,7 @@ def one_killed(job: Path, directory: Path) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--quick", action="store_true", help="fewer rounds, under 5 minutes on two free cores")
-    parser.add_argument("--output", type=Path, help="file for the figures and the machine's facts")
+    parser.add_argument("--output", type=Path, help="also write the results to this JSON file")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         job = make_job(Path(scratch) / "job", **SHAPE)

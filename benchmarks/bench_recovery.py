@@ -193,8 +193,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--colocate", action="store_true", default=on_gpu(), help="cells that train and generate")
-    parser.add_argument("--output", type=Path, help="write the figures with the machine's facts here")
+    parser.add_argument("--colocate", action="store_true", default=on_gpu(), help="generate in the trainer cells")
+    parser.add_argument("--output", type=Path, help="also write the results to this JSON file")
     options = parser.parse_args(argv)
     os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # Let the run reach our Ray node over loopback.
     with tempfile.TemporaryDirectory(prefix="bench-recovery-") as name:

@@ -320,11 +320,11 @@ def _cpu_seconds(pid: int) -> float:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="under a minute")
+    parser.add_argument("--quick", action="store_true", help="use a smaller model and fewer rounds")
     parser.add_argument("--mib", type=int, default=None, help="weights of the model (default 512, --quick 256)")
-    parser.add_argument("--model", choices=SHAPES, help="instead of --mib: a shape by name")
+    parser.add_argument("--model", choices=SHAPES, help="a shape from shapes.py, instead of --mib")
     parser.add_argument("--rounds", type=int, default=None)
-    parser.add_argument("--only", choices=("transfers", "pairs"), help="one half")
+    parser.add_argument("--only", choices=("transfers", "pairs"), help="run only this part")
     parser.add_argument("--output", type=Path)
     args = parser.parse_args(argv)
     mib, rounds = args.mib or (256 if args.quick else 512), args.rounds or (5 if args.quick else 9)

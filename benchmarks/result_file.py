@@ -45,7 +45,7 @@ class Results:
             kept = json.loads(path.read_text())
             if kept.get("machine") != self.machine:
                 there = kept.get("machine", "another kind")
-                raise ValueError(f"{path} has results of {there}, this is {self.machine}: name another file")
+                raise ValueError(f"{path} has results from {there}, not from {self.machine}; choose another file")
             self._parts = kept["parts"]
 
     def __contains__(self, part: str) -> bool:

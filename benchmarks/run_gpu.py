@@ -218,7 +218,7 @@ def main() -> int:
     names = [step.name for step in STEPS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=Path("runs/gpu"))
-    parser.add_argument("--budget", type=float, default=float("inf"), help="seconds for all of it")
+    parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
     parser.add_argument("--quick", action="store_true")

@@ -122,7 +122,7 @@ class ControlServer:
         body = {"moment": "now", **await self._body(request)}
         if body.keys() != {"side", "cell", "how", "moment"}:
             raise HTTPException(
-                400, f"a fault has side, cell, how and, if it is not now, moment; got {', '.join(body)}"
+                400, f"a fault needs the fields side, cell and how, and may have moment; got {', '.join(body)}"
             )
         try:
             fault = parse_fault("{moment}:{how}:{side}:{cell}@".format(**body) + str(self._facts()["rollout_id"]))

@@ -62,7 +62,8 @@ def claim(directory: Path) -> None:
         return
     if found := sorted(path.name for path in directory.iterdir() if path.name not in _IGNORED):
         raise ValueError(
-            f"{directory} is neither empty nor written by a run: {', '.join(found[:3])} … would be mixed up"
+            f"{directory} is neither empty nor written by a run: it contains {', '.join(found[:3])}; "
+            "choose an empty directory"
         )
     _write_record(directory, [])
 

@@ -25,7 +25,7 @@ def arm_fault(point: str, how: str) -> None:
         ValueError: `how` is not a known kind of fault.
     """
     if how not in (*HOWS, DELAY):
-        raise ValueError(f"a fault is one of {', '.join((*HOWS, DELAY))}, got {how!r}")
+        raise ValueError(f"the kind of fault must be one of {', '.join((*HOWS, DELAY))}, got {how!r}")
     _armed[point] = how
     if point == "now":
         fault_point(point)

@@ -112,11 +112,11 @@ class MegatronGeneration(Generation):
             (not hf_checkpoint, "no checkpoint: give hf_checkpoint, or model_name in the policy configuration"),
             (cluster is policy is None, "exactly one of cluster and policy must be given, got none"),
             (cluster and policy, "exactly one of cluster and policy must be given, got both"),
-            (policy and not own.colocate, "policy means generation in the trainer's processes: colocate must be set"),
-            (cluster and own.colocate, "cluster means rollout cells of their own: colocate must not be set"),
-            (policy and skip_weight_load, "skip_weight_load goes with cluster, not with policy, which has its weights"),
+            (policy and not own.colocate, "policy generates in the trainer's processes, so colocate must be set"),
+            (cluster and own.colocate, "cluster starts dedicated rollout cells, so colocate must not be set"),
+            (policy and skip_weight_load, "skip_weight_load needs cluster, because policy already has its weights"),
             (processor is not None and not callable(processor), "processor must be a transformers processor"),
-            (policy and ports is not None, "reserved_http_server_ports go with cluster, not with policy"),
+            (policy and ports is not None, "reserved_http_server_ports need cluster instead of policy"),
             (ports and not own.expose_http, "reserved_http_server_ports need expose_http, which is not set"),
             (
                 ports is not None and sorted(ports) != leaders,
@@ -278,7 +278,7 @@ class MegatronGeneration(Generation):
         if not self.config.expose_http:
             raise ValueError("setup_token_capture needs the HTTP servers, but expose_http is False")
         if dp_cfg is not None:
-            logger.warning("setup_token_capture: nothing goes to the data plane; fetch it with captured_tokens()")
+            logger.warning("setup_token_capture: dp_cfg is ignored; fetch the samples with captured_tokens()")
         self._captures_tokens, self._captures_media = True, capture_media
         self.captured_tokens()
 
@@ -296,7 +296,7 @@ class MegatronGeneration(Generation):
             ValueError: `version` is invalid or older than the current one.
         """
         if not self._captures_tokens:
-            raise RuntimeError("set_rollout_weight_version before setup_token_capture")
+            raise RuntimeError("call setup_token_capture before set_rollout_weight_version")
         self.next_version(version)
         cells = {index: cell for index, cell in self._living.items() if cell.version is not None}
         answers = self.call_all("set_weight_version", cells=list(cells), version=version)

@@ -101,7 +101,7 @@ def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]
     oversize = [[i] for i in order if lengths[i] > budget]
     if oversize:
         told = ", ".join(f"sample {i} with {lengths[i]}" for (i,) in oversize[:8])
-        logger.warning("above the cap of %d tokens, each alone in a micro-batch: %s", budget, told)
+        logger.warning("samples above the cap of %d tokens each get their own micro-batch: %s", budget, told)
     bins: list[list[int]] = [[] for _ in lengths]  # At most one bin per sequence is needed.
     room = np.full(len(lengths), budget)
     for i in order[len(oversize) :]:
@@ -223,7 +223,9 @@ class PackedBatch:
     def as_rows(self, packed: Tensor) -> Tensor:
         """Reshape [1, T, ...] to [B, S, ...]. Raise ValueError if the padded lengths differ."""
         if len(set(self.padded_lengths)) > 1:
-            raise ValueError(f"a pack with segments of {sorted(set(self.padded_lengths))} tokens has no rows")
+            raise ValueError(
+                f"a pack with segments of {sorted(set(self.padded_lengths))} tokens cannot be reshaped to rows"
+            )
         return packed.reshape(len(self.padded_lengths), self.padded_lengths[0], *packed.shape[2:])
 
     def local(self, packed: Tensor, cp_size: int, cp_rank: int) -> Tensor:

@@ -143,7 +143,7 @@ def _shortage(waiting: Sequence[int], total: int, needs: Mapping[str, float], ti
     wanted = ", ".join(f"{count} x {amounts(ranks)}" for ranks, count in sorted(Counter(waiting).items()))
     return (
         f"{len(waiting)} of {total} groups of ranks found no node with enough room within {timeout_s:g} s: they need "
-        f"{wanted}, each on one node; free is: {'; '.join(nodes)}"
+        f"{wanted}, each on one node; free resources: {'; '.join(nodes)}"
     )
 
 

@@ -163,7 +163,7 @@ class PromptData:
             content.update(json.dumps(used, sort_keys=True).encode())
         self._content = content.hexdigest()[:16]
         if not self.prompts:
-            raise ValueError(f"{option} {path}: there is no prompt in it")
+            raise ValueError(f"{option} {path}: the file has no prompts")
         self._samples = 0
         self._groups = 0  # Prompts handed out so far, over all epochs.
 
@@ -266,7 +266,7 @@ def _checked(text: Any, key: str, where: str) -> str:
         text.encode()
     except UnicodeEncodeError as error:
         raise ValueError(
-            f"{where}: {key!r} has half a character (a lone surrogate) at position {error.start}"
+            f"{where}: {key!r} has invalid Unicode (a lone surrogate) at position {error.start}"
         ) from error
     return text
 

@@ -40,7 +40,7 @@ class Profile:
         if self._wanted and self._start >= self._end:
             self._wanted = False
             logger.warning(
-                "--profile writes no timeline: the run goes on with rollout %d, --profile-step-end is %d",
+                "--profile writes no timeline: the run resumes at rollout %d, but --profile-step-end is %d",
                 rollout_id,
                 self._end,
             )

@@ -103,10 +103,10 @@ def check_types(args: argparse.Namespace, prompts: Iterable[Prompt]) -> None:
         raise ValueError("--rm-type or --custom-rm-path is needed to compute rewards")
     known = ", ".join(sorted(REWARDS))
     if args.rm_type not in REWARDS:
-        raise ValueError(f"--rm-type {args.rm_type!r} is unknown; known are {known}")
+        raise ValueError(f"--rm-type {args.rm_type!r} is unknown; choose from {known}")
     for number, prompt in enumerate(prompts, 1):
         if (name := prompt.metadata.get("rm_type", args.rm_type)) not in REWARDS:
-            raise ValueError(f"--prompt-data, prompt {number}: rm_type {name!r} in its metadata is none of {known}")
+            raise ValueError(f"--prompt-data, prompt {number}: rm_type {name!r} in its metadata must be one of {known}")
 
 
 # -- the reward process ------------------------------------------------------------------------------------------------

@@ -105,7 +105,7 @@ class CrossWorldGroup:
         if self.world_size == 1:
             self.check()
             return
-        with self._explained("meeting the other ranks"):
+        with self._explained("the rendezvous"):
             formed = in_thread(self._form)  # This cannot be interrupted, but it has its own timeout.
             first: tuple[Future[Any], ...] = (formed, self._end)
             wait(first, self._left_s(), FIRST_COMPLETED)
@@ -158,7 +158,7 @@ class CrossWorldGroup:
         """Leave the group. This is idempotent. Call `abort` first if peers may be inside an operation."""
         with self._lock:
             if not self._end.done():
-                self._end.set_result("it was left")
+                self._end.set_result("the group was closed")
             group, self._group = self._group, None
         if self._abort is not None:
             self._abort.join(_ABORT_S)
@@ -205,7 +205,7 @@ class CrossWorldGroup:
         """All-gather one Python object per rank."""
         everyone: list[Any] = [mine] * self.world_size
         if self.world_size > 1:
-            with self._explained("exchanging what each rank has"):
+            with self._explained("the metadata all-gather"):
                 dist.all_gather_object(everyone, mine, group=self._group)
         return everyone
 
@@ -235,7 +235,7 @@ class CrossWorldGroup:
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
     ) -> list[Posted]:
         """Start sending and receiving (contiguous tensor, peer) pairs, matched in order. Pass the result to `wait`."""
-        with self._explained("posting"):
+        with self._explained("posting sends and receives"):
             if self._backend != "gloo" and any(tensor.is_cuda for tensor, _ in (*sends, *receives)):
                 # These peers have no global rank, so they are addressed by group rank.
                 operations = [dist.P2POp(dist.irecv, t, group=self._group, group_peer=peer) for t, peer in receives]

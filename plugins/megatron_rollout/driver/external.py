@@ -110,7 +110,7 @@ class ExternalEngine:
         except httpx.TransportError as cause:
             item = self._failed(cause)
         except (KeyError, TypeError, ValueError, ServerRefused) as cause:
-            item = request.ended("error", error=f"{self.url}: no sample: {type(cause).__name__}: {cause}")
+            item = request.ended("error", error=f"{self.url}: generation failed: {type(cause).__name__}: {cause}")
         finally:
             self._generating.discard(request.request_id)
         self._outbox.put(item)
@@ -153,7 +153,7 @@ class ExternalEngine:
 
     def _join_refit_group(self, *, transport: str, group: Mapping[str, Any], **_: Any) -> None:
         if transport != "disk":
-            raise ValueError(f"external SGLang servers take weights from a directory, not by {transport}")
+            raise ValueError(f"external SGLang servers need the refit transport disk, got {transport}")
         self._directory = group["directory"]
 
     def _refit(self, version: int, within_s: float = _CONTROL_S) -> None:

@@ -139,7 +139,7 @@ def validate_settings(master_config: Mapping[str, Any]) -> None:
     if mode in KV_MODES and recomputes != (mode == "recompute"):
         problems.append(
             f"recompute_kv_cache_after_weight_updates={recomputes} disagrees with kv_cache_management_mode={mode!r}: "
-            "it is true exactly with 'recompute'"
+            "set it to True if and only if the mode is 'recompute'"
         )
     raise_if(problems + problems_of(merged_megatron_cfg, {"megatron_cfg": training, "generation": generation}))
 
@@ -335,6 +335,6 @@ def verify_served_addresses(served_urls: Iterable[str | None], reserved_urls: It
     if have != want:
         missing, unexpected = sorted((want - have).elements()), sorted((have - want).elements())
         raise RuntimeError(
-            "the HTTP servers are not where they were announced: "
-            f"nothing serves {missing}, nobody announced {unexpected}"
+            "the HTTP servers do not match the reserved addresses: "
+            f"reserved but not served: {missing}; served but not reserved: {unexpected}"
         )

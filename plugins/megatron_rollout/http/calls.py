@@ -196,7 +196,7 @@ class Frontend:
         if not ids:
             raise bad_field(where, "the prompt has no tokens")
         if len(ids) > context:
-            raise bad_field(where, f"the prompt has {len(ids)} tokens, the model's context {context}")
+            raise bad_field(where, f"the prompt has {len(ids)} tokens, more than the context length of {context}")
         if min(ids) < 0 or max(ids) >= vocabulary:
             position, token = next((i, token) for i, token in enumerate(ids) if not 0 <= token < vocabulary)
             raise bad_field(where, f"token {token} at position {position} is outside the vocabulary of {vocabulary}")
@@ -329,7 +329,7 @@ class Frontend:
         self.check_serving()
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
         if in_flight + len(samples) > limit:
-            raise RequestError(503, f"{in_flight} samples are in flight, this server takes {limit}: try again")
+            raise RequestError(503, f"{in_flight} samples are in flight, and the limit is {limit}; retry later")
         if call_id in self.calls:
             raise bad_field("rid", f"{call_id!r} is in flight already")
         loop = asyncio.get_running_loop()
@@ -384,5 +384,5 @@ class Frontend:
             pass
         if unfinished := self._unfinished(call_id):
             self.disconnects += 1
-            logger.info("client of call %s went away: aborting %d samples", call_id, len(unfinished))
+            logger.info("client of call %s disconnected; aborting %d samples", call_id, len(unfinished))
             self.abort(call_id)

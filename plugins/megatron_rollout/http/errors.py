@@ -31,7 +31,7 @@ def to_http_error(error: Exception) -> HTTPException:
     if isinstance(error, HTTPException):
         return error
     if isinstance(error, ClientDisconnect):
-        return RequestError(400, "the client went away before its body was complete")
+        return RequestError(400, "the client disconnected before its body was complete")
     for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
         if isinstance(error, kind):
             logger.info("answered with %d", status, exc_info=error)  # The traceback helps if the bug is ours.

@@ -133,7 +133,7 @@ async def completions(frontend: Frontend, request: Request) -> Response:
         raise bad_field("prompt", "is required")
     prompts = split_prompts(body.prompt, "prompt")
     if body.stream and body.echo and body.logprobs is not None:
-        raise bad_field("echo", "with logprobs it cannot be streamed")
+        raise bad_field("echo", "cannot be streamed together with logprobs")
     if body.best_of not in (None, body.n):
         raise bad_field("best_of", f"must be n ({body.n}): samples are not compared, got {body.best_of}")
     named = {"prompt" if len(prompts) == 1 else f"prompt[{i}]": prompt for i, prompt in enumerate(prompts)}
@@ -375,7 +375,7 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
         long = sum(len(message["content"]) for message in plain) > LONG_TEXT
         return escape_surrogates(await asyncio.to_thread(render) if long else render())
     except (TemplateError, ValueError, TypeError, KeyError) as error:
-        raise bad_field("messages", f"the chat template refused them: {error}") from error
+        raise bad_field("messages", f"the chat template rejected them: {error}") from error
 
 
 def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:

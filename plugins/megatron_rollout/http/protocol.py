@@ -174,6 +174,6 @@ class EventStream(StreamingResponse):
         try:
             await self.stream_response(send_in_time)
         except TimeoutError:  # uvicorn closes the connection of an incomplete response.
-            logger.warning("a stream was given up: its client had not read for %g s", SEND_TIMEOUT_S)
+            logger.warning("closed a stream whose client had not read for %g s", SEND_TIMEOUT_S)
         finally:
             await self._events.aclose()

@@ -44,9 +44,15 @@ def test_served_addresses_must_be_the_reserved_ones_in_any_order() -> None:
     verify_served_addresses(["http://b:2/v1", None, "http://a:1/v1", "http://b:1/v1", None], reserved)
     verify_served_addresses([None], [])
     for served, message in [
-        (["http://a:1/v1", "http://b:1/v1"], r"nothing serves \['http://b:2/v1'\], nobody announced \[\]"),
-        ([*reserved, "http://b:2/v1"], r"nothing serves \[\], nobody announced \['http://b:2/v1'\]"),
-        (["http://a:1/v1", "http://b:1/v1", "http://c:2/v1"], r"nothing serves \['http://b:2/v1'\], .*\['http://c:2"),
+        (
+            ["http://a:1/v1", "http://b:1/v1"],
+            r"reserved but not served: \['http://b:2/v1'\]; served but not reserved: \[\]",
+        ),
+        ([*reserved, "http://b:2/v1"], r"reserved but not served: \[\]; served but not reserved: \['http://b:2/v1'\]"),
+        (
+            ["http://a:1/v1", "http://b:1/v1", "http://c:2/v1"],
+            r"reserved but not served: \['http://b:2/v1'\]; .*\['http://c:2",
+        ),
     ]:
         with pytest.raises(RuntimeError, match=message):
             verify_served_addresses(served, reserved)

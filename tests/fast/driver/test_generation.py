@@ -320,7 +320,7 @@ def test_the_openai_client_talks_to_a_real_cell(client: OpenAI, reference: Any) 
         for choice in chunk.choices:
             pieces[choice.index] += choice.delta.content or ""
     assert pieces == [choice.message.content for choice in whole.choices]
-    with pytest.raises(BadRequestError, match="257 tokens, the model's context 256"):
+    with pytest.raises(BadRequestError, match="257 tokens, more than the context length of 256"):
         client.completions.create(model=model, prompt=[1] * 257, max_tokens=1)
 
 
@@ -339,7 +339,7 @@ def test_a_stop_string_trims_the_text_but_not_the_tokens(client: OpenAI) -> None
 
 
 def test_the_sglang_api_and_captured_tokens(generation: MegatronGeneration) -> None:
-    with pytest.raises(RuntimeError, match="before setup_token_capture"):
+    with pytest.raises(RuntimeError, match="call setup_token_capture before"):
         generation.set_rollout_weight_version(2)
     generation.setup_token_capture()
     generation.set_rollout_weight_version(2)

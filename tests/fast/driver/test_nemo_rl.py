@@ -194,7 +194,7 @@ def test_validate_settings_accepts_a_master_config() -> None:
     settings["grpo"] = {"async_grpo": {"recompute_kv_cache_after_weight_updates": True}}
     MegatronGeneration.validate_settings(settings)
     del settings["grpo"]
-    with pytest.raises(ConfigError, match="it is true exactly with 'recompute'"):
+    with pytest.raises(ConfigError, match="if and only if the mode is 'recompute'"):
         MegatronGeneration.validate_settings(settings)
 
 

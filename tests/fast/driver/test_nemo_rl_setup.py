@@ -187,8 +187,8 @@ def nobody(cell: int) -> list[Any]:
     [
         ({}, {}, "exactly one of cluster and policy must be given, got none"),
         ({}, {"cluster": nobody, "policy": nobody}, "exactly one of cluster and policy must be given, got both"),
-        ({}, {"policy": nobody, "skip_weight_load": True}, "skip_weight_load goes with cluster, not with policy"),
-        ({}, {"policy": nobody, "reserved_http_server_ports": {0: 1}}, "reserved_http_server_ports go with cluster"),
+        ({}, {"policy": nobody, "skip_weight_load": True}, "skip_weight_load needs cluster, because policy"),
+        ({}, {"policy": nobody, "reserved_http_server_ports": {0: 1}}, "reserved_http_server_ports need cluster"),
         ({}, {"policy": nobody}, "colocate must be set"),
         ({"colocate": True, "train_layout": TRAIN}, {"cluster": nobody}, "colocate must not be set"),
         ({}, {"cluster": nobody, "processor": object()}, "processor must be a transformers processor"),
@@ -210,7 +210,7 @@ def test_all_constructor_problems_are_reported_together() -> None:
     config = RolloutConfig(engine=EngineConfig.for_device("cpu"))
     arguments: dict[str, Any] = dict(processor=object(), skip_weight_load=True, policy=nobody)
     text = "\n".join(problems_of(MegatronGeneration, config, **arguments))
-    for part in ("no checkpoint", "processor", "skip_weight_load goes with cluster", "colocate must be set"):
+    for part in ("no checkpoint", "processor", "skip_weight_load needs cluster", "colocate must be set"):
         assert part in text
 
 

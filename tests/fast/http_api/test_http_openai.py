@@ -304,12 +304,12 @@ BAD = [
     ({"prompt": [1, "x"]}, r"prompt\[0\]: must be a string or a non-empty list of token ids, got 1"),
     ({"prompt": [1, 400]}, "prompt: token 400 at position 1 is outside the vocabulary of 320"),
     ({"prompt": [-1]}, "prompt: token -1 at position 0 is outside the vocabulary"),
-    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, the model's context 256"),
+    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, more than the context length of 256"),
     ({"logprobs": 21}, "top_logprobs: 21 is more than 20"),
     ({"best_of": 3}, r"best_of: must be n \(1\)"),
     ({"guided_json": {"type": "object"}}, "guided_json is not supported"),
     ({"response_format": {"type": "json_object"}}, "response_format: only text is supported"),
-    ({"stream": True, "echo": True, "logprobs": 1}, "echo: with logprobs it cannot be streamed"),
+    ({"stream": True, "echo": True, "logprobs": 1}, "echo: cannot be streamed together with logprobs"),
     ({"temperature": "a", "n": "b"}, "n: .*got 'b'; temperature: .*got 'a'"),
 ]
 

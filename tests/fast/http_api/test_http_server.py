@@ -179,7 +179,7 @@ def test_a_full_server_sends_retry_after():
         wait_for(lambda: len(engine.submitted) == 2)
         refused = client.post("/generate", json=LONG)
         assert refused.status_code == 503 and int(refused.headers["retry-after"]) > 0
-        assert "2 samples are in flight, this server takes 2" in refused.json()["message"]
+        assert "2 samples are in flight, and the limit is 2" in refused.json()["message"]
         engine.paused = False
         waiting.join(30)
         assert client.post("/generate", json=LONG).status_code == 200

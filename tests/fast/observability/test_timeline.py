@@ -43,5 +43,5 @@ def test_a_run_resumed_after_the_profiled_rollouts_says_so(tmp_path: Path, caplo
     late = profile(tmp_path)
     late.resumed(3)
     late.reached(3, None, None)  # type: ignore[arg-type]  # asks nobody
-    assert "the run goes on with rollout 3, --profile-step-end is 3" in caplog.text
+    assert "the run resumes at rollout 3, but --profile-step-end is 3" in caplog.text
     assert not late.path.exists()

@@ -90,7 +90,7 @@ def test_only_a_single_sample_may_exceed_the_token_cap(caplog: pytest.LogCapture
         assert not caplog.text
         packed = first_fit_decreasing([7] * 8 + [9], 8)
     assert len(packed) == 9 and [8] in packed
-    assert "above the cap of 8 tokens, each alone in a micro-batch: sample 8 with 9" in caplog.text
+    assert "above the cap of 8 tokens each get their own micro-batch: sample 8 with 9" in caplog.text
 
 
 def test_too_small_batch_reports_actual_and_required_size() -> None:

@@ -94,7 +94,7 @@ def test_files_that_cannot_be_read_are_named(tmp_path: Path, write: Any) -> None
         PromptData(tmp_path / "missing.jsonl", input_key="input")
     with pytest.raises(IsADirectoryError, match="^--prompt-data"):
         PromptData(tmp_path, input_key="input")
-    with pytest.raises(ValueError, match="there is no prompt in it"):
+    with pytest.raises(ValueError, match="the file has no prompts"):
         PromptData(write(b"", b"  "), input_key="input")
 
 
@@ -150,7 +150,7 @@ def test_a_path_suffix_selects_a_slice_of_the_prompts(write: Any) -> None:
     for text, expected in {"[1:3]": [1, 2], "[:2]": [0, 1], "[-1:]": [4], "[:]": [0, 1, 2, 3, 4]}.items():
         data = PromptData(f"{path}@{text}", input_key="input", label_key="label")
         assert [s.label for s in data.all()] == expected
-    with pytest.raises(ValueError, match="there is no prompt"):
+    with pytest.raises(ValueError, match="the file has no prompts"):
         PromptData(f"{path}@[9:]", input_key="input")
 
 

@@ -42,5 +42,5 @@ def test_a_directory_with_unrelated_files_is_rejected(tmp_path: Path) -> None:
     claim(tmp_path)
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "thesis.txt").write_text("mine")
-    with pytest.raises(ValueError, match="neither empty nor written by a run: thesis.txt"):
+    with pytest.raises(ValueError, match="neither empty nor written by a run: it contains thesis.txt"):
         claim(tmp_path / "other")

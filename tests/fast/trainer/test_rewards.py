@@ -99,7 +99,7 @@ def test_rm_type_and_its_override_in_metadata() -> None:
     ("values", "expected"),
     [
         ({}, "--rm-type or --custom-rm-path is needed"),
-        ({"rm_type": "exactmatch"}, "--rm-type 'exactmatch' is unknown; known are exact_match, position_match"),
+        ({"rm_type": "exactmatch"}, "--rm-type 'exactmatch' is unknown; choose from exact_match, position_match"),
     ],
 )
 def test_unknown_rm_type_is_rejected(values: dict[str, Any], expected: str) -> None:
