@@ -123,7 +123,7 @@ def logprob_differences(model: Path, answers: dict[str, list[Answer]]) -> dict[s
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     init_megatron()
     config = EngineConfig.for_device(device.device().type, max_requests=1, fp8_weights="dequantize")
-    rank = RolloutRank(RolloutSpec(str(model), config, load_weights=False))  # builds no engine
+    rank = RolloutRank(RolloutSpec(str(model), config, load_weights=False))  # Without weights, no engine is built.
     load_hf(rank.model, rank.weight_map, str(model))
 
     @torch.no_grad()
@@ -153,7 +153,8 @@ def main() -> int:
     runs, answers = {}, {}
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
         model = (args.weights_dir or Path(temporary)) / name
-        if not (model / "model.safetensors.index.json").exists():  # in another process, which gives the GPU back
+        # Write the weights in a subprocess, whose exit frees the GPU memory.
+        if not (model / "model.safetensors.index.json").exists():
             subprocess.run([sys.executable, Path(__file__).with_name("shapes.py"), name, model.parent], check=True)
         for label, command in (("sglang", args.sglang), ("ours", args.ours)):
             if command:

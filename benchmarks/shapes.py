@@ -132,7 +132,7 @@ def write_checkpoint(name: str, directory: Path) -> Path:
     path = write_config(name, directory, tokenizer=True)
     device = "cuda" if torch.cuda.is_available() else "cpu"
     shapes = list(hf_shapes(read_architecture(path)).items())
-    files = 1 + sum(torch.Size(shape).numel() for _, shape in shapes) // 2**29  # about 1 GB each
+    files = 1 + sum(torch.Size(shape).numel() for _, shape in shapes) // 2**29  # Each file has about 1 GB.
 
     def write(number: int) -> dict[str, str]:
         weights, file = {}, f"model-{number:05}.safetensors" if files > 1 else "model.safetensors"

@@ -49,6 +49,7 @@ class Fault:
 
     @property
     def kills(self) -> bool:
+        """Whether the fault kills its cell, instead of failing only one step, refit, heal or checkpoint."""
         return self.how != "exception" or self.moment not in (*_VOTED, *_REPORTED)
 
     @property
@@ -100,6 +101,7 @@ class FaultPlan:
 
     @property
     def unnoticed(self) -> set[str]:
+        """The faults that were injected but have not been detected."""
         return self._injected.keys() - self._observed
 
     def arm(self) -> None:
@@ -167,8 +169,7 @@ def _shows(event: Event, injected: Event) -> bool:
 
 
 def sketch(tensors: Iterable[Any], size: int = 64) -> list[float]:
-    """Compress tensors into a count sketch (Charikar, Chen and Farach-Colton 2002), to compare gradients across
-    runs.
+    """Compress tensors into a count sketch (Charikar et al. 2002), to compare gradients across runs.
 
     The distance between two sketches estimates that of the vectors with a relative error of about 1 / sqrt(size),
     provided that both were sharded identically.

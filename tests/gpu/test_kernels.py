@@ -10,7 +10,7 @@ from megatron_rollout.types import SamplingParams
 
 
 def unfused_rotary(x: torch.Tensor, frequencies: torch.Tensor) -> torch.Tensor:
-    """megatron-core's `_apply_rotary_pos_emb_bshd`."""
+    """Apply RoPE as megatron-core's `_apply_rotary_pos_emb_bshd` does."""
     a, b = x.chunk(2, -1)
     cos, sin = frequencies.cos().to(x.dtype), frequencies.sin().to(x.dtype)
     return x * cos + torch.cat((-b, a), -1) * sin
@@ -26,7 +26,7 @@ def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int
     frequencies = torch.cat((half, half), -1)
     table = RotaryTable(frequencies, dtype)
     n = 300
-    mixed = torch.randn(n, 1, heads + 3, dim, device="cuda", dtype=dtype)  # queries are a view of a larger tensor
+    mixed = torch.randn(n, 1, heads + 3, dim, device="cuda", dtype=dtype)  # The queries are a view of a larger tensor.
     x, values = mixed[:, 0, 1 : heads + 1], torch.randn(n, heads, dim, device="cuda", dtype=dtype)
     position = torch.randint(0, 4096, (n,), device="cuda")
     expected = unfused_rotary(x.clone(), frequencies[position][:, 0])
@@ -44,7 +44,7 @@ def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int
 @pytest.mark.parametrize("vocab", [50, 4096, 151_936])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 @pytest.mark.parametrize("gumbel", [False, True])
-def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dtype, gumbel: bool) -> None:
+def test_the_sampling_kernel_matches_torch(vocab: int, dtype: torch.dtype, gumbel: bool) -> None:
     torch.manual_seed(1)
     n = 300
     fused, plain = (RequestSampler(vocab, torch.device("cuda"), gumbel=gumbel) for _ in range(2))
@@ -55,7 +55,7 @@ def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dty
         sampler._write_tables()
         sampler._slots = torch.randperm(n, generator=torch.Generator().manual_seed(2)).cuda()
     logits = torch.randn(n, vocab + 64, device="cuda").mul_(3).to(dtype)
-    logits[:, vocab:] = 1e4  # padding of the vocabulary must never be drawn
+    logits[:, vocab:] = 1e4  # Vocabulary padding must never be sampled.
     logits[5, :vocab] = -torch.inf
     logits[5, vocab // 2] = 0.0
     plain.fused = False
@@ -65,7 +65,7 @@ def test_the_sampling_kernel_draws_what_torch_draws(vocab: int, dtype: torch.dty
 
     assert tokens.min() >= 0 and tokens.max() < vocab
     assert tokens[5] == vocab // 2
-    assert (tokens == expected).float().mean() >= 0.99  # a draw on the edge of two tokens may fall to either
+    assert (tokens == expected).float().mean() >= 0.99  # A draw on the boundary between two tokens may select either.
     assert (logprobs.double() - reference).abs().max() < 2e-5
     assert torch.equal(fused._tables["draw"][:n], torch.tensor([slot % 5 + 1 for slot in range(n)], device="cuda"))
 
@@ -109,7 +109,7 @@ def test_logprobs_are_invariant_to_batch_and_dtype() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_logprobs_entropy_and_gradient_of_training_are_those_of_the_cpu(dtype: torch.dtype) -> None:
+def test_training_logprobs_entropy_and_gradient_match_the_cpu(dtype: torch.dtype) -> None:
     from trainer_hooks.training.logprobs import token_logprobs_and_entropy
 
     torch.manual_seed(5)
@@ -145,7 +145,7 @@ def test_packed_rope_is_bitwise_equal_to_the_unfused_path(dtype: torch.dtype) ->
 
 
 @pytest.mark.parametrize("tokens", [1, 40, 700, 5000])
-def test_an_moe_model_equals_torch(tokens: int) -> None:
+def test_moe_kernels_match_torch(tokens: int) -> None:
     check_experts(tokens, "cuda", torch.bfloat16, tolerance=0.02)
 
 

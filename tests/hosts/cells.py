@@ -1,4 +1,4 @@
-"""The framework's own trainer in trainer cells, as the product makes them, on actors that are forked processes."""
+"""Run the framework's own trainer in real trainer cells, with forked processes as actors."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def _without(hook: str, actor: Any) -> type:
             return nullcontext() if hook == "first policy" else super()._first_policy()
 
         def take_step(self, *arguments: Any) -> Any:
-            if hook == "parts":  # auxiliary losses: each cell's mean over its own micro-batches
+            if hook == "parts":  # Each cell averages auxiliary losses over its own micro-batches.
                 self.data = replace(self.data, parts=[1.0] * len(self.data.parts))
             return super().take_step(*arguments)
 

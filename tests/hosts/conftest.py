@@ -34,7 +34,7 @@ if HERE_IS == "miles" and has_rollout_manager():
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("filterwarnings", "ignore")  # of the frameworks, about what a machine without GPUs lacks
+    config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
     config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and miles-rl")
 
 

@@ -1,4 +1,4 @@
-"""A run of the framework's own training script, as a process of the test."""
+"""Run the framework's own training script as a subprocess."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""names.json: names and arguments of slime and Miles that this project relies on, in the revisions that it is tested with.
+"""Update names.json, which lists the names and signatures of slime and Miles that this project relies on.
 
     python tests/hosts/names.py CHECKOUT
 
-says what a checkout has otherwise, and writes it down. Reads the framework's source alone, and needs no environment.
+It prints how the checkout differs from the table, and records the checkout. It only reads the source, so it needs no
+framework environment.
 """
 
 from __future__ import annotations

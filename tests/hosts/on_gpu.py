@@ -18,7 +18,7 @@ os.environ["CUDA_VISIBLE_DEVICES"] = "0" if GPU and RANK else ""
 os.environ |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo", "NVIDIA_TF32_OVERRIDE": "0"}
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "NCCL_CUMEM_ENABLE": "0", "TOKENIZERS_PARALLELISM": "false"}
 spawn = multiprocessing.get_context("spawn")
-multiprocessing.get_context = lambda method=None: spawn  # a forked process cannot use CUDA
+multiprocessing.get_context = lambda method=None: spawn  # A forked process cannot use CUDA.
 
 import json  # noqa: E402
 import sys  # noqa: E402
@@ -52,19 +52,20 @@ FAULTS = {
     "killed before a vote": ["before_vote:SIGKILL:trainer:1@1"],
     "killed after a step": ["after_step:SIGKILL:trainer:1@1"],
 }
-OPTIONS = ["--distributed-backend", os.environ.get("BACKEND", "nccl")] if GPU else []  # inside a cell
-#: What most of slime's own scripts train with; it needs bf16 and a GPU.
+# This is the backend within a cell.
+OPTIONS = ["--distributed-backend", os.environ.get("BACKEND", "nccl")] if GPU else []
+#: Most of slime's own scripts use these options. They need bfloat16 and a GPU.
 OFFLOADED = ["--optimizer-cpu-offload", "--overlap-cpu-optimizer-d2h-h2d", "--use-precision-aware-optimizer"]
 
 
 class Actor(worlds.TrainActor):
-    """Says where its weights are, and whether a healed rank has CUDA's random state."""
+    """Reports the device of its weights, and whether a heal restored the CUDA RNG state."""
 
     def weights(self) -> worlds.Weights:
         weight, shard = next(self.model[0].parameters()), optimizer_state(self.optimizer)[0]["masters"][0]
         print("WEIGHTS ON", weight.device, weight.dtype, "OPTIMIZER ON", shard.device, flush=True)
         found = {name: tensor.cpu() for name, tensor in super().weights().items()}
-        if GPU and hasattr(self, "load_state"):  # a rank of a cell
+        if GPU and hasattr(self, "load_state"):  # Only the ranks of cells have this method.
             state, before = self.state(), torch.cuda.get_rng_state()
             torch.rand(7, device="cuda")
             self.load_state(state)

@@ -77,7 +77,7 @@ MODEL_TYPES = {
     "gemma-4": "gemma4",
     "gpt-oss": "gpt_oss",
 }
-#: Those whose config.json has the language model's part in `text_config`.
+#: The model types whose config.json describes the language model in `text_config`.
 MULTIMODAL = ("qwen3_vl", "qwen3_5", "qwen3_5_moe", "kimi_k25", "gemma4")
 #: Gated DeltaNet sizes, which no training option specifies.
 DELTA = dict(
@@ -87,9 +87,9 @@ DELTA = dict(
     linear_value_head_dim=128,
     linear_conv_kernel_dim=4,
 )
-#: Checkpoints with this rotary scaling.
+#: The checkpoints that use YaRN.
 YARN = re.compile("DeepSeek|Kimi-K2")
-#: Options of the Megatron in the frameworks' images, which is newer than the one here, and how many values they have.
+#: Options that only the newer Megatron in the frameworks' images has, with their numbers of values.
 NEWER = {
     "--use-gated-attention": 0,
     "--original-max-position-embeddings": 1,
@@ -99,7 +99,7 @@ NEWER = {
 }
 # The SGLang in Miles' Docker image has these extra options.
 SGLANG = dict(sglang_cuda_graph_backend_prefill=None, sglang_experts_shared_outer_loras=False)
-#: As the frameworks' tools write it, and as it is in Kimi-K2-Thinking, with groups of 32.
+#: The INT4 config that the frameworks' tools write and Kimi-K2-Thinking uses, with groups of 32.
 INT4 = {
     "quant_method": "compressed-tensors",
     "format": "pack-quantized",
@@ -119,7 +119,7 @@ QUANTIZED = {
 
 
 def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
-    """The example scripts that start a training run, and what their command line needs."""
+    """Yield each example script that starts a training run, with the arguments that it requires."""
     for path in sorted(path for folder in ("scripts", "examples") for path in (checkout / folder).rglob("*.*")):
         words = next((words.split() for end, words in WORDS.items() if path.name.endswith(end)), [])
         if path.suffix == ".sh" and "ray job submit" in path.read_text():
@@ -129,7 +129,7 @@ def starts(checkout: Path) -> Iterator[tuple[Path, list[str]]]:
 
 
 def submitted(path: Path, words: list[str], checkout: Path, directory: Path) -> list[str]:
-    """The command of the training run that a script submits. Raises RuntimeError if it submits none.
+    """Return the training command that a script submits, or raise RuntimeError if it submits none.
 
     The script modifies this process, so call this through `alone`.
     """
@@ -176,7 +176,7 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     if "--hf-checkpoint" not in words:
         raise ValueError("it names no --hf-checkpoint")
     name = Path(words[words.index("--hf-checkpoint") + 1]).name
-    if "--num-layers" not in words:  # FSDP reads the sizes from the checkpoint
+    if "--num-layers" not in words:  # FSDP reads the sizes from the checkpoint.
         files = {path.stem.lower(): path.stem for path in (checkout / "scripts/models").iterdir()}
         words = host_module("utils.external_utils.model_args_utils").load_model_args(files[name.lower()]).split()
 
@@ -245,7 +245,7 @@ def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.
     """Parse options through our launcher. Unsupported ones raise ConfigError."""
     (directory / "model").mkdir()
     (directory / "model/config.json").write_text(json.dumps(model))
-    if model["model_type"] not in CONFIG_MAPPING:  # a model that brings its own code
+    if model["model_type"] not in CONFIG_MAPPING:  # This model ships its own code.
         AutoConfig.register(model["model_type"], type("Own", (Qwen3Config,), {"model_type": model["model_type"]}))
     for option in NEWER.keys() & set(words):
         del words[words.index(option) : words.index(option) + 1 + NEWER[option]]
@@ -262,7 +262,7 @@ def _short(problem: str, directory: str) -> str:
 
 
 def examine(path: Path, words: list[str], checkout: Path) -> Example:
-    """The script modifies this process, so call this through `alone`."""
+    """Check one script. It modifies this process, so call this through `alone`."""
     script, model = str(path.relative_to(checkout)), {"model_type": ""}
     with tempfile.TemporaryDirectory() as directory, open(os.devnull, "w") as nothing:
         for stream in (1, 2):

@@ -95,7 +95,7 @@ def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
 
 @contextlib.contextmanager
 def serving(module: str, make_config: Callable[..., Any], args: Any, **settings: Any) -> Iterator[str]:
-    """The URL of one of Miles' own servers, started by its own command line."""
+    """Start one of Miles' own servers from its command line, and yield its URL."""
     with bind_socket("127.0.0.1") as free:
         port = free.getsockname()[1]
     config = make_config(args, host="127.0.0.1", port=port, **settings)
@@ -124,7 +124,7 @@ def session_server(args: Any, engines: Sequence[str]) -> Iterator[str]:
 @pytest.mark.only("miles")
 @pytest.mark.timeout(600)
 def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")  # Miles' agents want it
+    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")  # Miles' agents require it.
     job = make_job(tmp_path / "job", characters=string.printable, chat_template=TEMPLATE)
     tokens, logprobs = learn(job / "hf")
     agentic = f"""--use-session-server --custom-agent-function-path {__name__}.agent --custom-rm-path {__name__}.reward

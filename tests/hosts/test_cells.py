@@ -1,6 +1,6 @@
-"""Trainer cells take the steps that one fault-free rank takes with the whole batch, whoever dies.
+"""Whichever cell dies, trainer cells take the same steps as one fault-free rank with the whole batch.
 
-Miles' tests run in CI. slime's are more: DIR/bin/python -m pytest tests/hosts, in the environment that `make_env.sh` makes.
+Run `DIR/bin/python -m pytest tests/hosts` in an environment from `make_env.sh`. Some tests run only for slime.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ AUXILIARY = ("--moe-router-load-balancing-type", "aux_loss", "--moe-aux-loss-coe
 
 @cache
 def one_rank(directory: Path, more: tuple[str, ...], rollouts: int) -> tuple[Weights, Weights]:
-    """The weights before and after, without cells."""
+    """Return the weights before and after training without cells."""
     with Host(directory, *more) as host:
         start, end = train(host, 1, rollouts)
     return start, end
@@ -60,13 +60,11 @@ def check(run: Run, cells: int, *, dead: int = 0) -> None:
         pytest.param(WHITENED, 2, 1, marks=slime),
         pytest.param(PER_TOKEN, 2, 1, marks=slime),
         pytest.param(THREE, 3, 1, marks=slime),
-        pytest.param((*THREE, "--micro-batch-size", "2"), 3, 1, marks=slime),  # parts of 3, 3 and 2 samples
+        pytest.param((*THREE, "--micro-batch-size", "2"), 3, 1, marks=slime),  # The cells get 3, 3 and 2 samples.
         pytest.param((), 2, 2, marks=slime),
     ],
 )
-def test_cells_take_the_steps_of_one_rank(
-    dense: Path, tmp_path: Path, more: tuple[str, ...], cells: int, size: int
-) -> None:
+def test_cells_match_a_single_rank(dense: Path, tmp_path: Path, more: tuple[str, ...], cells: int, size: int) -> None:
     # More rollouts would amplify rounding.
     run = train_in_cells(dense, tmp_path, *more, cells=cells, size=size, rollouts=1)
     check(run, cells)
@@ -92,7 +90,7 @@ def test_a_cell_dies_and_comes_back(dense: Path, tmp_path: Path, moment: str, mo
     ("moment", "wait"),
     [
         ("before_vote", False),  # The replacement heals from an offloaded cell.
-        ("after_step", True),  # and in the middle of a rollout
+        ("after_step", True),  # This heal happens in the middle of a rollout.
     ],
 )
 def test_cells_are_offloaded(dense: Path, tmp_path: Path, moment: str, wait: bool) -> None:
@@ -102,7 +100,7 @@ def test_cells_are_offloaded(dense: Path, tmp_path: Path, moment: str, wait: boo
 
 
 @slime
-def test_a_cell_is_taken_out_and_put_back_over_http(dense: Path, tmp_path: Path) -> None:
+def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) -> None:
     with cells_of(dense, tmp_path, rollouts=2) as (group,):
         group.args.control_port = 0
         group.run.steer(group.args)
@@ -146,7 +144,7 @@ def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
 
     cells = object.__new__(SlimeCells)
     cells.size, cells.args = 4, SimpleNamespace(colocate=True)
-    counts, offsets = [2] * 7, [0, 2, 4, 6, 8, 10, 12]  # three cells; the last engine has GPUs of its own
+    counts, offsets = [2] * 7, [0, 2, 4, 6, 8, 10, 12]  # There are three cells, and the last engine has its own GPUs.
     assert cells._pairs([0, 1, 2], counts, offsets) == {0: [0, 1, 6], 1: [2, 3], 2: [4, 5]}
     assert cells._pairs([1, 2], counts, offsets) == {1: [2, 3, 0, 6], 2: [4, 5, 1]}
     assert [cells._offset(1, 2, offset) for offset in offsets] == [4, 4, 0, 2, 4, 4, 4], "4 and more is elsewhere"
@@ -158,7 +156,7 @@ def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
 @pytest.mark.parametrize(
     ("faults", "more"),
     [
-        (["after_step:SIGKILL:critic:1@1"], ()),  # the others need its values, from the critic that began the rollout
+        (["after_step:SIGKILL:critic:1@1"], ()),  # The other cells need its values from the start of the rollout.
         (["after_step:SIGKILL:critic:1@1", "before_vote:SIGKILL:trainer:0@1"], ("--global-batch-size", "16")),
     ],
 )
@@ -182,7 +180,9 @@ REFERENCE = ("--use-kl-loss", "--kl-loss-coef", "0.5", "--kl-loss-type", "low_va
         (("--overlap-grad-reduce",), 2),
     ],
 )
-def test_options_of_the_host(dense: Path, reference: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
+def test_framework_options_work_through_a_cell_failure(
+    dense: Path, reference: Path, tmp_path: Path, more: tuple[str, ...], size: int
+) -> None:
     """A cell dies after one step of the second rollout is committed."""
     if "--use-kl-loss" in more:
         # Resetting Adam amplifies rounding. With the distinct reference, even plain slime with DP 2 is 1.2e-5 off.
@@ -196,8 +196,8 @@ def test_options_of_the_host(dense: Path, reference: Path, tmp_path: Path, more:
 @pytest.mark.parametrize(
     ("more", "size"),
     [
-        (("--global-batch-size", "2"), 2),  # one sample a cell, for two ranks
-        (("--global-batch-size", "1", "--calculate-per-token-loss"), 1),  # none for one of the cells
+        (("--global-batch-size", "2"), 2),  # Each two-rank cell gets one sample.
+        (("--global-batch-size", "1", "--calculate-per-token-loss"), 1),  # One cell gets no sample.
     ],
 )
 def test_steps_of_fewer_samples_than_ranks(dense: Path, tmp_path: Path, more: tuple[str, ...], size: int) -> None:
@@ -207,7 +207,7 @@ def test_steps_of_fewer_samples_than_ranks(dense: Path, tmp_path: Path, more: tu
 
 
 @slime
-def test_trackers_get_one_log(dense: Path, tmp_path: Path) -> None:
+def test_each_step_is_logged_to_the_trackers_once(dense: Path, tmp_path: Path) -> None:
     with Host(dense, "--log-passrate") as host:
         train(host, 1, 2)
         (((*expected,),),) = call(host.worlds, "metrics")
@@ -236,7 +236,7 @@ def test_a_run_continues_from_its_checkpoint(dense: Path, tmp_path: Path) -> Non
     )
     first = train_in_cells(dense, tmp_path / "first", *saved, rollouts=2)
     assert {path.name for path in (tmp_path / "hf-1").iterdir()} >= {"config.json", "tokenizer.json"}
-    # without a GPU megatron-core cannot load the state of its optimizer
+    # Without a GPU, megatron-core cannot load its optimizer state.
     resumed = ("--load", f"{tmp_path}/saved", "--no-load-optim", "--no-load-rng")
     with Host(dense, *resumed) as host:
         world = host.start()
@@ -279,7 +279,7 @@ def test_every_hook_is_needed(dense: Path, tmp_path: Path, hook: str, more: tupl
         ((*BIASES, "--expert-model-parallel-size", "2"), 2, 2, ["before_vote:SIGKILL:trainer:0@1"]),
     ],
 )
-def test_experts(
+def test_moe_experts_train_in_cells(
     experts: Path, tmp_path: Path, more: tuple[str, ...], cells: int, size: int, faults: list[str]
 ) -> None:
     run = train_in_cells(experts, tmp_path, *more, cells=cells, size=size, faults=faults)

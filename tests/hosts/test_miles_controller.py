@@ -1,4 +1,4 @@
-"""Which rollout servers Miles' weight updates get to see."""
+"""Miles' weight updates skip dead rollout servers, and are retried when one dies."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def test_without_a_model_there_is_nothing_to_send() -> None:
     assert actor.update_weights(SimpleNamespace(rollout_engines=[])) is None
 
 
-def test_colocated_servers_that_live_give_their_memory_back(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_colocated_servers_release_their_memory(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = Servers(monkeypatch, [DEAD, lives])
     asyncio.run(servers.controller.offload())
     assert servers.happened == ["0 stopped", "1 offloaded"]
@@ -198,7 +198,9 @@ def test_an_adapter_is_not_sent_without_a_group(lives: str, monkeypatch: pytest.
     assert sent == ["with those that live"]
 
 
-def test_an_engine_that_is_not_ours_ends_the_run(server: Any, lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_that_is_not_a_megatron_server_ends_the_run(
+    server: Any, lives: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.backend, servers = "sglang", Servers(monkeypatch, [lives])
     with pytest.raises(RuntimeError, match="is sglang: this host is not supported"):
         servers.start()

@@ -46,7 +46,7 @@ def understood(spec: Any) -> Namespace:
 
 
 def started(job: Path, more: str) -> dict[str, Any]:
-    """The options of the last server, and Miles' own beside them."""
+    """Return the options of the last server, and Miles' own."""
     args = parsed(job, more)
     *_, last = map(understood, host_module("ray.specs.inference").specs_inference_engine(args))
     return vars(last) | {
@@ -76,7 +76,7 @@ def refusal(start: Any, *arguments: Any) -> str:
         ("--lora-rank 4 --target-modules all-linear --megatron-to-hf-mode bridge", {}),
     ],
 )
-def test_a_server_understands_what_miles_starts_it_with(experts: Path, more: str, expected: dict[str, Any]) -> None:
+def test_the_server_accepts_the_command_line_from_miles(experts: Path, more: str, expected: dict[str, Any]) -> None:
     found = alone(started, experts, more)
     assert {name: found[name] for name in expected} == expected
 
@@ -113,7 +113,7 @@ def cells(job: Path, more: str) -> tuple[int | None, list[str], bool]:
     return args.num_trainer_cells, args.ft_components, args.indep_dp
 
 
-def test_miles_own_option_for_trainer_cells_makes_ours(dense: Path, experts: Path) -> None:
+def test_miles_own_cell_option_enables_trainer_cells(dense: Path, experts: Path) -> None:
     assert alone(cells, experts, "--ft-components train --expert-model-parallel-size 2") == (2, [], False)
     assert alone(cells, dense, "") == (None, ["rollout"], False)
     assert alone(cells, dense, "--ft-components rollout train") == (4, ["rollout"], False)
@@ -177,7 +177,7 @@ def typed(job: Path, more: str, sglang: str = "--no-enable-decoder-swa-bounded-r
     return understood(spec), controller.__name__
 
 
-def test_our_options_get_past_a_typed_configuration(dense: Path) -> None:
+def test_our_options_survive_a_typed_configuration(dense: Path) -> None:
     server, controller = alone(typed, dense, "--rollout-prefix-cache")
     assert server.rollout_prefix_cache and controller == "CheckingController"
     for more in ("--num-trainer-cells 2", "--use-fault-tolerance", "--sglang-quantization fp8"):

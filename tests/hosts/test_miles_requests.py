@@ -36,7 +36,7 @@ REFUSED = {
 
 
 @pytest.mark.timeout(600)
-def test_each_call_of_miles_client_is_answered_or_refused(dense: Path) -> None:
+def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
     values = dict(
         rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
         names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
@@ -122,8 +122,8 @@ LOOKS = ("health_generate", "server_info", "model_info")
 def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Enable Miles' --ci-test assertions on experts, logprobs and versions, and check the request order."""
     monkeypatch.setenv("REQUEST_LOG", str(requests := tmp_path / "requests"))
-    monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # share of tokens that may have other experts
-    # the trainer starts from other weights than the servers do
+    monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # This is the fraction of tokens whose experts may differ.
+    # The trainer and the servers start from different weights.
     options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
         --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained"""
     with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:

@@ -21,7 +21,7 @@ STARTER = {
 
 
 @pytest.mark.only("slime", "miles")
-def test_the_names_that_we_rely_on_are_there() -> None:
+def test_the_upstream_names_that_we_rely_on_exist() -> None:
     assert differences(HOST, ROOT) == [], "tests/hosts/names.py writes the table anew"
 
 
@@ -36,7 +36,7 @@ def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
 
 @pytest.mark.only("slime", "miles")
 def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its kernel that rounds needs a GPU; all else is the framework's own."""
+    """Everything but the rounding kernel, which needs a GPU, is the framework's own code."""
     host = host_module("backends.megatron_utils.megatron_to_hf.processors.quantizer_compressed_tensors")
 
     def rounded(

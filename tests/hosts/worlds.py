@@ -41,7 +41,7 @@ _fork: Any = multiprocessing.get_context("fork")
 
 
 class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayActor):  # type: ignore[misc]
-    """The framework's own train actor, and what tests want to know of it."""
+    """The framework's own train actor, with methods through which tests inspect it."""
 
     _get_parallel_config = None  # Upstream never defines this abstract method, which Ray's actors tolerate.
 
@@ -53,7 +53,7 @@ class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayAc
 
     def init(self, args: Any, role: str, *arguments: Any, **options: Any) -> Any:
         if role == "actor" and args.use_routing_replay:
-            os.environ["ENABLE_ROUTING_REPLAY"] = "1"  # as slime's own train group does
+            os.environ["ENABLE_ROUTING_REPLAY"] = "1"  # slime's own train group sets this too.
         return super().init(args, role, *arguments, **options)
 
     def ask_driver(self, question: Any) -> Any:
@@ -72,7 +72,7 @@ class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayAc
                         parameter.main_grad.fill_(torch.nan)
 
     def weights(self) -> Weights:
-        """Parameters and routers' biases of this rank in float32, experts by their global numbers."""
+        """Return this rank's parameters and router biases in float32, with global expert numbers."""
         named = host_module("backends.megatron_utils.update_weight.common").named_params_and_buffers
         if self.args.offload_train:
             self.wake_up()
@@ -82,7 +82,7 @@ class TrainActor(host_module("backends.megatron_utils.actor").MegatronTrainRayAc
         return found
 
     def metrics(self) -> list[dict[str, Any]]:
-        """What this rank has logged since the last call."""
+        """Return the metrics that this rank has logged since the last call."""
         logged, self.logged = self.logged, []
         return logged
 
@@ -104,7 +104,7 @@ class World:
         self.post("init", args, role, args.use_kl_loss and role == "actor")
 
     def post(self, name: str, *arguments: Any) -> None:
-        """Starts a call on every rank; `answers` waits for it."""
+        """Start a call on every rank. `answers` waits for it."""
         for pipe in self.pipes:
             pipe.send((name, arguments))
 
@@ -120,7 +120,7 @@ def _serve(actor: type[TrainActor], size: int, rank: int, port: int, pipe: Conne
     with log.open("a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    ray.get = lambda refs, **options: refs  # there is no Ray: a reference is the object
+    ray.get = lambda refs, **options: refs  # Without Ray, a reference is the object itself.
     host_module("ray.train_actor").get_local_gpu_id = lambda: 0
     served = actor(size, rank, "127.0.0.1", port)
     served.pipe = pipe
@@ -153,7 +153,7 @@ def answers(worlds: list[World], decide: Decide | None = None) -> list[list[Any]
             try:
                 kind, value = pipe.recv()
             except (EOFError, ConnectionResetError):
-                worlds[w].end()  # a cell dies as a whole
+                worlds[w].end()  # A cell dies as a whole.
                 kind, value = "answer", ConnectionError(f"rank {r} of world {w} has died")
                 died.add((w, r))
                 asked.pop((w, r), None)
@@ -174,7 +174,7 @@ def answers(worlds: list[World], decide: Decide | None = None) -> list[list[Any]
 
 
 def call(worlds: list[World], name: str, *arguments: Any, decide: Decide | None = None) -> list[list[Any]]:
-    """The same call on every rank of every world, none of which may fail. Results by world and rank."""
+    """Make one call on every rank of every world, and return the results by world and rank. None may fail."""
     for world in worlds:
         world.post(name, *arguments)
     return without_failures(answers(worlds, decide))
@@ -194,7 +194,7 @@ def weights(worlds: list[World]) -> list[Weights]:
 
 @functools.cache
 def manager_class() -> Any:
-    """The framework's own rollout manager, also when trainer cells have put another in its place."""
+    """Return the framework's own rollout manager class, even if trainer cells have replaced it."""
     return host_module("ray.rollout").RolloutManager.__ray_metadata__.modified_class
 
 
@@ -239,7 +239,7 @@ class Host:
     def start(
         self, count: int = 1, *, size: int = 1, actor: type[TrainActor] = TrainActor, role: str = "actor"
     ) -> list[World]:
-        """`count` worlds of `size` data-parallel ranks each."""
+        """Start `count` worlds of `size` data-parallel ranks each."""
         args = self.args_of(role)
         args.world_size = args.actor_num_gpus_per_node = args.data_parallel_size = size
         args.expert_model_parallel_size = min(size, args.expert_model_parallel_size)
@@ -249,7 +249,7 @@ class Host:
         return started
 
     def batch(self, rollout: int, dp_size: int) -> Any:
-        """What the framework's own rollout manager makes of a rollout for a world with so many data-parallel ranks."""
+        """Return the batch that the framework's rollout manager builds for `dp_size` data-parallel ranks."""
         manager = bare_manager(self.manager, self.args)
         manager.set_train_parallel_config(
             {"dp_size": dp_size, "cp_size": 1, "vpp_size": 1, "microbatch_group_size_per_vp_stage": 1}

@@ -30,6 +30,8 @@ logger = logging.getLogger(__name__)
 
 
 class State(Enum):
+    """The lifecycle state of a cell. The module docstring shows the transitions."""
+
     STARTING = "starting"
     EMPTY = "empty"
     READY = "ready"

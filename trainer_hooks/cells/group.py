@@ -32,6 +32,7 @@ class StoreServer:
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def close(self) -> None:
+        """Stop the store."""
         del self.store
 
 

@@ -58,6 +58,8 @@ class CellTimeouts:
 
 
 class DeathKind(Enum):
+    """How a cell's death was detected. The event log stores the value as `cause`."""
+
     EXIT = "exit"
     OUT_OF_MEMORY = "out_of_memory"
     EXCEPTION = "exception"
@@ -73,6 +75,8 @@ class DeathKind(Enum):
 
 @dataclass(frozen=True)
 class DeathCause:
+    """The kind of a cell's death, with details for the operator."""
+
     kind: DeathKind
     detail: str = ""
 

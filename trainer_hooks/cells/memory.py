@@ -37,6 +37,7 @@ class Usage:
     sharded: int = 0
 
     def total(self, scale: float = 1.0) -> float:
+        """Return the bytes needed with `scale` times as many cells."""
         return self.fixed + self.sharded * scale
 
 

@@ -37,6 +37,7 @@ class PairResult:
 
     @property
     def ok(self) -> bool:
+        """Whether the refit succeeded."""
         return not self.cause
 
 

@@ -45,7 +45,7 @@ from trainer_hooks.log import Event, read_events
 
 #: The number of kills in a soak test, at most one per rollout.
 KILLS = 20
-#: Their injection points.
+#: The injection points of those kills, by side.
 _MOMENTS = {"trainer": (*DRIVER_MOMENTS, *STEP_MOMENTS, "refit"), "rollout": ("generate", "refit")}
 # Rewards with and without failures may differ by this much by chance. The tolerance applies to the final held-out
 # reward and to the mean over the run.
@@ -161,6 +161,7 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
 
 
 def show(verdicts: Sequence[Verdict], seed: int, console: Console) -> None:
+    """Print the results of the trials."""
     table = Table("trial", "held", "noticed after", "why not", title=f"chaos, seed {seed}")
     for v in verdicts:
         noticed = f"{v.seconds:.2f} s" if v.seconds is not None else "–"
@@ -170,6 +171,7 @@ def show(verdicts: Sequence[Verdict], seed: int, console: Console) -> None:
 
 
 def long_run(chaos: BuiltIn | SlimeChaos, rollouts: int, console: Console) -> int:
+    """Run a soak test, print its result and return the exit status."""
     try:
         problems, figures = chaos.soak(rollouts)
     except (SessionFailed, ValueError) as error:
@@ -202,7 +204,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--list", action="store_true", help="Only list the trials")
     parser.add_argument("extra", nargs="*", help="Additional trainer options, after --")
     options = parser.parse_args(argv)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # a run that continues is ended first
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the current run.
     console = Console()
     trials = [] if options.soak else chosen(options)
     if options.list:

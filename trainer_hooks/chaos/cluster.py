@@ -26,6 +26,8 @@ _ROLLOUTS = {name: rollouts for run in _RUNS for name, rollouts in run.items()}
 
 @dataclass(frozen=True)
 class ClusterTrial(Trial):
+    """A trial that runs one scenario of `testbed/scenarios.py`."""
+
     scenario: str
 
     @property

@@ -43,8 +43,8 @@ KINDS = {
     "pairs": "--colocate",
     "two ranks": "--num-rollout-cells 1 --trainer-cell-size 2 --use-distributed-optimizer",
     "ppo": "--num-rollout-cells 1 --advantage-estimator ppo",
-    "slime": "--check-weights",  # in slime's own trainer
-    "servers": "--servers",  # slime with external rollout servers
+    "slime": "--check-weights",  # This kind runs slime's own trainer.
+    "servers": "--servers",  # This kind runs slime with external rollout servers.
     "colocated": "--colocate",  # This kind and the next are for the cluster trials in slime.
     "separate": "--check-weights",
 }
@@ -88,12 +88,13 @@ def quick_trials() -> list[Trial]:
     return [
         Trial(Setup(2), breaks)
         for breaks in (
-            (Fault("before_vote", "SIGKILL", "trainer", 0),),  # before the first step of the run
-            (Fault("before_step", "SIGKILL", "trainer", 1),),  # after everybody voted to commit
+            (Fault("before_vote", "SIGKILL", "trainer", 0),),  # This fires before the run's first step.
+            (Fault("before_step", "SIGKILL", "trainer", 1),),  # This fires after all cells voted to commit.
             (Fault("generate", "SIGKILL", "rollout", 0),),
             (Fault("in_reduce", "SIGSTOP", "trainer", 1),),
             (Fault("before_reduce", "exception", "trainer", 0),),
-            (Fault("refit", "SIGKILL", "trainer", 0), Fault("refit", "SIGKILL", "rollout", 0)),  # a pair at once
+            # Both cells of a refit pair die at once.
+            (Fault("refit", "SIGKILL", "trainer", 0), Fault("refit", "SIGKILL", "rollout", 0)),
             (Fault("checkpoint", "SIGKILL", "trainer", 0),),
             (Fault("after_step", "SIGKILL", "trainer", 0), Fault("heal_destination", "SIGKILL", "trainer", 0)),
         )
@@ -118,7 +119,7 @@ def all_trials() -> list[Trial]:
                     trials.append(Trial(setup, (killed, Fault("heal_destination", how, "trainer", cell))))
                     if setup.cells > 2 or how == "exception":  # With two cells, only the heal's source holds the state.
                         trials.append(Trial(setup, (killed, Fault("heal_source", how, "trainer", cell))))
-        if setup.cells > 2:  # two trainer cells in one step
+        if setup.cells > 2:  # Two trainer cells fail in one step.
             for first, second, how in itertools.product((*DRIVER_MOMENTS, *STEP_MOMENTS), STEP_MOMENTS, HOWS[:2]):
                 both = (Fault(first, how, "trainer", 0), Fault(second, "exception", "trainer", last))
                 trials.append(Trial(setup, both))
@@ -154,6 +155,7 @@ def covering(trials: Sequence[Trial], *, seed: int, most: int = 40) -> list[Tria
 
 
 def pairs_of(trial: Trial) -> set[tuple[Any, Any]]:
+    """Return the pairs of conditions that a trial covers."""
     setup = trial.setup
     found: set[tuple[Any, Any]] = {(("kind", setup.kind), ("policy", setup.policy))}
     for b in trial.breaks:
@@ -186,6 +188,7 @@ class Verdict:
 
     @property
     def held(self) -> bool:
+        """Whether the trial passed."""
         return not self.why
 
 
@@ -195,7 +198,7 @@ def judge(trial: Trial, rollout: int, events: Sequence[Event], reference: Sequen
     if not verdict.held:
         return verdict
     if trial.setup.policy == "wait":
-        version = rollout + 2  # version 1 is the first refit, before rollout 0
+        version = rollout + 2  # Version 1 is the refit before rollout 0.
         found, expected = weights_by_version(events).get(version), weights_by_version(reference).get(version)
         if found is None or found != expected:
             return replace(verdict, why=f"weights of version {version} are {found}, without failure {expected}")
@@ -306,7 +309,7 @@ class TrainerRun:
 
     @property
     def pids(self) -> list[int]:
-        """All live processes of the run."""
+        """Return the pids of the run's live processes."""
         everybody = (int(name) for name in os.listdir("/proc") if name.isdigit())
         return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] == self.process.pid]
 

@@ -13,6 +13,8 @@ _VERSIONS = "Use a version that docs/compatibility.md lists as tested."
 
 
 class Finding(NamedTuple):
+    """The result of one check, with a remedy if it failed."""
+
     level: str
     subject: str
     text: str
@@ -24,6 +26,7 @@ def _outcome(subject: str, failure: str, success: str, remedy: str, level: str =
 
 
 def check_server(facts: Facts) -> Iterator[Finding]:
+    """Check the rollout servers' environment and the model."""
     if "error" in facts:
         yield Finding(ERROR, "servers", facts["error"], _INSTALL)
         return
@@ -38,6 +41,7 @@ def check_server(facts: Facts) -> Iterator[Finding]:
 
 
 def check_framework(facts: Facts) -> Iterator[Finding]:
+    """Check the RL framework's version, and that the plugin's patches apply to it."""
     if failure := facts.get("error") or facts["import"]:
         yield Finding(ERROR, "framework", failure, "Run doctor with the Python and PYTHONPATH of your training job.")
         return

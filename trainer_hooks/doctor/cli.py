@@ -36,6 +36,7 @@ def run_probe(python: str | None, *arguments: str) -> checks.Facts:
 
 
 def examine(args: argparse.Namespace) -> Iterator[checks.Finding]:
+    """Probe both environments, and yield the result of every check."""
     server = run_probe(args.rollout_python, "server", args.hf_checkpoint, str(args.rollout_num_gpus_per_engine))
     yield from checks.check_server(server)
     installed = (name for name in _FRAMEWORKS if (spec := importlib.util.find_spec(name)) and spec.origin)

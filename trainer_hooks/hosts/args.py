@@ -19,7 +19,7 @@ from trainer_hooks.hosts.auth import NO_TOKEN, token_problems
 
 BACKEND = "megatron"
 
-#: Options of SGLang's (--sglang-…) that the frameworks themselves read.
+#: The --sglang-* options that the frameworks read themselves.
 _READ_BY_HOSTS = ("config", "server-concurrency", "router-")
 
 

@@ -27,6 +27,7 @@ def choose_token(args: Any) -> None:
 
 
 def token_of(args: Any) -> str | None:
+    """Return the rollout servers' bearer token, or None if they have none."""
     token = getattr(args, "rollout_http_token", None)
     return None if token in ("", NO_TOKEN) else token
 

@@ -77,7 +77,7 @@ class Controller(CheckingController):
             await self._by_living(call, *arguments)
 
     def _cells(self) -> dict[str, Any]:
-        """Miles' cells whose servers have started, by id."""
+        """Return Miles' cells whose servers have started, by id."""
         return {
             cell_id: cell
             for server in self.servers.values()

@@ -14,6 +14,8 @@ from trainer_hooks.hosts.rank import HostRank
 
 
 class PushingRank(HostRank):
+    """A trainer rank that sends its weights to the engines through Miles' weight updater."""
+
     @contextmanager
     def pushing(self, version: int) -> Iterator[None]:
         """Wrap Miles' `update_weights`, which will send `version + 1`. Each bucket counts as progress."""

@@ -35,12 +35,14 @@ survive_peer_failures()  # Each train actor imports this module before Miles cre
 
 
 class Actor(MegatronTrainRayActor):
+    """Miles' train actor, with weight updates that can be retried after a server's death."""
+
     _servers: Servers | None = None
     #: The rollout after which the last weight update ran.
     _given_after: Any = "none"
 
     def update_weights(self, info: UpdatableEngines) -> int | None:
-        if self.args.debug_rollout_only:  # there is no model
+        if self.args.debug_rollout_only:  # This mode builds no model.
             return super().update_weights(info)
         if self._servers is None:
             self._servers = Servers(self.weight_updater, ours=wants_megatron(self.args))

@@ -33,6 +33,7 @@ _DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_he
 
 
 def save_directory(args: argparse.Namespace) -> Path:
+    """Return the directory in which this run saves its checkpoints."""
     return Path(args.save or Path(args.output_dir) / "checkpoints")
 
 

@@ -140,6 +140,7 @@ class ModelGroup(TrainGroup):
         self.on_all(lambda a: a.load_hf.remote(directory), self.timeouts.checkpoint_s)
 
     def save_hf(self, directory: str) -> None:
+        """Export the model to `directory` as a Hugging Face checkpoint."""
         self.on_one(lambda a: a.save_hf.remote(directory), self.timeouts.checkpoint_s)
 
     def weight_checksums(self) -> dict[int, str]:

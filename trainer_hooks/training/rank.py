@@ -200,6 +200,7 @@ class TrainerRank:
         return float(self.optimizer.param_groups[0]["lr"])
 
     def micro_batches(self, shard: Shard) -> list[MicroBatch]:
+        """Split the cell's shard into this rank's micro-batches."""
         return micro_batches(shard, self.spec, self.groups, self.architecture.num_layers)
 
     def load_hf(self, directory: str) -> None:

@@ -26,7 +26,7 @@ QUICK = CellTimeouts(heartbeat_s=0.02, heartbeat_misses=5000)
 
 
 class Bench:
-    """A fleet of two ready cells, whose clock and rollout stand still until a test moves them."""
+    """A fleet of two ready cells, with a clock and a rollout counter that the test controls."""
 
     def __init__(self, threads: Threads, log: EventLog, policy: RestartPolicy | None) -> None:
         self.now, self.step = 0.0, 0
@@ -102,7 +102,7 @@ def test_a_dead_cell_is_replaced_by_an_empty_incarnation(make: Make, tmp_path: P
     assert kinds == [("cell_dead", 1, 1), ("cell_restarted", 1, 2)]
 
 
-def test_the_budget_counts_within_a_window_and_the_backoff_since_the_last_useful_work(make: Make) -> None:
+def test_restart_budget_uses_a_window_and_backoff_resets_after_useful_work(make: Make) -> None:
     bench = make(RestartPolicy(max_restarts=2, window_steps=10, backoff_s=4.0))
     fleet = bench.fleet
     bench.step = 1
@@ -163,7 +163,7 @@ def test_suspend_and_resume_cost_no_restart(make: Make) -> None:
 
 
 class Refits(RuleBasedStateMachine):
-    """Whatever happens: a rollout cell is ready only after a refit of which this very incarnation was a member."""
+    """Checks that a rollout cell is ready only after a refit that included its current incarnation."""
 
     @initialize()
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Liveness and progress."""
+"""Failure detection from heartbeats and progress counters."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_misses_that_are_not_in_a_row_do_not_add_up() -> None:
         assert deaths(pulse, 2) == []
 
 
-def test_a_beating_cell_that_stands_still_hangs() -> None:
+def test_a_cell_with_heartbeats_but_no_progress_is_declared_hung() -> None:
     stuck, waits = Pulse(TIMES), Pulse(TIMES)
     turn, cause = deaths(stuck, 15, (7, "working", "backward"))[0]
     assert (turn, cause.kind) == (11, DeathKind.HANG)
@@ -63,7 +63,7 @@ def test_a_phase_can_have_its_own_deadline() -> None:
     assert turn == 26 and "25 s" in cause.detail
 
 
-def test_a_pause_of_the_watcher_is_not_held_against_the_cells() -> None:
+def test_a_pause_of_the_driver_does_not_count_against_the_cells() -> None:
     pulse = Pulse(TIMES)
     assert pulse.judge((1, "working", ""), 1.0) is None
     assert pulse.judge(None, 3600.0) is None, "one miss, not three thousand, and two beats' time"
@@ -82,7 +82,7 @@ def test_pure_modules_import_neither_ray_nor_torch() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_the_ranks_of_a_cell_are_asked_in_turn_and_a_silent_one_until_it_is_dead() -> None:
+def test_ranks_are_polled_in_turn_and_a_silent_one_until_it_is_declared_dead() -> None:
     asked: list[int] = []
 
     def rank(number: int, *, stopped: bool = False) -> Any:

@@ -80,7 +80,7 @@ def _step_of_the_live_cells(
 
 
 def test_uneven_shards_sum_to_the_gradient_of_one_cell(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
-    """16 over 3 live cells of 4; 206 over 4; 5 over 4: the step is the one that a single cell takes."""
+    """16 samples over 3 cells, and 206 or 5 over 4 cells, all give the step of a single cell."""
     cases = [(16, 3, "equal"), (16, 3, "free"), (206, 4, "free"), (5, 4, "free")]
     (found,) = one_rank.run(_step_of_the_live_cells, str(checkpoints["qwen3"]), cases)
     for (samples, live, sizes), (shards, distance) in zip(cases, found, strict=True):

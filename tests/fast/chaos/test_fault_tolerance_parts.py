@@ -64,7 +64,7 @@ def test_a_replacement_gets_nothing_before_its_refit_and_a_dead_cell_is_not_brou
         assert cell.got == ["a"]
         cell.dead.set()
         wait_for(lambda: downs == [0])
-        dispatcher.cell_up(0)  # a refit that ended as the cell died
+        dispatcher.cell_up(0)  # A refit finished just as the cell died.
         assert dispatcher.router.up == frozenset()
         replacement = Cell(0)
         dispatcher.attach(replacement)

@@ -11,7 +11,7 @@ from trainer_hooks.faults import parse_fault
 from trainer_hooks.log import EventLog, read_events
 
 
-def test_the_kills_are_of_both_sides_each_in_its_rollout_and_repeatable() -> None:
+def test_random_kills_hit_both_sides_in_separate_rollouts_and_are_seeded() -> None:
     kills = random_kills(200, seed=1)
     assert kills == random_kills(200, seed=1) != random_kills(200, seed=2)
     assert len({fault.rollout for fault in kills}) == KILLS and {fault.rollout for fault in kills} <= set(range(1, 199))
@@ -21,7 +21,7 @@ def test_the_kills_are_of_both_sides_each_in_its_rollout_and_repeatable() -> Non
         random_kills(KILLS, seed=1)
 
 
-def test_a_heal_lasts_from_the_death_on(tmp_path: Path) -> None:
+def test_heal_time_is_measured_from_the_death(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log") as log:
         log.append("heal", cell=0, incarnation=1, source=None, version=0)
         log.append("cell_dead", side="rollout", cell=0, incarnation=1, cause="exit")

@@ -76,7 +76,7 @@ def begin(plan: FaultPlan, rollout_id: int) -> None:
     plan.arm()
 
 
-def test_a_fault_is_armed_in_its_rollout_and_observed_by_what_the_run_writes(tmp_path: Path) -> None:
+def test_a_fault_is_armed_in_its_rollout_and_observed_in_the_event_log(tmp_path: Path) -> None:
     actor = Actor()
     listed = ["before_vote:SIGKILL:trainer:1@2", "idle:SIGSTOP:trainer:0@3", "forward:exception:trainer:0@3"]
     with EventLog(tmp_path / "log.jsonl") as log:
@@ -96,7 +96,7 @@ def test_a_fault_is_armed_in_its_rollout_and_observed_by_what_the_run_writes(tmp
     assert seen == [listed[0], listed[2]]
 
 
-def test_a_cell_that_is_down_cannot_be_broken(tmp_path: Path) -> None:
+def test_no_fault_is_injected_into_a_cell_that_is_down(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log.jsonl") as log:
         plan = FaultPlan([Fault("forward", "SIGKILL", "trainer", 0, 0)], lambda side, cell: [], log)
         begin(plan, 0)
@@ -183,7 +183,7 @@ time.sleep(600)
 """
 
 
-def test_a_run_leaves_behind_its_own_shared_memory_and_not_that_of_other_programs(tmp_path: Path) -> None:
+def test_only_the_runs_own_shared_memory_counts_as_leaked(tmp_path: Path) -> None:
     with TrainerRun(tmp_path, [], [sys.executable, "-c", LEAKS]) as run:
         pid = run.process.pid
         own, foreign = [f"mapped-{pid}", f"torch_{pid}_1_0"], f"torch_{pid}0_1_0"
@@ -199,7 +199,7 @@ def test_a_run_leaves_behind_its_own_shared_memory_and_not_that_of_other_program
         assert run.left_behind() == []
 
 
-def test_a_sketch_keeps_distances() -> None:
+def test_a_count_sketch_preserves_distances() -> None:
     vector = torch.randn(20_000, generator=torch.Generator().manual_seed(1))
     near = vector * (1 + 1e-3)
     assert relative_distance(sketch([near]), sketch([vector])) == pytest.approx(1e-3, rel=1e-3)

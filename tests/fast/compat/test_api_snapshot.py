@@ -96,7 +96,7 @@ def test_the_public_modules_of_the_first_release_are_complete(module):
 
 
 @pytest.mark.parametrize("tables", [rollout_tables, trainer_tables])
-def test_every_alias_of_the_first_release_leads_somewhere(tables):
+def test_every_alias_of_the_first_release_resolves(tables):
     for module, names in tables.NAMES.items():
         assert all(has_name(module, name) for name in names), module
     for module, successors in tables.SPLIT_MODULES.items():

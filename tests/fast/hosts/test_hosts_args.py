@@ -95,7 +95,7 @@ def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
 
 
 def test_sglang_tuning_flags_are_accepted(checkpoints, caplog):
-    """A cell has as many GPUs as the engine that was asked for, spread as the model allows."""
+    """A cell gets the engine's number of GPUs, in a layout that the model allows."""
     tuned = "--enable-dp-attention --dp-size 8 --enable-dp-lm-head --speculative-algorithm EAGLE --kv-cache-dtype auto"
     args = started(checkpoints["qwen3"], sglang=f"--tp-size 8 {tuned}")
     assert (args.tp_size, args.pp_size) == (4, 2) and "TP 8 x PP 1 does not divide this model" in caplog.text
@@ -157,8 +157,8 @@ def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypa
     assert slime.problems(host_args(checkpoints["qwen3"])) == []
 
 
-def test_settings_of_sglang_that_cells_lack_are_rejected_if_given(checkpoints, monkeypatch, caplog):
-    """By the command line alone: the frameworks put values of their own into the parsed options."""
+def test_unsupported_sglang_settings_are_rejected_if_given_explicitly(checkpoints, monkeypatch, caplog):
+    """Only the command line counts, because the frameworks add their own values to the parsed options."""
     argv = "train.py --sglang-quantization fp8 --sglang-cuda-graph-max-bs=8 --sglang-mem-fraction-static 0.7"
     monkeypatch.setattr(
         sys, "argv", [*argv.split(), "--sglang-kv_cache_dtype", "fp8", "--sglang-router-policy", "random"]
@@ -248,7 +248,7 @@ def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypat
     assert upstream.__ray_actor_class__ in fake_host.Manager.__ray_actor_class__.__mro__
 
 
-def test_a_host_may_return_more_than_its_options(fake_host, monkeypatch):
+def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
     """slime 0.4.0 also returns a restore plan from `parse_args`."""
     parse, upstream = fake_host.parse_args, fake_host.Manager
     fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
@@ -279,7 +279,7 @@ def test_incompatible_framework_is_reported(fake_host, monkeypatch):
         fake_host.parse_args()
 
 
-def test_a_host_at_another_commit_is_named_also_if_it_works(fake_host, tmp_path, monkeypatch, caplog):
+def test_an_untested_framework_commit_gets_a_warning(fake_host, tmp_path, monkeypatch, caplog):
     git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=false"]
     for words in ("init", "commit --allow-empty -m first", "rev-parse HEAD"):
         commit = subprocess.check_output([*git, *words.split()], text=True).strip()
@@ -326,7 +326,8 @@ def test_launcher_rejects_unknown_and_unsupported_options(fake_host, monkeypatch
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
     with pytest.raises(ConfigError, match="--lr: too low.*--x: too high"):
         fake_host.parse_args()
-    fake_host.parse_args(lambda parser: parser.set_defaults(debug_train_only=True) or parser)  # it has no engines
+    # This mode starts no engines.
+    fake_host.parse_args(lambda parser: parser.set_defaults(debug_train_only=True) or parser)
 
 
 def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, capsys):
@@ -348,14 +349,14 @@ def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, c
             launch(make_host(), wrong)
 
 
-#: Calls of the frameworks' engine clients by another name than their endpoint's, and those that are no request to it.
+#: Engine client methods that are not named after their endpoint, or that send no request.
 OTHER_NAMES = {
     "abort_all_requests": "abort_request", "check_weights": "weights_checker", "get_parallelism_info": "parallelism_config",
 }  # fmt: skip
 NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
 
 
-def test_every_request_that_a_host_can_make_has_an_endpoint():
+def test_every_framework_request_has_an_endpoint():
     """Check against the table of upstream signatures that tests/hosts/names.py generates."""
     table = json.loads((Path(__file__).parents[2] / "hosts/names.json").read_text())
     calls = [

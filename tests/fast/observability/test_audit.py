@@ -22,13 +22,12 @@ Events = list[tuple[str, dict[str, Any]]]
 
 @pytest.fixture(autouse=True)
 def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hundreds of small logs are written here and no machine loses power; test_cells_quorum.py is about fsync."""
+    """Skip fsync for the hundreds of small logs here. test_cells_quorum.py tests it."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 class Run:
-    """Writes the log of a small run. `edit` sees the events before they are written, so that a test can break one rule
-    while the file itself stays intact."""
+    """Writes the log of a small run. `edit` can change the events first, to break one rule in an intact file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -111,7 +110,7 @@ class Run:
 
 
 def failures(path: Path) -> Run:
-    """A run in which a cell is killed, heals, an attempt is discarded, and a checkpoint is restored."""
+    """Write a run in which a cell is killed and heals, an attempt is discarded, and a checkpoint is restored."""
     run = Run(path)
     run.start()
     first = run.generate(0)
@@ -370,20 +369,20 @@ def test_only_a_torn_last_line_is_tolerated_and_writing_continues(tmp_path: Path
     assert main([str(path)]) == 0
 
 
-def test_the_command_line(tmp_path: Path) -> None:
+def test_audit_command_line(tmp_path: Path) -> None:
     path = failures(tmp_path / "log").write()
     command = [sys.executable, "-m", "trainer_hooks.audit"]
     ok = subprocess.run([*command, str(path)], capture_output=True, text=True, timeout=60)
     assert ok.returncode == 0 and "clean" in ok.stdout
     with subprocess.Popen([*command, str(path)], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as piped:
         assert piped.stdout is not None and piped.stderr is not None
-        piped.stdout.close()  # as `| head` does
+        piped.stdout.close()  # `| head` does the same.
         assert piped.stderr.read() == b""
     missing = subprocess.run([*command, str(tmp_path / "none")], capture_output=True, text=True, timeout=60)
     assert missing.returncode == 2 and "none: No such file" in missing.stderr and "Traceback" not in missing.stderr
 
 
-def test_an_empty_log_proves_nothing(tmp_path: Path) -> None:
+def test_an_empty_log_fails_the_audit(tmp_path: Path) -> None:
     (tmp_path / "log").touch()
     assert main([str(tmp_path / "log")]) == 1
 
@@ -446,8 +445,7 @@ def test_a_failed_write_leaves_no_trace(tmp_path: Path, monkeypatch: pytest.Monk
     assert [event.kind for event in read_events(tmp_path / "log")] == ["run_started", "run_finished"]
 
 
-def test_the_arbiters_own_events_pass(tmp_path: Path) -> None:
-    """What the real arbiter writes is what the audit expects."""
+def test_events_of_the_real_arbiter_pass_the_audit(tmp_path: Path) -> None:
     with EventLog(tmp_path / "log") as log:
         log.append("run_started", run="r", trainer_cells=2, rollout_cells=1, checksums=False)
         for cell in (0, 1):

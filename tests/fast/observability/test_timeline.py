@@ -39,9 +39,9 @@ def test_unresponsive_process_is_skipped(tmp_path: Path, monkeypatch: pytest.Mon
     assert names == ["driver", "trainer cell 2, rank 0"]
 
 
-def test_a_run_resumed_after_the_profiled_rollouts_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_resuming_after_the_profiled_rollouts_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     late = profile(tmp_path)
     late.resumed(3)
-    late.reached(3, None, None)  # type: ignore[arg-type]  # asks nobody
+    late.reached(3, None, None)  # type: ignore[arg-type]  # No process is queried.
     assert "the run resumes at rollout 3, but --profile-step-end is 3" in caplog.text
     assert not late.path.exists()

@@ -1,4 +1,4 @@
-"""Refits between trainer and rollout cells, exact to the bit, in engines that continue generating."""
+"""Refits from trainer to rollout cells are bitwise exact, and the engines keep generating."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def test_a_slow_reader_finishes_with_its_version(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("in_place", [False, True], ids=["a directory a version", "one directory, replaced"])
 def test_versions_are_never_mixed(tmp_path: Path, in_place: bool) -> None:
-    """Readers open whatever is there while versions come and go, until they have had a few of them."""
+    """Readers keep opening versions while those are written and removed."""
     done = threading.Event()
     read, late, wrong = [0], [0], []
 
@@ -95,7 +95,7 @@ def test_versions_are_never_mixed(tmp_path: Path, in_place: bool) -> None:
     assert read[0] > 0
 
 
-def test_versions_of_an_earlier_run_are_not_taken_for_this_ones(tmp_path: Path) -> None:
+def test_versions_of_an_earlier_run_are_ignored(tmp_path: Path) -> None:
     for version in (1, 40):
         _write(directory_of(tmp_path, version), version)
     DiskTransfer(name="reader", directory=str(tmp_path))

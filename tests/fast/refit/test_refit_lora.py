@@ -18,7 +18,7 @@ NAME = "miles_lora"
 
 
 def _matrices(model: Any, seed: int) -> dict[str, Any]:
-    """{module: (A, B)} for all linear layers of all layers."""
+    """Return random {module: (A, B)} for every linear layer."""
     import torch
 
     generator = torch.Generator().manual_seed(seed)
@@ -40,7 +40,7 @@ def _payload(matrices: dict[str, Any], prefix: str = "") -> bytes:
 
 
 def _expected(model: Any, prompt: list[int], matrices: dict[str, Any]) -> list[float]:
-    """Logprobs of the prompt by transformers, with the adapter beside each layer."""
+    """Return transformers' logprobs of the prompt with the adapter applied."""
     from tiny_models import logprobs
 
     def beside(a: Any, b: Any) -> Any:
@@ -70,7 +70,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     scored = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
 
     def off(matrices: dict[str, Any]) -> float:
-        """Largest difference of a logprob."""
+        """Return the largest logprob difference."""
         rollout.engine.add(GenerationRequest("x", tuple(prompt), scored))
         found = drain(rollout.engine)["x"].prompt_logprobs[1:]
         return max(abs(a - b) for a, b in zip(found, _expected(model, prompt, matrices), strict=True))
@@ -78,7 +78,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result: dict[str, Any] = {"without": off({}), "moves": off(first)}
     load(NAME, CONFIG, [_payload(first)])
     result["first"] = off(first), rollout.adapter.name
-    # between two steps: nothing but the adapter and a version
+    # Between two steps, only the adapter and a version are sent.
     rollout.do_begin_weight_update()
     rollout.do_unload_lora_adapter(NAME)
     load(NAME, CONFIG, [_payload(second, "base_model.model.")])
@@ -105,13 +105,13 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     rollout.do_update_weights_from_disk(checkpoint, weight_version=8)
     result["new weights"] = checksums(rollout) == before and off({}) < 1e-4, rollout.adapter.name
 
-    # from Miles 0.2.0 on: in buckets of an update, alone or after the weights
+    # Since Miles 0.2.0, the adapter comes in the buckets of an update, alone or after the weights.
     rollout.do_register_lora_adapter(NAME, CONFIG)
     weights = bytes(ForkingPickler.dumps(load_file(f"{checkpoint}/model.safetensors")))
     result["in buckets"] = []
     for base, matrices in (([], first), ([], second), ([weights], first)):
         rollout.do_begin_weight_update()
-        rollout.do_update_weights_from_tensor([_payload(unknown, f"{NAME}:")])  # of a trainer that dies
+        rollout.do_update_weights_from_tensor([_payload(unknown, f"{NAME}:")])  # The sender of this bucket dies.
         rollout.do_begin_weight_update()
         for bucket in (*base, *(_payload({name: both}, f"{NAME}:") for name, both in matrices.items())):
             rollout.do_update_weights_from_tensor([bucket])
@@ -120,7 +120,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
-@pytest.mark.parametrize("family", ["qwen3", "llama", "glm4", "qwen3_5_text"])  # the last two join projections
+@pytest.mark.parametrize("family", ["qwen3", "llama", "glm4", "qwen3_5_text"])  # The last two have fused projections.
 def test_adapters_are_loaded_replaced_and_unloaded(
     two_ranks: RankPool, checkpoints: dict[str, Path], family: str
 ) -> None:

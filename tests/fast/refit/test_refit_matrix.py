@@ -1,8 +1,9 @@
-"""Transport, layouts, dtypes and model family of a refit against each other, every pair of values at least once.
+"""Pairwise coverage of refit transports, layouts, dtypes and model families.
 
     pytest -m slow tests/fast/refit/test_refit_matrix.py
 
-REFIT_RESUME=1 in the environment leaves out what has passed with the present sources, so that an interrupted run can go on.
+REFIT_RESUME=1 in the environment leaves out what has passed with the present sources, so that an interrupted run can go
+on.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def _sources() -> str:
-    """Digest of everything that a case runs."""
+    """Return a digest of the source files that a case runs."""
     files = [
         *Path(megatron_rollout.__file__).parent.rglob("*.py"),
         *Path(__file__).parents[1].glob("support/refit_*.py"),

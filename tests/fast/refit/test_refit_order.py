@@ -23,7 +23,7 @@ def store() -> Any:
 
 
 def _train_and_send(rank: int, world: int, job: Job, checkpoint: str, directory: str) -> None:
-    """Three optimizer steps, each followed at once by a refit."""
+    """Take three optimizer steps, each followed by a refit."""
     from refit_ranks import Sender
     from training_support import _batch, _trainer
 
@@ -68,7 +68,7 @@ def _generate_meanwhile(rank: int, world: int, job: Job, checkpoint: str, direct
     return {k: (o.output_ids, o.logprobs, o.weight_versions) for k, o in finished.items()}
 
 
-def test_every_token_is_of_the_version_that_it_is_labelled_with(
+def test_every_token_is_labeled_with_the_version_that_generated_it(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
     """Each token's logprob must match transformers with the weights of its labeled version.
@@ -100,7 +100,7 @@ def test_every_token_is_of_the_version_that_it_is_labelled_with(
     assert sorted(apart)[len(apart) // 20] > 1e-3, "the versions must differ for this to show anything"
 
 
-# -- what is not a parameter ------------------------------------------------------------------------------------------
+# -- buffers and derived tensors --------------------------------------------------------------------------------------
 
 
 def _add_extras(model: Any, scale: float, dtype: str) -> Any:
@@ -161,7 +161,7 @@ def _receive_extras(rank: int, world: int, job: Job, checkpoint: str) -> list[An
     return [float(norm.detach().sum()), float(decoder.load_balance[0]), *derived]
 
 
-def test_buffers_and_what_is_computed_from_weights(
+def test_a_refit_updates_buffers_and_tensors_derived_from_weights(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any
 ) -> None:
     job = Job(store.port, "extras", 1, 2)
@@ -169,7 +169,7 @@ def test_buffers_and_what_is_computed_from_weights(
         one_rank, _send_extras, two_ranks, _receive_extras, job, str(checkpoints["llama"])
     )
     assert received == [[norm, buffer, norm, norm]] * 2
-    assert buffer == pytest.approx(2 / 3, rel=1e-6)  # in the trainer's precision, not in that of the rollout model
+    assert buffer == pytest.approx(2 / 3, rel=1e-6)  # The buffer keeps the trainer's precision.
 
 
 # -- prefix cache -----------------------------------------------------------------------------------------------------
@@ -207,7 +207,7 @@ def _ask_twice(rank: int, world: int, job: Job, checkpoint: str, directory: str)
     return answers
 
 
-def test_the_prefix_cache_forgets_old_weights(
+def test_a_refit_invalidates_the_prefix_cache(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
     from tiny_models import greedy
@@ -230,7 +230,7 @@ ATTEMPTS = [
     (3, "refit_middle", 0),  # The weights are partly written.
     (3, "refit_moved", 0),  # All weights have arrived, but not every rank knows it.
     (4, "", 0),
-    (3, "", 1),  # a source that was replaced and does not know the newest version
+    (3, "", 1),  # A replaced source does not know the newest version.
     (5, "", 1),
 ]
 
@@ -255,7 +255,7 @@ def _send_attempts(rank: int, world: int, jobs: list[Job], checkpoint: str) -> l
 
 
 def _receive_attempts(rank: int, world: int, jobs: list[Job], checkpoint: str) -> Any:
-    """State of the cell after each attempt, with a request in flight all the time."""
+    """Return the cell's state after each attempt, with a request in flight throughout."""
     from megatron_ranks import drain
     from refit_ranks import checksums, join_as_destination, rollout_of
 
@@ -290,7 +290,7 @@ def _expected(rank: int, world: int, checkpoint: str, factor: float) -> dict[str
     return checksums(shard_of(checkpoint, Layout(), factor=factor))
 
 
-def test_a_failed_refit_leaves_one_state_and_the_next_one_works(
+def test_a_failed_refit_leaves_all_ranks_consistent_and_the_next_one_works(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any
 ) -> None:
     checkpoint = str(checkpoints["qwen2"])

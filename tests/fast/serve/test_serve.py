@@ -34,7 +34,7 @@ pytestmark = pytest.mark.timeout(900)
 
 @contextlib.contextmanager
 def server(checkpoint: Path, log: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
-    """A server process, which prints its URL once it is up."""
+    """Start a server process, which prints its URL once it is ready."""
     command = [sys.executable, "-m", "megatron_rollout.serve", "--hf-checkpoint", str(checkpoint), *options]
     with log.open("w") as errors:
         process = subprocess.Popen(
@@ -97,7 +97,7 @@ def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
         metrics = [json.loads(line) for line in (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()]
         assert [m["weight_version"] for m in metrics] == [2, 3]
         assert max(m["train/train_rollout_logprob_abs_diff"] for m in metrics) <= 1e-4
-        for url in (a, b):  # the servers outlive the run, with its last weights
+        for url in (a, b):  # The servers outlive the run and keep its last weights.
             headers = {"Authorization": "Bearer secret"}
             assert httpx.get(f"{url}/model_info", headers=headers).json()["weight_version"] == "3"
 
@@ -115,7 +115,7 @@ def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
 
 
 @pytest.mark.parametrize("follows", [True, False])
-def test_a_server_ends_with_the_process_that_started_it_if_told_so(model, follows):
+def test_a_server_can_be_told_to_exit_with_its_parent(model, follows):
     """This also holds during startup, and with a shell in between as in Miles."""
     command = [sys.executable, "-m", "megatron_rollout.serve", "--model-path", str(model), "--tp", "2"]
     command += ["--rollout-kv-cache-gb", "0.01", *["--end-with-parent"] * follows]
@@ -160,7 +160,7 @@ def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, mo
         assert leader.wait(120) == 1, "a host looks at the first machine alone"
 
 
-def test_a_cell_that_cannot_start_says_why_in_one_line(tmp_path):
+def test_a_failed_start_prints_its_cause_in_one_line(tmp_path):
     command = [sys.executable, "-m", "megatron_rollout.serve", "--hf-checkpoint"]
     ended = subprocess.run([*command, str(tmp_path)], capture_output=True, text=True, timeout=START_S)
     assert ended.returncode == 1
@@ -191,7 +191,7 @@ def test_samples_round_trip_through_the_sglang_api():
 
 
 def test_a_hung_external_server_is_reported_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its connections stay open. One that is slow but well continues."""
+    """A hung server keeps its connections open. A slow but healthy one is not reported."""
     monkeypatch.setattr(external, "_QUIET_S", 0.0)
     hangs, over = threading.Event(), threading.Event()
     aborted = []

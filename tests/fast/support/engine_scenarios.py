@@ -1,4 +1,4 @@
-"""Random lives of an engine, checked against each request run alone. The CPU and GPU suites share them."""
+"""Randomized engine workloads, checked against each request run alone. The CPU and GPU suites share them."""
 
 import random
 from collections import Counter
@@ -41,13 +41,13 @@ def _requests(rng, reference, count):
     pairs = []
     for number in range(count):
         prompt = ()
-        if pairs and rng.random() < 0.6:  # another sample of a group, or the next turn of a conversation
+        if pairs and rng.random() < 0.6:  # Add another sample of a group, or the next turn of a conversation.
             earlier = rng.choice(pairs[-4:])[1]
             prompt = (earlier.prompt_ids + earlier.output_ids * rng.randrange(2))[: 3 * BLOCK]
         if not prompt or rng.random() < 0.5:
             length = rng.randint(1, 3) * BLOCK + rng.choice((-9, -5, -2, -1, 0, 1)) if rng.random() < 0.9 else 1
             prompt += tuple(rng.choices(range(120), k=max(0, length - len(prompt))))
-        boundary = -len(prompt) % BLOCK + 1  # the length of a response that has just filled a block
+        boundary = -len(prompt) % BLOCK + 1  # A response of this length has just filled a block.
         boundary = boundary if boundary < 20 else rng.randint(1, 20)
         extra = rng.choice(({}, {}, {"top_p": 0.9}, {"frequency_penalty": 0.5}, {"temperature": 0.0}))
         extra = extra | {"top_logprobs": 2} if number % 5 == 0 else extra

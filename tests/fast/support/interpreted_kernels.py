@@ -46,7 +46,7 @@ def check_top_k_top_p(device, vocab):
     ]
     temperature, top_k, top_p = (torch.tensor(column, device=device) for column in zip(*settings, strict=True))
     logits = torch.randn(len(settings), vocab, device=device).mul(3).bfloat16()
-    logits[5], logits[6, 3:] = -2.0, -torch.inf  # nothing but ties, and fewer candidates than top-k
+    logits[5], logits[6, 3:] = -2.0, -torch.inf  # One row has only ties, and one has fewer candidates than top-k.
     found, normalizers = truncate(logits, torch.arange(len(settings), device=device), temperature, top_k, top_p)
     scaled = logits.double() / temperature[:, None]
     assert torch.equal(found, logits.masked_fill(apply_top_k_top_p(scaled, top_k, top_p).isneginf(), -torch.inf))

@@ -75,7 +75,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
         partial_rotary_factor=0.5,
     ),
     "deepseek_v3": _LATENT | dict(q_lora_rank=None, v_head_dim=16, n_group=4, topk_group=2),
-    "glm4_moe_lite": _LATENT | dict(q_lora_rank=40, v_head_dim=24, num_hidden_layers=3),  # two stages get unequal parts
+    # Two pipeline stages get different numbers of layers.
+    "glm4_moe_lite": _LATENT | dict(q_lora_rank=40, v_head_dim=24, num_hidden_layers=3),
 }
 OPTIONS["deepseek_v3-yarn"] = OPTIONS["deepseek_v3"] | dict(
     rope_parameters=_YARN | dict(mscale=1.0, mscale_all_dim=1.0), q_lora_rank=40
@@ -90,7 +91,7 @@ VOCAB = 128
 def make_model(
     family: str, directory: Path, *, seed: int = 0, layers: int = 2, vocab: int = VOCAB, **overrides: Any
 ) -> Path:
-    """Write config and safetensors of a random model; returns the directory."""
+    """Write the config and safetensors of a random model, and return the directory."""
     import torch
     import transformers
 
@@ -125,14 +126,14 @@ def make_model(
 
 
 def load_reference(directory: str | Path) -> Any:
-    """The checkpoint as transformers runs it."""
+    """Load the checkpoint with transformers."""
     import transformers
 
     return transformers.AutoModelForCausalLM.from_pretrained(directory).eval()
 
 
 def greedy(model: Any, prompt: list[int], tokens: int) -> list[int]:
-    """The model's own greedy continuation by plain forwards."""
+    """Return the model's greedy continuation, computed with plain forward passes."""
     import torch
 
     ids = list(prompt)
@@ -151,7 +152,7 @@ def likeliest(model: Any, prompt: list[int], output: list[int]) -> list[int]:
 
 
 def logprobs(model: Any, prompt: list[int], output: list[int], temperature: float = 1.0) -> list[float]:
-    """log_softmax(logits / temperature) of the output's tokens."""
+    """Return log_softmax(logits / temperature) at each token of the output."""
     import torch
 
     ids = [*prompt, *output]

@@ -17,7 +17,7 @@ from megatron.core.transformer.moe import moe_utils, token_dispatcher
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 
-if not hasattr(utils, "InferenceMode"):  # the frameworks' megatron-core is older than that of the rollout cells
+if not hasattr(utils, "InferenceMode"):  # The frameworks' megatron-core is older than the servers'.
     utils.InferenceMode = SimpleNamespace(is_active=lambda: False)
 
 from megatron_rollout.model.layers.attention import layer_spec  # noqa: E402
@@ -93,6 +93,7 @@ def _submodules(mlp: Any) -> Any:
 
 
 def spec(args: Any, config: Any, vp_stage: int | None) -> TransformerBlockSubmodules:
+    """Return the layer specification that the framework's `--spec` option loads."""
     layer = layer_spec(qk_layernorm=args.qk_layernorm)
     parts = layer.submodules
     parts.input_layernorm = parts.pre_mlp_layernorm = IdentityOp

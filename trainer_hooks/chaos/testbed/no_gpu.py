@@ -36,6 +36,7 @@ def _stand_in(owner: Any, name: str, replacement: Any) -> Any:
 
 
 def host_module(name: str) -> Any:
+    """Import the module `name` of this environment's RL framework."""
     return importlib.import_module(f"{HOST}.{name}")
 
 
@@ -104,7 +105,7 @@ def register_cpu(accelerator: Any) -> None:
         def empty_cache(self) -> None: ...
 
         def mem_get_info(self, device: Any = None) -> tuple[int, int]:
-            return (1 << 36, 1 << 36)  # with little memory free slime collects garbage before each collective
+            return (1 << 36, 1 << 36)  # With little free memory, slime would collect garbage before each collective.
 
         def memory_allocated(self, device: Any = None) -> int:
             return 0
@@ -312,7 +313,7 @@ def add_launch_gate(server_args: Any) -> None:
             parser.add_argument("--cuda-graph-backend-prefill")
             for action in parser._actions:  # Later releases name their options after the fields.
                 action.dest = later.get(action.dest, action.dest)
-            known = {action.dest for action in parser._actions}  # Miles has options of the same names
+            known = {action.dest for action in parser._actions}  # Miles has options with the same names.
             fields = [f for f in dataclasses.fields(released) if f.name not in known]
             parser.set_defaults(**{f.name: f.default for f in fields if f.default is not dataclasses.MISSING})
 

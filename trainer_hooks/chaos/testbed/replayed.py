@@ -1,6 +1,4 @@
-"""A slime rollout function that generates as usual but returns the job's synthetic samples, so that runs are
-comparable.
-"""
+"""A slime rollout function that generates as usual, but returns synthetic samples so that runs are comparable."""
 
 from __future__ import annotations
 
