@@ -40,7 +40,9 @@ def start_ray(**options: Any) -> None:
     handler = signal.getsignal(signal.SIGTERM)
     for attempt in range(1, _ATTEMPTS + 1):
         try:
-            with _loopback_only() if local else contextlib.nullcontext():
+            reason = "Ray's API server queries cloud metadata addresses, even without a dashboard."
+            no_api_server = patched("ray._private.node.Node", "start_api_server", lambda node, **_: None, reason=reason)
+            with no_api_server, _loopback_only() if local else contextlib.nullcontext():
                 ray.init(log_to_driver=False, logging_level="ERROR", include_dashboard=False, **options)
             if callable(handler) and threading.current_thread() is threading.main_thread():
                 signal.signal(signal.SIGTERM, handler)  # Restore the caller's handler, which Ray replaced.
