@@ -235,7 +235,7 @@ def test_directory_in_use_by_another_run_is_rejected(
 def test_save_hf_never_overwrites_files(capsys: pytest.CaptureFixture[str], checkpoint: Path, prompts: Path) -> None:
     before = {path: path.read_bytes() for path in checkpoint.iterdir()}
     (line,) = refuse(capsys, "--save-hf", str(checkpoint))
-    assert f"--save-hf: {checkpoint} is neither empty nor written by a run: config.json" in line
+    assert f"--save-hf: {checkpoint} is neither empty nor written by a run: it contains config.json" in line
     own = ["--hf-checkpoint", str(checkpoint), "--prompt-data", str(prompts), "--save-hf", f"{checkpoint}/."]
     (line,) = refuse(capsys, *own)
     assert "is --hf-checkpoint, which it would replace" in line
