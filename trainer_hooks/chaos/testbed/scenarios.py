@@ -103,11 +103,13 @@ class Scenarios:
 
     def node_joins(self) -> None:
         self._worker = self._nodes.add()
-        # A colocated cell finishes starting during the next training phase.
+        # A colocated cell starts during the next training phase, and heals at its end.
         state = "starting" if "--colocate" in self._command else "empty"
         self._until(lambda: any(cell["state"] == state for cell in self._cells()))
         self._advance()
-        expect("cells", self._in_service()[0], 2)
+        expect("heals", len(self._events("heal")), 1)
+        if state == "empty":
+            expect("cells", self._in_service()[0], 2)
         self._expect_engine_back()
 
     def _expect_engine_back(self) -> None:
