@@ -117,6 +117,12 @@ class SlotTable(Hardware):
         self._excluded: dict[int, list[Slot]] = {}
         self._probes: dict[tuple[Any, int, str], Any] = {}
 
+    @property
+    def slots(self) -> list[Slot]:
+        """A snapshot of all slots."""
+        with self._lock:
+            return list(self._slots)
+
     def get(self, first: int, count: int) -> list[Slot] | None:
         """Return `count` consecutive slots, or None if one of them has no hardware."""
         slots = self._slots[first : first + count]

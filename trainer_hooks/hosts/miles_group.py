@@ -10,9 +10,14 @@ from miles.ray import placement_group
 from miles.ray.utils import Lock
 
 from megatron_rollout.patches import patch
+from trainer_hooks.cells.hardware import near_driver
 from trainer_hooks.hosts.actor_start import RayWithThreads
 from trainer_hooks.hosts.args import wants_megatron
+from trainer_hooks.hosts.data_position import with_early_position
 from trainer_hooks.hosts.group import HostCells
+from trainer_hooks.hosts.launch import derive_actor
+from trainer_hooks.hosts.miles_engine_pool import Engine, MilesEnginePool
+from trainer_hooks.hosts.miles_manager import with_replaceable_engines
 
 #: A server needs up to 130 s to leave a broadcast whose sender has died.
 _LEAVE_S = 150.0
@@ -50,46 +55,29 @@ class ManagedCells(HostCells):
     def set_rollout_manager(self, rollout_manager: Any) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
-        self._incarnations: dict[int, list[Any]] = {}
+        self._pool = MilesEnginePool(self.args, rollout_manager, self.run)
+        self._version = max(self._version, self.run.history.version)
         ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
-        self.run.engines = lambda: self._engines().rollout_engines
+        self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
 
     def update_weights(self) -> None:
         """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
 
-        If a cell dies meanwhile, the others repeat the update.
+        If a cell or an engine dies meanwhile, the update is repeated without it.
         """
         args = self.args
         if args.debug_train_only:
             return
-        if args.use_fault_tolerance and "rollout" in getattr(args, "ft_components", ["rollout"]):
-            self._replace_dead_engines()
-        ray.get(self._manager.health_monitoring_pause.remote(), timeout=self.timeouts.start_s)
-        while not self._push(self._engines()):
+        while not self._push(self._pool.repair(self.next_rollout)):  # The restart budgets bound the number of deaths.
             if not wants_megatron(args):
-                raise RuntimeError("a trainer cell died during a weight update, and SGLang's engines may hang in it")
+                raise RuntimeError("a cell or an engine died during a weight update, and SGLang may hang in it")
         self._version = self.cells.version = self._version + 1
         self.run.begin(self.next_rollout)
 
-    def _replace_dead_engines(self) -> None:
-        """Let Miles replace them, and log each engine whose actor has changed."""
-        ray.get(self._manager.recover_updatable_engines.remote(), timeout=self.timeouts.start_s)
-        for number, handle in enumerate(self._engines().rollout_engines):
-            seen = self._incarnations.setdefault(number, [handle])
-            if handle != seen[-1]:
-                where = dict(side="rollout", cell=number)
-                self.run.log.append("cell_dead", **where, incarnation=len(seen) - 1, cause="Miles found it dead")
-                self.run.log.append("cell_restarted", **where, incarnation=len(seen))
-                seen.append(handle)
-
-    def _engines(self) -> Engines:
-        found = ray.get(self._manager.get_updatable_engines_and_lock.remote(), timeout=self.timeouts.start_s)
-        return Engines(*found) if isinstance(found, tuple) else Engines(**vars(found))
-
-    def _push(self, engines: Engines) -> bool:
-        """Try the update once, and return whether all sending cells survived it."""
-        handles, _, _, counts, offsets = engines
-        self.run.tracker.add_servers(range(len(handles)))
+    def _push(self, engines: Sequence[Engine]) -> bool:
+        """Try to update these live engines once, and return whether all participants survived it."""
+        handles = [engine.handle for engine in engines]
+        counts, offsets = [engine.gpu_count for engine in engines], [engine.gpu_offset for engine in engines]
         self.cells.gather(wait=False)
         cells = self.cells.live if self.args.colocate else self.cells.live[:1]
         pairs = self._pairs([cell.index for cell in cells], counts, offsets)
@@ -98,7 +86,8 @@ class ManagedCells(HostCells):
             if self._connected is not None:
                 self._disconnect(handles)
             self._connected = plan
-            self._lock = Lock.options(num_cpus=0).remote()  # A dead cell may still hold the previous lock.
+            # A dead cell may still hold the previous lock.
+            self._lock = Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
 
         def push(cell: Any, actor: Any) -> Any:
             mine = pairs[cell.index]
@@ -106,7 +95,15 @@ class ManagedCells(HostCells):
             part = Engines([handles[i] for i in mine], self._lock, reconnect, [counts[i] for i in mine], places)
             return actor.push.remote(self._version, part, self._manager)
 
-        return len(self.cells.work(cells, push, self.timeouts.checkpoint_s)) == len(cells)
+        try:
+            if len(self.cells.work(cells, push, self.timeouts.checkpoint_s)) < len(cells):
+                return False
+        except ray.exceptions.RayError:
+            if not self._pool.await_death():
+                raise
+            return False
+        self.run.log_refits(self._version + 1, {cell: [engines[i].number for i in own] for cell, own in pairs.items()})
+        return True
 
     def _disconnect(self, engines: Sequence[Any]) -> None:
         """Destroy the broadcast groups at both ends. Every cell uses the same group names."""
@@ -157,7 +154,7 @@ class AsyncGroup:
 
 
 def use_group(cells: type[ManagedCells]) -> None:
-    """Make Miles' `create_training_models` create `cells`."""
+    """Make Miles' `create_training_models` create `cells`, and prepare its rollout manager for them."""
 
     def allocate(
         args: Any, num_nodes: int, num_gpus_per_node: int, pg: Any, rollout_manager: Any = None, **options: Any
@@ -165,6 +162,14 @@ def use_group(cells: type[ManagedCells]) -> None:
         group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
         return AsyncGroup(group, rollout_manager)
 
+    def near(**given: Any) -> Any:
+        return manager_options(**{"scheduling_strategy": near_driver(), **given})
+
+    for derive in (with_early_position, with_replaceable_engines):
+        derive_actor("miles.ray.placement_group", "RolloutManager", derive)
+    manager_options = patch(
+        placement_group.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager."
+    )
     patch(
         placement_group,
         "allocate_train_group",

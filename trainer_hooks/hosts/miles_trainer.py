@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import ray
 from miles.ray.specs import train
@@ -16,10 +16,12 @@ from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.hardware import Hardware, SlotTable
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.rank import CONCURRENCY
 from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.miles_batches import ObjectStoreCells
+from trainer_hooks.hosts.miles_workers import ReportedHardware, WorkerManager
 
 
 class MilesCells(ObjectStoreCells):
@@ -31,6 +33,7 @@ class MilesCells(ObjectStoreCells):
         self._identity = deployment_identity
         self._wanted = dict(role=role, with_ref=with_ref)
         self._started: set[int] = set()
+        self._numbers: dict[str, int] = {}
         self._version = 0
         self.cells: Any = None
 
@@ -42,20 +45,26 @@ class MilesCells(ObjectStoreCells):
 
     def init(self, args: Any) -> list[Any]:
         object_store.init_instance(args, contribute_segment=False)
-        gpus = list(
-            range(args.actor_num_nodes * args.actor_num_gpus_per_node)
-        )  # Placeholders: Miles places the workers.
-        places = (None, gpus, gpus)
+        places = ray.get(RayWorkerManager.get_handle().all_gpus.remote(), timeout=args.cell_start_timeout)
         super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
-        return self.create()
+        starts = self.create()
+        self._version = self.run.history.version
+        return starts
+
+    def _hardware(self) -> Hardware:
+        super()._hardware()
+        self._gpus = ReportedHardware(cast(SlotTable, self.run.slots), self._places)
+        return self._gpus
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
         manager, cell = RayWorkerManager.get_handle(), compute_cell_id(pool_id=self._pool, cell_index=index)
+        ray.get(self._gpus.report(), timeout=self.timeouts.start_s)
         if index in self._started:  # Miles itself starts the first incarnation.
-            ray.get(manager.stop_cells.remote([cell]))
-            ray.get(manager.start_cells.remote([cell]))
+            ray.get(manager.stop_cells.remote([cell]), timeout=self.timeouts.start_s)
+            ray.get(manager.start_cells.remote([cell]), timeout=self.timeouts.start_s)
         self._started.add(index)
-        workers = ray.get(manager.get_worker_infos.remote(cell))
+        if not (workers := ray.get(manager.get_worker_infos.remote(cell))):
+            raise RuntimeError("its node was lost")
         made[:] = ray.get([manager.get_actor_handle.remote(w.name, expected_generation=w.generation) for w in workers])
         master = workers[0].self_addrs[MASTER_PORT_NAME]
         address = dict(master_addr=master.host.strip("[]"), master_port=master.port)
@@ -79,7 +88,9 @@ class MilesCells(ObjectStoreCells):
         """
         if self.args.debug_train_only:
             return None
-        self.run.tracker.compare_servers(info.snapshot_cell_id_to_hashes)
+        named = sorted(info.snapshot_cell_id_to_hashes.items())  # Miles names its servers in the order of their GPUs.
+        servers = {self._numbers.setdefault(name, len(self._numbers)): incarnation for name, incarnation in named}
+        self.run.tracker.compare_servers(servers)
         while True:
             self.wait_until_update_weights_ready()
             cells = self.cells.live if self.args.colocate else self.cells.live[:1]
@@ -96,6 +107,8 @@ class MilesCells(ObjectStoreCells):
             if not wants_megatron(self.args):
                 raise RuntimeError("a trainer cell died, and SGLang's engines may hang in its broadcast")
         self._version = self.cells.version = results[live[0]][0]
+        numbers = list(servers)
+        self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
         self.run.begin(self.next_rollout)
         return self._version
 
@@ -132,6 +145,13 @@ def use_trainer_cells(args: Any) -> None:
     args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
     args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
     patch(train, "TRAINER_CONTROLLER_WORKER_CLASS", f"{__name__}.MilesCells", reason="Train in independent cells.")
+    patch("miles.ray.wiring", "RayWorkerManager", WorkerManager, reason="Do not wait for the GPUs of a lost node.")
+    patch(
+        "miles.ray.specs.rollout",
+        "ROLLOUT_EXECUTOR_WORKER_CLASS",
+        "trainer_hooks.hosts.miles_workers.Executor",
+        reason="Save the dataset position after generation.",
+    )
     actor = "trainer_hooks.hosts.miles_actor.MilesActor"
     patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Create the train actors as ranks of cells.")
     require(train, "TRAINER_CONCURRENCY_GROUPS", reason="Ranks answer heartbeats while they train.").update(CONCURRENCY)

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +86,12 @@ class Run:
             self.log.append("checkpoint", checkpoint=checkpoint, steps=steps, version=history.version)
         lost = sorted(rollout for rollout in history.accepted if rollout >= next_rollout)
         self.arbiter.restore(checkpoint, steps, history.version, lost)
+
+    def log_refits(self, version: int, engines_by_cell: Mapping[int, Sequence[int]]) -> None:
+        """Log a weight update that has succeeded."""
+        for cell, engines in engines_by_cell.items():
+            for engine in engines:
+                self.log.append("refit", version=version, trainer_cell=cell, rollout_cell=engine, ok=True)
 
     def steer(self, args: Any) -> None:
         """Start the control server."""
