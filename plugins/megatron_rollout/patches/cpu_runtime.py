@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 import torch
 import torch.utils._device
 
-from megatron_rollout.patches import patch, patched, require
+from megatron_rollout.patches import patch, require
 
 # fmt: off
 _FACTORIES = (
@@ -50,14 +51,24 @@ def install_cpu_runtime() -> None:
     _megatron()
 
 
+@functools.cache
 def import_uncompiled() -> None:
-    """Import megatron-core without `torch.compile`, whose import takes nearly half of a CPU process's startup time."""
+    """Import megatron-core and leave its functions uncompiled. Loading the compiler would slow down every start."""
 
-    def identity(model: Any = None, **options: Any) -> Any:
-        return (lambda f: f) if model is None else model
+    def except_in_megatron(decorator: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(decorator)
+        def decorate(*args: Any, **kwargs: Any) -> Any:
+            if not sys._getframe(1).f_globals.get("__name__", "").startswith("megatron."):
+                return decorator(*args, **kwargs)
+            return args[0] if args else lambda function: function
 
-    with patched(torch, "compile", identity, reason="Skip loading the compiler while megatron-core is imported."):
-        import megatron.core.jit  # noqa: F401  (It caches the decorator for all later imports.)
+        return decorate
+
+    reason = "megatron-core does not load the compiler on the CPU."
+    patch(torch, "compile", except_in_megatron(torch.compile), reason=reason)
+    for name in ("disable", "assume_constant_result"):
+        patch(torch.compiler, name, except_in_megatron(getattr(torch.compiler, name)), reason=reason)
+    import megatron.core  # noqa: F401
 
 
 def _devices() -> None:
