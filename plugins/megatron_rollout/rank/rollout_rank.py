@@ -25,6 +25,7 @@ from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
+from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
 from megatron_rollout.refit.wire import WireUpdates
@@ -34,7 +35,7 @@ from megatron_rollout.types import RolloutSpec
 _PARTS = frozenset({"weights", "kv_cache"})
 
 
-class RolloutRank(WireUpdates):
+class RolloutRank(WireUpdates, PeerCopy):
     """The model and engine of one rank. The cell's process groups must already exist.
 
     Args:

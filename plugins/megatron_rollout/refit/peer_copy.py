@@ -1,0 +1,72 @@
+"""Copy the weights of a running rollout cell to a replacement, so that it need not wait for the trainer's next update.
+
+The sender's requests stall during the copy, but keep their KV cache. These commands have no HTTP route.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from megatron_rollout.distributed.parallel import serve_store, together
+from megatron_rollout.refit.transports import RefitMember
+
+
+class PeerCopy:
+    """A mixin of `RolloutRank`. The two cells may have different layouts."""
+
+    spec: Any
+    model: Any
+    engine: Any
+    updates: Any
+    adapter: Any
+    vision: Any
+    cell_group: Any
+    cell_rank: int
+
+    def do_offer_weights(self) -> dict[str, int]:
+        """Return the sender's part of the plan. Raise ValueError if a copy would not reproduce this cell's policy."""
+        self.updates.check_memory()
+        if self.updates.lacking:
+            raise ValueError(self.updates.lacking)
+        quantized = any(tensor.itemsize == 1 for tensor in self.model.parameters())
+        if quantized or self.adapter.name or hasattr(self.vision, "config"):
+            raise ValueError("FP8 weights, LoRA adapters and vision encoders are not copied between servers")
+        return {"version": self.engine.version, "stages": self.spec.pp, "source_ranks": self.cell_group.size()}
+
+    def do_expect_weights(self, host: str, timeout_s: float) -> dict[str, Any]:
+        """Serve a rendezvous store on the leader's address `host`, and return the receiver's part of the plan."""
+        port = 0
+        if self.cell_rank == 0:
+            self._copy_store, port = serve_store(host, timeout_s)
+        return {"host": host, "port": port, "timeout_s": timeout_s, "receivers": self.cell_group.size()}
+
+    def do_send_weights(self, plan: Mapping[str, Any], address: str = "") -> None:
+        """Send the weights. `plan` has both parts and a unique "name", and gloo listens on `address`."""
+        with self._copying(plan, self.cell_rank, address, source=self) as member:
+            member.prepare(self.engine.version)
+            member.move()
+
+    def do_receive_weights(self, plan: Mapping[str, Any], address: str = "") -> None:
+        """Receive the weights and their version. After a partial copy, the cell does not serve until its next update."""
+        try:
+            with self._copying(plan, plan["source_ranks"] + self.cell_rank, address, destination=self) as member:
+                self.updates.refit(plan["version"], lambda: member.prepare(plan["version"]), member.move)
+        except Exception:
+            vars(self).pop("_copy_store", None)  # Closing the store unblocks a sender that waits in NCCL.
+            raise
+
+    @contextlib.contextmanager
+    def _copying(self, plan: Mapping[str, Any], rank: int, address: str, **part: Any) -> Iterator[RefitMember]:
+        group = {key: plan[key] for key in ("name", "host", "port", "timeout_s", "stages", "source_ranks")}
+        group |= {"rank": rank, "world_size": plan["source_ranks"] + plan["receivers"], "address": address}
+        member = RefitMember()
+        try:
+            with together(self.cell_group):
+                member.join(group, transport="broadcast", **part)
+            yield member
+        except Exception as error:
+            member.leave(f"{type(error).__name__}: {error}")
+            raise
+        member.leave()
