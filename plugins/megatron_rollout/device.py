@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import importlib
 import os
 
 import torch
@@ -81,6 +82,19 @@ def nccl_version() -> int | None:
 
 def release_cached_memory() -> None:
     torch.cuda.empty_cache()  # A no-op without a GPU.
+
+
+def holds_gpu_memory() -> bool:
+    """Return whether this process has a CUDA context, which takes several hundred MB. Asking creates none."""
+    return any(torch._C._cuda_hasPrimaryContext(index) for index in range(gpu_count()))
+
+
+def preload(*modules: str) -> None:
+    """Import modules that use megatron-core before `setup_process` has selected a GPU."""
+    if not on_gpu():
+        install_cpu_runtime()
+    for module in modules:
+        importlib.import_module(module)
 
 
 def setup_process(*, threads: int = 1, local_rank: int = 0, deterministic: bool = False) -> None:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import json
 import logging
+import os
 import shlex
+import socket
 import subprocess
 import sys
 import time
@@ -18,7 +22,8 @@ from trainer_hooks.hosts.auth import token_of
 
 logger = logging.getLogger(__name__)
 
-_POLL_S = 0.5
+_MODULE = "megatron_rollout.serve"
+_POLL_S = 0.05
 _CONNECT_S = 10.0
 #: A server exits within this many seconds after one of its ranks has died.
 _FOLLOWS_S = 10
@@ -31,7 +36,7 @@ def server_command(args: Any) -> list[str]:
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
     command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
-    command += [python or sys.executable, "-m", "megatron_rollout.serve", "--end-with-parent"]
+    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent"]
     command += [
         "--rollout-kv-mode",
         args.rollout_kv_mode,
@@ -111,16 +116,55 @@ async def one_ends(urls: Sequence[str]) -> bool:
     return False
 
 
+def _spawn(words: Sequence[str], **options: Any) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a process, and return it with a socket that is connected to its standard input."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        return subprocess.Popen(words, stdin=theirs.fileno(), **options), ours
+
+
+class StandbyServer:
+    """The warm spare of a server. It exits with this process.
+
+    Args:
+        args: The framework's options.
+        ranks: The number of ranks on this node.
+        **options: Passed to `subprocess.Popen`.
+    """
+
+    def __init__(self, args: Any, ranks: int, **options: Any) -> None:
+        command = server_command(args)
+        self._launcher, self._environment = command[: command.index(_MODULE) + 1], dict(os.environ)
+        words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
+        self.process, self.channel = _spawn(words, **options)
+
+    def become(self, words: Sequence[str]) -> bool:
+        """Turn the spare into the server with the command line `words`. If it cannot be, stop it and return False."""
+        launcher, flags = list(words[: len(self._launcher)]), words[len(self._launcher) :]
+        if changed := sorted({name for name, _ in set(os.environ.items()) ^ set(self._environment.items())}):
+            logger.warning("The warm spare is not used, because these variables have changed: %s", ", ".join(changed))
+        elif launcher == self._launcher and self.process.poll() is None:
+            with contextlib.suppress(OSError):
+                self.channel.sendall(json.dumps(flags).encode() + b"\n")
+                return True
+        self.channel.close()
+        self.process.kill()
+        self.process.wait()
+        return False
+
+
 class Server:
     """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
 
-    def __init__(self, command: Sequence[str], options: dict[str, Any]) -> None:
+    def __init__(self, command: Sequence[str], options: dict[str, Any], standby: StandbyServer | None = None) -> None:
         """`options` has the fields of SGLang's `ServerArgs` that differ from their defaults."""
         words = [*command, "--faults-from-stdin"]
         for name, value in options.items():
             values = value if isinstance(value, list | tuple) else [] if value is True else [value]
             words += [f"--{name.replace('_', '-')}", *map(str, values)]
-        self._process = subprocess.Popen(words, stdin=subprocess.PIPE, text=True)
+        warm = standby is not None and standby.become(words)
+        self._process, self._channel = (standby.process, standby.channel) if standby and warm else _spawn(words)
+        self._answers = self._channel.makefile()
         self.pid = self._process.pid
 
     def is_alive(self) -> bool:
@@ -143,8 +187,43 @@ class Server:
 
     def arm_fault(self, moment: str, how: str) -> None:
         """Arm a fault at the injection point `moment`, for chaos tests."""
-        assert self._process.stdin is not None
-        print(moment, how, file=self._process.stdin, flush=True)
+        self._channel.sendall(f"{moment} {how}\n".encode())
+
+    def call(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+        """Run `RolloutRank.do_<command>` on all ranks, and return the leader's result.
+
+        Raises:
+            RuntimeError: The command failed or exceeded `deadline_s`.
+            OSError: The server does not answer.
+        """
+        self._channel.settimeout(deadline_s + _CONNECT_S)
+        self._channel.sendall(json.dumps({"command": command, "deadline_s": deadline_s, **arguments}).encode() + b"\n")
+        if not (line := self._answers.readline()):
+            raise ConnectionError(f"the rollout server exited during {command}")
+        if "error" in (answer := json.loads(line)):
+            raise RuntimeError(answer["error"])
+        return answer["result"]
+
+
+class ServerActor:
+    """A mixin for a framework's engine actor whose `process` is a Megatron server."""
+
+    process: Any
+    #: The spare server of this process, if the actor is a warm spare.
+    standby: StandbyServer | None = None
+
+    @staticmethod
+    def stand_by(args: Any, *_: Any, num_gpus_per_engine: int | None = None, **__: Any) -> None:
+        ranks = min(num_gpus_per_engine or args.rollout_num_gpus_per_engine, args.num_gpus_per_node)
+        ServerActor.standby = StandbyServer(args, ranks)
+
+    def arm_fault(self, moment: str, how: str) -> None:
+        """Arm an injected fault in the server."""
+        self.process.arm_fault(moment, how)
+
+    def call_server(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+        """See `Server.call`."""
+        return self.process.call(command, deadline_s, **arguments)
 
 
 def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
@@ -158,7 +237,7 @@ def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
         if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
     }
     asked["host"] = str(options.host).strip("[]")
-    server = Server([*server_command(args), *flags], asked)
+    server = Server([*server_command(args), *flags], asked, ServerActor.standby)
     if options.node_rank == 0:
         server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
     return server

@@ -11,7 +11,9 @@ import time
 from collections.abc import Sequence
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.serve.args import parse
+from megatron_rollout.serve.args import parse, parser
+from megatron_rollout.serve.rank_process import RankProcess
+from megatron_rollout.serve.standby import inherited_ranks
 from megatron_rollout.serve.supervisor import WATCH_S, CellEnded, run_cell
 
 
@@ -28,11 +30,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
+    argv = sys.argv[1:] if argv is None else argv
+    started: list[RankProcess] = []
     try:
-        args = parse(sys.argv[1:] if argv is None else argv)
-        if args.end_with_parent:
+        given, _ = parser().parse_known_args(argv)
+        if given.end_with_parent:
             threading.Thread(target=_end_with, args=(parent,), name="parent", daemon=True).start()
-        run_cell(args)
+        # Checking the model needs torch, which the first rank imports anyway. A gated server starts no rank early.
+        if not (started := inherited_ranks()) and not given.gated_launch_port and "torch" not in sys.modules:
+            started = [RankProcess.start(reads_stdin=given.faults_from_stdin)]
+        run_cell(started[0].call(parse, argv) if started else parse(argv), started)
     except (CellEnded, ConfigError, ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
+    finally:
+        for rank in started:
+            rank.process.kill()
+            rank.process.wait(10.0)
     return 1

@@ -3,33 +3,28 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import logging
-import os
-import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from multiprocessing.connection import Connection, Pipe, wait
+from multiprocessing.connection import wait
 from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
-from megatron_rollout.fault_injection import arm_fault
 from megatron_rollout.serve.args import make_settings, make_spec
+from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, run_rank
+from megatron_rollout.types import RolloutSpec
+
+__all__ = ["WATCH_S", "CellEnded", "Rank", "run_cell", "run_rank", "wait_at_gate"]
 
 logger = logging.getLogger(__name__)
 
 WATCH_S = 1.0
-#: The startup timeout. Large models take long to load.
-_START_S = 1800.0
-#: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
-_ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
+#: Seconds between two checks of the ranks.
+_POLL_S = 0.1
 
 
 def _check_gpus(needed: int) -> None:
@@ -71,50 +66,52 @@ def wait_at_gate(host: str, port: int) -> None:
         server.shutdown()
 
 
-class CellEnded(RuntimeError):
-    """A rank failed to start or exited. The message names the rank and the cause."""
-
-
-class Rank:
-    """The process of one rank. It exits when its pipe closes, so it never outlives the supervisor.
+class Rank(RankProcess):
+    """A rank's process that has been given its task.
 
     Args:
         number: The rank in the cell.
         index: The rank on this node.
+        started: The process to use. By default, a new one is started.
         task: Further inputs of `run_rank`.
     """
 
-    def __init__(self, args: argparse.Namespace, number: int, index: int, **task: Any) -> None:
+    def __init__(
+        self, args: argparse.Namespace, number: int, index: int, started: RankProcess | None = None, **task: Any
+    ) -> None:
         self.number = number
-        self.pipe, theirs = Pipe()
         gpu = args.base_gpu_id + index  # All GPUs stay visible, because CUDA IPC handles refer to them by index.
-        faults = args.faults_from_stdin and index == 0  # For chaos tests.
-        code = (
-            "import sys; from megatron_rollout.serve.supervisor import run_rank; sys.exit(run_rank(int(sys.argv[1])))"
-        )
-        self.process = subprocess.Popen(
-            [sys.executable, "-c", code, str(theirs.fileno())],
-            stdin=None if faults else subprocess.DEVNULL,
-            pass_fds=[theirs.fileno()],
-            env=_ENVIRONMENT | os.environ,
-        )
-        theirs.close()
+        faults = args.faults_from_stdin and index == 0
+        started = started or RankProcess.start(reads_stdin=faults)
+        super().__init__(started.process, started.pipe)
         self.pipe.send({"rank": number, "gpu": gpu, "faults": faults, "seed": args.random_seed, **task})
 
-    def ending(self) -> str:
-        code = self.process.wait(5.0)
-        return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+
+def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
+    _check_gpus(args.base_gpu_id + local)
+    return make_spec(args)
 
 
-def run_cell(args: argparse.Namespace) -> None:
-    """Run this machine's part of the cell, and print the URL once it serves. Raises CellEnded when a rank has ended."""
+def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> None:
+    """Run this node's part of the cell, and print the URL once it serves.
+
+    Args:
+        started: Processes to use for the first ranks. With at least one, this process does not import torch.
+
+    Raises:
+        ConfigError: The options do not fit the model or the GPUs.
+        CellEnded: A rank has exited. The others have been killed.
+    """
     local, rest = divmod(args.tp_size * args.pp_size, args.nnodes)
     if rest:
         raise ConfigError(
             [f"--nnodes {args.nnodes} does not divide the {args.tp_size * args.pp_size} ranks of the cell"]
         )
-    _check_gpus(args.base_gpu_id + local)
-    spec, settings = make_spec(args), make_settings(args)
+    for unused in started[local:]:
+        unused.process.kill()
+        unused.process.wait(10.0)
+    spec = started[0].call(_checked_spec, args, local) if started else _checked_spec(args, local)
+    settings = make_settings(args)
     host, _, port = (args.dist_init_addr if args.nnodes > 1 else "127.0.0.1:0").rpartition(":")
     store, http = (host.strip("[]"), int(port)), None
     if args.node_rank == 0:
@@ -133,12 +130,12 @@ def run_cell(args: argparse.Namespace) -> None:
     ranks: list[Rank] = []
     try:
         for i in range(local):
-            ranks.append(Rank(args, args.node_rank * local + i, i, **task))
+            ranks.append(Rank(args, args.node_rank * local + i, i, started[i] if i < len(started) else None, **task))
         _wait_until_up(ranks)
         if http:
             print(http.url, flush=True)
         while all(rank.process.poll() is None for rank in ranks):
-            time.sleep(WATCH_S)
+            time.sleep(_POLL_S)
         ended = [rank for rank in ranks if rank.process.poll() is not None]
         gone = min(ended, key=lambda rank: rank.process.returncode)  # A rank killed by a signal is the root cause.
         raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
@@ -150,13 +147,13 @@ def run_cell(args: argparse.Namespace) -> None:
 
 
 def _wait_until_up(ranks: Sequence[Rank]) -> None:
-    deadline = time.monotonic() + _START_S
+    deadline = time.monotonic() + START_S
     starting: dict[Any, Rank] = {rank.pipe: rank for rank in ranks}
     while starting:
         answered = wait(starting, max(0.0, deadline - time.monotonic()))
         if not answered:
             late = [rank.number for rank in starting.values()]
-            raise CellEnded(f"cell 0: ranks {late} were not up within {_START_S:g} s")
+            raise CellEnded(f"cell 0: ranks {late} were not up within {START_S:g} s")
         rank = starting.pop(answered[0])
         try:
             error = rank.pipe.recv()
@@ -164,42 +161,3 @@ def _wait_until_up(ranks: Sequence[Rank]) -> None:
             error = f"it ended while it started ({rank.ending()})"
         if error:
             raise CellEnded(f"cell 0: rank {rank.number}: {error}")
-
-
-def run_rank(pipe: int) -> int:
-    """Run one rank, whose task arrives through `pipe`. Rank 0 also serves the rendezvous store and HTTP."""
-    owner = Connection(pipe)
-    task = owner.recv()
-    threading.Thread(target=_end_with_owner, args=(owner,), name="owner", daemon=True).start()
-    if task["faults"]:
-        threading.Thread(target=_take_faults, name="faults", daemon=True).start()
-    spec, rank, (host, port) = task["spec"], task["rank"], task["store"]
-    try:
-        from megatron_rollout.rank.worker import LocalWorker
-
-        worker = LocalWorker(deterministic=spec.engine.deterministic, local_rank=task["gpu"])
-        if rank == 0:
-            worker.serve_world_store(_START_S, host, port)
-        worker.join_world(host, port, rank, spec.tp * spec.pp, _START_S)
-        worker.start_rollout(spec, cell=0, timeout_s=_START_S, seed=task["seed"])
-        if rank == 0:
-            worker.serve_http(task["settings"], port=task["http_port"])
-    except Exception as error:  # The supervisor reports every startup error.
-        traceback.print_exc()
-        owner.send(f"{type(error).__name__}: {error}")
-        return 1
-    owner.send("")
-    worker.wait()
-    time.sleep(WATCH_S)  # Let pending requests receive their error responses.
-    os._exit(1)  # Closing the process groups could hang, and an open port would make the server look alive.
-
-
-def _end_with_owner(owner: Connection) -> None:
-    with contextlib.suppress(EOFError, OSError):
-        owner.recv()  # Blocks until the supervisor exits.
-    os._exit(1)
-
-
-def _take_faults() -> None:
-    for line in sys.stdin:
-        arm_fault(*line.split())

@@ -1,0 +1,178 @@
+"""The process of one server rank, and the supervisor's handle on it.
+
+The process first runs functions for the supervisor, which therefore needs no torch. It then receives its task and
+serves. It exits when its pipe closes, so it never outlives the supervisor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection, Pipe
+from typing import Any
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.fault_injection import arm_fault
+from megatron_rollout.process import end_with_parent
+
+logger = logging.getLogger(__name__)
+
+#: The startup timeout. Large models take long to load.
+START_S = 1800.0
+#: Seconds for which a failed rank stays, so that pending requests receive their error responses.
+_DRAIN_S = 1.0
+#: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
+_ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
+
+
+class CellEnded(RuntimeError):
+    """A rank failed to start or exited. The message names the rank and the cause."""
+
+
+class RankProcess:
+    """A child process that runs `run_rank`. `process` has the methods of `subprocess.Popen` that wait and kill."""
+
+    def __init__(self, process: Any, pipe: Connection) -> None:
+        self.process, self.pipe = process, pipe
+
+    @classmethod
+    def start(cls, *, reads_stdin: bool, warm_up_for: str = "") -> RankProcess:
+        """Start a process. With `warm_up_for`, it imports in advance what serving that checkpoint needs."""
+        pipe, theirs = Pipe()
+        code = f"import sys; from {__name__} import run_rank; sys.exit(run_rank(int(sys.argv[1]), sys.argv[2]))"
+        process = subprocess.Popen(
+            [sys.executable, "-c", code, str(theirs.fileno()), warm_up_for],
+            stdin=None if reads_stdin else subprocess.DEVNULL,
+            pass_fds=[theirs.fileno()],
+            env=_ENVIRONMENT | os.environ,
+        )
+        theirs.close()
+        return cls(process, pipe)
+
+    def call[T](self, function: Callable[..., T], *args: Any) -> T:
+        """Return `function(*args)` as computed in this process, which must not have its task yet.
+
+        Raises:
+            ConfigError: The function rejected its input.
+            CellEnded: The process exited or did not answer.
+        """
+        try:
+            self.pipe.send((function, args))
+            if not self.pipe.poll(START_S):
+                raise CellEnded(f"a rank did not finish its imports within {START_S:g} s")
+            result: T
+            result, problem = self.pipe.recv()
+        except (EOFError, ConnectionError):
+            raise CellEnded(f"a rank exited during startup ({self.ending()})") from None
+        if problem is not None:
+            raise ConfigError([problem])
+        return result
+
+    def ending(self) -> str:
+        """Name the signal or exit code that ended the process."""
+        code = self.process.wait(5.0)
+        return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+
+
+def run_rank(pipe: int, warm_up_for: str = "") -> int:
+    """Run one rank, whose task arrives through `pipe`. Rank 0 also serves the rendezvous store and HTTP."""
+    owner = Connection(pipe)
+    logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
+    end_with_parent()  # Nothing reads the pipe during imports.
+    if warm_up_for and not owner.poll() and not _warm_up(warm_up_for):
+        return 1
+    try:
+        task = _answer_calls(owner)
+    except (EOFError, ConnectionError):
+        return 1
+    end_with_parent(0)
+    threading.Thread(target=_end_with_owner, args=(owner,), name="owner", daemon=True).start()
+    spec, rank, (host, port) = task["spec"], task["rank"], task["store"]
+    try:
+        from megatron_rollout.rank.worker import LocalWorker
+
+        worker = LocalWorker(deterministic=spec.engine.deterministic, local_rank=task["gpu"])
+        if task["faults"]:
+            threading.Thread(target=_obey_stdin, args=(worker,), name="stdin", daemon=True).start()
+        if rank == 0:
+            worker.serve_world_store(START_S, host, port)
+        worker.join_world(host, port, rank, spec.tp * spec.pp, START_S)
+        worker.start_rollout(spec, cell=0, timeout_s=START_S, seed=task["seed"])
+        if rank == 0:
+            worker.serve_http(task["settings"], port=task["http_port"])
+    except Exception as error:  # The supervisor reports every startup error.
+        traceback.print_exc()
+        owner.send(f"{type(error).__name__}: {error}")
+        return 1
+    owner.send("")
+    worker.wait()
+    time.sleep(_DRAIN_S)
+    os._exit(1)  # Closing the process groups could hang, and an open port would make the server look alive.
+
+
+def _warm_up(checkpoint: str) -> bool:
+    """Import everything, and return whether the process still holds no GPU memory."""
+    from megatron_rollout import device
+    from megatron_rollout.model.hf_config import read_architecture
+
+    device.preload(
+        "megatron_rollout.rank.worker",
+        "megatron_rollout.rank.rollout_rank",
+        "megatron_rollout.http.app",
+        "megatron_rollout.serve.supervisor",
+        "transformers.models.auto.tokenization_auto",
+    )
+    from megatron_rollout.model.build import transformer_config
+
+    with contextlib.suppress(ValueError, OSError):  # The server reports a bad checkpoint when it starts.
+        transformer_config(read_architecture(checkpoint))  # Validating it imports more of megatron-core.
+    gc.freeze()
+    if allocated := device.holds_gpu_memory():
+        logger.warning("A warm spare exits, because one of its imports allocated GPU memory.")
+    return not allocated
+
+
+def _answer_calls(owner: Connection) -> dict[str, Any]:
+    """Serve `RankProcess.call` until the task arrives, and return the task."""
+    while not isinstance(message := owner.recv(), dict):
+        function, args = message
+        try:
+            answer: tuple[Any, str | None] = function(*args), None
+        except (ValueError, OSError) as error:
+            answer = None, str(error)
+        owner.send(answer)
+    return message
+
+
+def _end_with_owner(owner: Connection) -> None:
+    with contextlib.suppress(EOFError, OSError):
+        owner.recv()  # Blocks until the supervisor exits.
+    os._exit(1)
+
+
+def _obey_stdin(worker: Any) -> None:
+    """Run the commands of the process that started the server. Unlike HTTP, nobody else can reach this channel.
+
+    A line is either a fault to arm, or the arguments of `worker.call` as JSON. For the latter, standard input must be a
+    socket, on which the answer is sent.
+    """
+    for line in sys.stdin:
+        if not line.startswith("{"):
+            arm_fault(*line.split())
+            continue
+        try:
+            answer = {"result": worker.call(**json.loads(line))}
+        except Exception as error:  # The caller raises it.
+            answer = {"error": f"{type(error).__name__}: {error}"}
+        with contextlib.suppress(OSError):
+            os.write(0, json.dumps(answer).encode() + b"\n")

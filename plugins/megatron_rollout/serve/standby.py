@@ -1,0 +1,78 @@
+"""A warm spare of a rollout server: `python -m megatron_rollout.serve.standby RANKS CHECKPOINT`.
+
+It starts the rank processes, which finish their imports but select no GPU. It then reads the server's flags as a JSON
+list from standard input, and replaces itself with that server, which inherits the ranks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import stat
+import subprocess
+import sys
+import time
+from multiprocessing.connection import Connection
+
+from megatron_rollout.serve.rank_process import CellEnded, RankProcess
+
+#: Holds the process ID and the pipe of each inherited rank.
+_RANKS = "MEGATRON_ROLLOUT_WARM_RANKS"
+
+
+class _Child:
+    """Stands in for the `subprocess.Popen` of a child that was started before `exec`."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        if self.returncode is None and (found := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self.returncode = os.waitstatus_to_exitcode(found[1])
+        return self.returncode
+
+    def wait(self, timeout: float) -> int:
+        deadline = time.monotonic() + timeout
+        while (code := self.poll()) is None:
+            if time.monotonic() > deadline:
+                raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+            time.sleep(0.01)
+        return code
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, signal.SIGKILL)
+
+
+def inherited_ranks() -> list[RankProcess]:
+    """Return the warm ranks of this server once their imports are done, or [] if it has none or one has exited."""
+    ranks = [RankProcess(_Child(pid), Connection(pipe)) for pid, pipe in json.loads(os.environ.pop(_RANKS, "[]"))]
+    with contextlib.suppress(CellEnded):
+        for rank in ranks:
+            rank.call(os.getpid)
+        return ranks
+    for rank in ranks:
+        rank.process.kill()
+        rank.process.wait(10.0)
+    return []
+
+
+def stand_by(count: int, checkpoint: str) -> None:
+    """Become a server with `count` warm ranks, or return if the owner closes the socket on standard input."""
+    if not stat.S_ISSOCK(os.fstat(0).st_mode):  # An interpreter wrapper has redirected it.
+        return
+    ranks = [RankProcess.start(reads_stdin=index == 0, warm_up_for=checkpoint) for index in range(count)]
+    with open(0, "rb", buffering=0, closefd=False) as owner:  # Later lines are for the first rank.
+        line = owner.readline()
+    if line:
+        for rank in ranks:
+            os.set_inheritable(rank.pipe.fileno(), True)
+        os.environ[_RANKS] = json.dumps([(rank.process.pid, rank.pipe.fileno()) for rank in ranks])
+        os.execv(sys.executable, [sys.executable, "-m", "megatron_rollout.serve", *json.loads(line)])
+
+
+if __name__ == "__main__":
+    stand_by(int(sys.argv[1]), sys.argv[2])
