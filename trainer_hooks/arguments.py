@@ -124,6 +124,12 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Advanced: trainer cells")
     restarts = "Restarts of one cell within 100 rollouts before its GPUs are excluded"
     add("--max-cell-restarts", natural, restarts, 5, needs="--use-fault-tolerance")
+    add(
+        "--no-warm-spares",
+        None,
+        "Keep no idle processes for fast restarts, which saves CPU memory",
+        needs="--use-fault-tolerance",
+    )
     stall = "Seconds that a cross-cell all-reduce may stall after all cells have entered it"
     add("--cross-cell-timeout", positive, stall, 120.0)
     add("--heartbeat-interval", positive, "Seconds between heartbeats", 0.5)

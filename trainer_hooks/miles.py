@@ -32,6 +32,8 @@ def use_servers(args: Any) -> None:
         importlib.import_module("trainer_hooks.hosts.miles_engine").use_command(server_command(args))
     else:
         _use_servers_as_workers(server_command(args))
+        if args.use_fault_tolerance:
+            importlib.import_module("trainer_hooks.hosts.miles_spares").use_spares(args)
 
 
 def _use_servers_as_workers(command: list[str]) -> None:

@@ -9,10 +9,11 @@ import httpx
 from miles.backends.sglang_utils import sglang_engine
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.hosts.actor_start import use_engine_spares
 from trainer_hooks.hosts.auth import authorize_engine_actor, authorize_rollout_functions
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_version import is_package
-from trainer_hooks.hosts.server import Server, start_server
+from trainer_hooks.hosts.server import Server, ServerActor, start_server
 
 
 class _Options(sglang_engine.ServerArgs):
@@ -21,7 +22,7 @@ class _Options(sglang_engine.ServerArgs):
     def __post_init__(self) -> None: ...
 
 
-class MegatronEngine(sglang_engine.SGLangEngine):
+class MegatronEngine(ServerActor, sglang_engine.SGLangEngine):
     def init(self, *given: Any, **named: Any) -> Any:
         authorize_engine_actor(self.args)
         patch(sglang_engine, "ServerArgs", _Options, reason="SGLang must not adapt the options to its own kernels.")
@@ -38,9 +39,6 @@ class MegatronEngine(sglang_engine.SGLangEngine):
         options.tp_size = gpus // options.pp_size  # Miles sets TP to the GPU count even with several stages.
         return start_server(self.args, options)
 
-    def arm_fault(self, moment: str, how: str) -> None:
-        self.process.arm_fault(moment, how)
-
 
 def prepare_manager(args: Any) -> None:
     """Patch the rollout manager's process before it starts its engines."""
@@ -48,6 +46,7 @@ def prepare_manager(args: Any) -> None:
         patch("miles.ray.rollout", "SGLangEngine", MegatronEngine, reason="Start Megatron servers in miles-rl.")
     else:
         patch("miles.ray.rollout.server_group", "SGLangEngine", MegatronEngine, reason="Start Megatron servers.")
+    use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
     async def send(client: Any, request: httpx.Request, **options: Any) -> httpx.Response:

@@ -21,6 +21,7 @@ from miles.utils.workers.command_actor import CommandActor
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable, near_driver
 from trainer_hooks.hosts.data_position import with_early_position
+from trainer_hooks.hosts.miles_spares import install_spares
 
 #: Miles imports this class by name.
 Executor = with_early_position(RolloutExecutor)
@@ -57,6 +58,7 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
         return manager
 
     async def init(self, args: Any, specs: list[Any], pgs: dict[str, Any], **options: Any) -> None:
+        install_spares(args)
         if not args.pin_rollout_manager_to_head:
             patch(
                 ray_worker_manager,

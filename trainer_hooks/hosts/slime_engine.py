@@ -10,7 +10,7 @@ from slime.backends.sglang_utils import sglang_engine as upstream
 
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.auth import authorize_engine_actor
-from trainer_hooks.hosts.server import Server, check_backend, start_server
+from trainer_hooks.hosts.server import Server, ServerActor, check_backend, start_server
 
 
 class _Options(upstream.ServerArgs):
@@ -19,7 +19,7 @@ class _Options(upstream.ServerArgs):
     def __post_init__(self) -> None: ...
 
 
-class MegatronEngine(upstream.SGLangEngine):
+class MegatronEngine(ServerActor, upstream.SGLangEngine):
     def init(self, *given: Any, **named: Any) -> Any:
         authorize_engine_actor(self.args)
         patch(upstream, "ServerArgs", _Options, reason="SGLang would adapt the options to its own kernels.")
@@ -30,10 +30,6 @@ class MegatronEngine(upstream.SGLangEngine):
         # slime asks for nuclei in each request, but the router drops that field.
         top_p = getattr(self.args, "rollout_top_p", 1.0) != 1.0
         return start_server(self.args, options, ["--enable-return-top-p-token-ids"] if top_p else [])
-
-    def arm_fault(self, moment: str, how: str) -> None:
-        """Arm an injected fault in the server."""
-        self.process.arm_fault(moment, how)
 
 
 def check_engines(engines: Iterable[Any], args: Any = None) -> None:

@@ -9,7 +9,8 @@ import asyncio
 import logging
 import socket
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
@@ -20,11 +21,15 @@ import ray
 from megatron_rollout.patches import patch
 from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.health import first_line
+from trainer_hooks.hosts.actor_start import use_engine_spares
 
 logger = logging.getLogger(__name__)
 
-_INTERVAL_S = 2.0
+#: The bounds of the interval between checks, which grows by `_PER_ACTOR_S` with each engine actor.
+_SHORTEST_S, _INTERVAL_S, _PER_ACTOR_S = 0.25, 2.0, 0.02
 _REQUEST_S = 5.0
+#: Seconds within which a server exits after one of its ranks has died.
+_EXIT_S = 10.0
 
 
 @dataclass
@@ -45,12 +50,14 @@ class EngineWatch:
     Attributes:
         causes: Why each engine last died, by (id of the server group, index in the group).
         dead_urls: The URLs of the engines that have been removed and not replaced.
+        after_check: Called after each periodic check.
     """
 
     def __init__(self, groups: Sequence[Any]) -> None:
         self.groups = groups
         self.causes: dict[tuple[int, int], str] = {}
         self.dead_urls: set[str] = set()
+        self.after_check: Callable[[], None] = lambda: None
         self.stopped = threading.Event()
         self._actors: dict[Any, _Actor] = {}
         self._lock = threading.RLock()
@@ -78,9 +85,10 @@ class EngineWatch:
                 self._remove(handle, self._actors[handle], cause)
 
     def _run(self) -> None:
-        while not self.stopped.wait(_INTERVAL_S):
+        while not self.stopped.wait(min(_INTERVAL_S, max(_SHORTEST_S, _PER_ACTOR_S * len(self._actors)))):
             try:
                 self.check()
+                self.after_check()
             except Exception:
                 logger.exception("Checking the rollout engines failed and will be retried")
 
@@ -110,7 +118,8 @@ class EngineWatch:
             logger.warning("The rollout engine at %s is out of service: %s", url, cause)
             self.dead_urls.add(url)
             _unregister(f"http://{group.router_ip}:{group.router_port}", url)
-        ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=_INTERVAL_S)
+        grace_s = _SHORTEST_S if hasattr(handle, "call_server") else _INTERVAL_S  # Our servers exit with their actor.
+        ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=grace_s)
         for one in handles:
             ray.kill(one)
 
@@ -160,15 +169,25 @@ def with_engine_watch(manager: Any) -> Any:
     class Watching(manager):
         engine_watch: Any = None
 
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
+        def __init__(self, args: Any, *more: Any, **kwargs: Any) -> None:
             CellProcess().begin_process()  # The router is a child process and must not outlive the manager.
-            super().__init__(*args, **kwargs)
+            use_engine_spares("slime.ray.rollout", args)
+            super().__init__(args, *more, **kwargs)
             self.engine_watch = EngineWatch([group for one in self.servers.values() for group in one.server_groups])
             _stop_aborting_dead_engines(self.engine_watch)
 
         def recover_updatable_engines(self) -> Any:
             self.engine_watch.check()  # A server may have died since the last periodic check.
             return super().recover_updatable_engines()
+
+        def await_dead_engine(self) -> bool:
+            """After a failed weight update, wait briefly and return whether slime has an engine to restart."""
+            deadline = time.monotonic() + _EXIT_S
+            while all(self._get_updatable_server().engines):
+                if time.monotonic() > deadline:
+                    return False
+                time.sleep(_SHORTEST_S)
+            return bool(self.rollout_id != -1)  # slime restarts none before the first rollout.
 
         def dispose(self) -> None:
             self.engine_watch.stopped.set()

@@ -31,6 +31,7 @@ from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.rank import CONCURRENCY
 from trainer_hooks.cells.rollout_fleet import RolloutFleet
+from trainer_hooks.cells.spares import ActorRequest, WarmSpares
 from trainer_hooks.cells.sync import PairResult, WeightSync, pairing
 from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
@@ -48,7 +49,9 @@ _OBJECT_STORE_BYTES = 256 * 2**20
 _NOTICE_S = 60.0
 
 
-def _place_cells(args: argparse.Namespace) -> tuple[Callable[[str, int], list[Any]], dict[str, SlotTable]]:
+def _place_cells(
+    args: argparse.Namespace, spares: WarmSpares
+) -> tuple[Callable[[str, int], list[Any]], dict[str, SlotTable]]:
     """Reserve resources for all ranks. Return a function that starts a cell's actors, and each role's hardware."""
     span = args.tensor_model_parallel_size * args.context_parallel_size
     cells = {"actor": Cells(args.num_trainer_cells, args.trainer_cell_size, span)}
@@ -61,16 +64,16 @@ def _place_cells(args: argparse.Namespace) -> tuple[Callable[[str, int], list[An
     for role, places in place_cells(cells, gpus=gpus).items():
         slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in places for rank in cell]
         hardware[role] = SlotTable(slots, cells[role].ranks)
-    remote = ray.remote(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
-    worker = remote(TrainerWorker)
+    declared = dict(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
     environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
 
     def make_actors(role: str, cell: int) -> list[Any]:
         if role == "rollout" and args.rollout_backend == "sglang":
             return [external_engine(args.rollout_external_engine_addrs[cell])]
         places = [slot.strategy for slot in hardware[role].of_cell(cell)]
-        ranks = [worker.options(runtime_env=environment, scheduling_strategy=place) for place in places]
-        return [rank.remote(threads=1, deterministic=args.deterministic) for rank in ranks]
+        options = [dict(runtime_env=environment, scheduling_strategy=place) for place in places]
+        process = dict(threads=1, deterministic=args.deterministic)
+        return spares.create([ActorRequest(TrainerWorker, declared, one, (), process) for one in options], len(places))
 
     return make_actors, hardware
 
@@ -129,7 +132,8 @@ class Runtime:
             configure_s=max(CellTimeouts.configure_s, args.cross_cell_timeout),
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
-        make_actors, hardware = _place_cells(args)
+        warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
+        make_actors, hardware = _place_cells(args, started.enter_context(closing(WarmSpares(enabled=warm))))
         make_rollouts = partial(make_actors, "rollout")
         arbiter = Arbiter(self.log)
 

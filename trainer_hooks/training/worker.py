@@ -80,6 +80,11 @@ class TrainerWorker(CellRank, RolloutWorker):
 
     trainer: TrainerRank
 
+    @staticmethod
+    def stand_by(**process: Any) -> None:
+        """Import the trainer and the engine in a warm spare, which may become either."""
+        device.preload("trainer_hooks.training.rank", "megatron_rollout.rank.rollout_rank", "torch._dynamo")
+
     def __init__(self, **process: Any) -> None:
         from megatron_rollout.refit.transports import RefitMember
 
