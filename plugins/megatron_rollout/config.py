@@ -61,6 +61,16 @@ def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]
         yield f"{name} must be one of {known}, got {value!r}"
 
 
+def prefix_caching_from_flags(enable: bool, disable: bool) -> bool | None:
+    """Resolve `--rollout-prefix-cache` and `--disable-radix-cache` to `EngineConfig.enable_prefix_caching`.
+
+    `enable` wins if both are set. With neither, the result is None, which selects the engine's default.
+    """
+    if enable:
+        return True
+    return False if disable else None
+
+
 def _count(name: str, value: object) -> Iterator[str]:
     """Yield a problem unless `value` is None or an integer >= 1. Booleans are rejected."""
     if value is not None and (type(value) is not int or value < 1):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig
+from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig, prefix_caching_from_flags
 from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.model.hf_config import read_architecture
@@ -315,7 +315,7 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         "cuda" if on_gpu() else "cpu",
         max_sequence_length=args.rollout_max_context_len,
         kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=args.rollout_prefix_cache or (False if args.disable_radix_cache else None),
+        enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
         attention_backend=args.rollout_attention_backend,
         dtype=_dtype(args),
         deterministic=args.deterministic,

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig
+from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
@@ -252,7 +252,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         "cuda" if device.on_gpu() else "cpu",
         max_sequence_length=args.context_length or architecture.max_positions,
         kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=args.rollout_prefix_cache or (False if args.disable_radix_cache else None),
+        enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
         attention_backend=args.rollout_attention_backend,
         fp8_weights=args.rollout_fp8_weights,
         deterministic=args.deterministic,

@@ -52,6 +52,7 @@ def test_the_kv_cache_allocates_its_budget_and_frees_all_of_it(one_rank, checkpo
     ("flags", "prefix_caching", "max_tokens"),
     [
         ("", True, 8192),
+        ("--rollout-prefix-cache --disable-radix-cache", True, 8192),
         ("--disable-radix-cache --chunked-prefill-size 100", False, 100),
         ("--deterministic --chunked-prefill-size -1", False, 512),
         ("--rollout-prefix-cache --chunked-prefill-size 8 --max-running-requests 16", True, 16),
