@@ -54,5 +54,5 @@ class Replay:
             for router in routers:
                 router.replayed = None
         for router in routers:
-            self.mismatch += (router.overruled * self.weights).sum()
+            self.mismatch += (router.routing_mismatch * self.weights).sum()
         return result

@@ -178,4 +178,5 @@ NAMES = {
 ADAPTERS = {
     "megatron_rollout.model.architecture": "megatron_rollout.compat.renamed_fields",
     "megatron_rollout.model.families": "megatron_rollout.compat.renamed_fields",
+    "megatron_rollout.model.layers.moe": "megatron_rollout.compat.renamed_fields",
 }

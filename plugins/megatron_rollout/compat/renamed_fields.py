@@ -1,4 +1,4 @@
-"""The released names of renamed dataclass fields, as attributes and as constructor keywords."""
+"""The released names of renamed fields, as attributes and as constructor keywords."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from megatron_rollout.compat.deprecation import warn, wrap
 
 _FIELDS = {
     "Family": {"rotates_pairs": "interleaved_rope"},
+    "Router": {"overruled": "routing_mismatch"},
     "MoEConfig": {"count": "num_experts", "chosen": "top_k"},
     "MLAConfig": {
         "q_rank": "q_lora_rank",

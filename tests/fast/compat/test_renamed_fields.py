@@ -17,3 +17,15 @@ def test_released_field_names_work_as_keywords_and_attributes():
         moe = replace(Experts(frozenset(), 8, 2, 32, 0, True, False, 1.0, None, ExpertNames()), chosen=4)
         assert (moe.count, moe.chosen, moe.top_k) == (8, 4, 4)
         assert Family(rotates_pairs=True).interleaved_rope
+
+
+def _router_mismatch(rank, world):
+    from megatron_rollout.engine.model import Router
+
+    router = Router.__new__(Router)
+    router.routing_mismatch = [True, False]
+    return router.overruled
+
+
+def test_router_overruled_is_an_alias_of_routing_mismatch(one_rank):
+    assert one_rank.run(_router_mismatch) == [[True, False]]

@@ -38,11 +38,11 @@ class Router(torch.nn.Module):
 
     Attributes:
         replayed: [T, top_k], the experts to force for routing replay, or -1 to let the router choose.
-        overruled: [T], the routing mismatch of the last replay: whether the router would have chosen other experts.
+        routing_mismatch: [T], whether the router would have chosen other experts than the last replay forced.
     """
 
     replayed: Tensor | None = None
-    overruled: Tensor
+    routing_mismatch: Tensor
 
     def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
         super().__init__()
@@ -78,7 +78,7 @@ class Router(torch.nn.Module):
         if self.replayed is None:
             return scores, chosen
         replayed = self.replayed.where(self.replayed >= 0, chosen)
-        self.overruled = (replayed.sort().values != chosen.sort().values).any(-1)
+        self.routing_mismatch = (replayed.sort().values != chosen.sort().values).any(-1)
         return route(precomputed_indices=replayed)
 
     def _choose(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
