@@ -76,7 +76,11 @@ def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., N
 
 
 def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add `--rollout-backend` and the options of a rollout cell's engine."""
+    """Add `--rollout-backend` and the options of a rollout cell's engine to `parser`.
+
+    Options that it already has are kept. The parser does not check numeric ranges, so call `out_of_range` after
+    parsing.
+    """
     if (existing := parser._option_string_actions.get("--rollout-backend")) is not None:
         existing.choices = list(dict.fromkeys([*(existing.choices or ()), *BACKENDS]))
     ours = "--rollout-backend megatron"
@@ -110,7 +114,11 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options of trainer cells."""
+    """Add `--num-trainer-cells` and the options for fault tolerance and the control API to `parser`.
+
+    Options that it already has are kept. The parser does not check numeric ranges, so call `out_of_range` after
+    parsing.
+    """
     add = option_group(parser, "Independent trainer cells")
     add("--num-trainer-cells", count, "Number of trainer cells (default: off in slime and Miles, else from the GPUs)")
     add(

@@ -56,6 +56,7 @@ def raise_if(problems: Iterable[str]) -> None:
 
 
 def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
+    """Yield a problem if `value` is not one of `choices`."""
     known = list(choices)
     if value not in known:
         yield f"{name} must be one of {known}, got {value!r}"
@@ -84,7 +85,17 @@ def _positive(name: str, value: object) -> Iterator[str]:
 
 @dataclass(frozen=True)
 class LayoutConfig:
-    """Parallel layout of one cell, under Megatron's option names."""
+    """The parallel layout of one cell, under Megatron's option names.
+
+    Attributes:
+        tensor_model_parallel_size: Number of ranks that share each layer (TP). MoE experts are sharded across them too.
+        pipeline_model_parallel_size: Number of pipeline stages (PP).
+        context_parallel_size: Number of ranks that share each sequence (CP). Only a training layout may exceed 1.
+        sequence_parallel: Whether activations are also sharded across the TP ranks.
+
+    Raises:
+        ConfigError: A size is not a positive integer.
+    """
 
     tensor_model_parallel_size: int = 1
     pipeline_model_parallel_size: int = 1
@@ -234,9 +245,14 @@ class EngineConfig:
 
     @classmethod
     def for_device(cls, kind: str, **overrides: Any) -> EngineConfig:
-        """Return the defaults for "cuda" or "cpu", updated with the `overrides` that are not None.
+        """Return the default settings for a device.
 
-        The CPU defaults are float32 and a small KV cache.
+        Args:
+            kind: "cuda" or "cpu". The CPU defaults are float32 and a small KV cache.
+            **overrides: Fields that replace the defaults. Those that are None are ignored.
+
+        Raises:
+            ConfigError: The resulting settings are invalid.
         """
         raise_if(one_of("device", kind, ("cuda", "cpu")))
         cpu: dict[str, Any] = dict(
@@ -319,17 +335,19 @@ class RolloutConfig:
 
     @property
     def ranks_per_cell(self) -> int:
+        """The number of ranks in one rollout cell: TP x PP."""
         return self.layout.tensor_model_parallel_size * self.layout.pipeline_model_parallel_size
 
     @property
     def num_cells(self) -> int:
+        """The number of rollout cells, as given or as derived from `rollout_num_gpus`."""
         if self.rollout_num_gpus is not None:
             return self.rollout_num_gpus // self.ranks_per_cell
         return 1 if self.num_rollout_cells is None else self.num_rollout_cells
 
     @property
     def dedicated_model(self) -> bool:
-        """Whether generation has a model of its own (else it shares the trainer's tensors)."""
+        """Whether generation has its own copy of the weights, instead of sharing the trainer's tensors."""
         return not self.colocate or self.train_layout is None or not self.layout.shares_model_with(self.train_layout)
 
     # -- rules ------------------------------------------------------------------------------------------------

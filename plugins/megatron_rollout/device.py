@@ -16,6 +16,7 @@ from megatron_rollout.patches.cpu_runtime import install_cpu_runtime
 
 
 def on_gpu() -> bool:
+    """Return whether this process can use a CUDA GPU."""
     return torch.cuda.is_available()
 
 
@@ -81,6 +82,7 @@ def nccl_version() -> int | None:
 
 
 def release_cached_memory() -> None:
+    """Return the unused memory of torch's CUDA allocator to the driver."""
     torch.cuda.empty_cache()  # A no-op without a GPU.
 
 

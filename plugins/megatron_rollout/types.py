@@ -40,6 +40,7 @@ class PromptScoring:
     use_temperature: bool = True
 
     def token_ids_at(self, position: int) -> tuple[int, ...]:
+        """Return the chosen tokens to score at a prompt position."""
         return self.token_ids[position if len(self.token_ids) > 1 else 0] if self.token_ids else ()
 
     def table_size(self, prompt_length: int) -> int:
@@ -125,6 +126,7 @@ class SamplingParams:
 
     @property
     def greedy(self) -> bool:
+        """Whether the temperature selects greedy decoding."""
         return self.temperature < GREEDY_BELOW
 
     @property
@@ -158,10 +160,12 @@ class PromptImage:
 
     @property
     def tokens(self) -> int:
+        """The number of tokens that the image takes in the prompt."""
         return self.rows * self.columns
 
     @property
     def end(self) -> int:
+        """The index after the image's last placeholder."""
         return self.start + self.tokens
 
 
@@ -171,7 +175,9 @@ class GenerationRequest:
 
     Attributes:
         request_id: Unique among the requests in flight.
-        group: Shared by the samples of one prompt, for prefix affinity.
+        prompt_ids: The token ids of the prompt.
+        sampling: The sampling parameters and the token budget.
+        group: Shared by the samples of one prompt, so that they go to the cell that has it in its prefix cache.
         output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from
             there with the rest of `sampling.max_new_tokens`.
         images: The images of the prompt, in order.
@@ -211,7 +217,8 @@ class TokenDelta:
     request_id: str
     output_ids: tuple[int, ...]
     logprobs: tuple[float, ...]
-    top_logprobs: tuple[tuple[tuple[int, float], ...], ...] = ()  # per token: ((id, logprob), ...) best first
+    # Each token has ((id, logprob), ...), most likely first.
+    top_logprobs: tuple[tuple[tuple[int, float], ...], ...] = ()
     weight_versions: tuple[tuple[int, int], ...] = ()
     nucleus: tuple[bytes, ...] = ()
     nucleus_logprobs: tuple[float, ...] = ()

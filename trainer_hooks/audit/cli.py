@@ -13,6 +13,7 @@ from trainer_hooks.log import LogCorrupt, iter_events
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    """Audit the log that the command line names, print the result and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__)
     parser.add_argument("log", help="event log of a run (JSONL)")
     parser.add_argument("--unfinished", action="store_true", help="accept a run that is still running or was killed")

@@ -17,7 +17,7 @@ class MembershipRules(Rules):
         self._quorums: dict[str, tuple[int, set[tuple[CellKey, int]]]] = {}
         self._restored: set[str] = set()
         self._dead: set[tuple[CellKey, int]] = set()
-        self._gone: set[tuple[CellKey, int]] = set()  # dead or suspended
+        self._gone: set[tuple[CellKey, int]] = set()  # These incarnations are dead or suspended.
         self._healed: set[tuple[CellKey, int]] = set()
 
     def on_run_started(self, event: Event) -> None:

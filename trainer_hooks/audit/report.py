@@ -23,6 +23,7 @@ class AuditReport:
 
     @property
     def clean(self) -> bool:
+        """Whether the audit found no problem."""
         return not self.problems
 
 
@@ -36,6 +37,9 @@ def audit(
         unfinished: Accept a log without `run_finished`, and samples that have not been committed yet.
         shrinks: Require that exactly this many cells left a quorum.
         heals: Require that exactly this many cells were healed by a peer.
+
+    Returns:
+        The problems that were found, and the counts of events, samples, shrinks and heals.
     """
     counts: Counter[str] = Counter()
     problems: list[str] = []

@@ -25,6 +25,7 @@ class Rules:
         self.run = Event(0, 0.0, "run_started", {})
 
     def see(self, event: Event) -> Iterable[str]:
+        """Pass an event to its `on_<kind>` method, and return the problems that it finds."""
         if event.kind == "run_started":
             self.run = event
         handler = getattr(self, f"on_{event.kind}", None)

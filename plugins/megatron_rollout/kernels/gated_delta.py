@@ -77,7 +77,7 @@ def _save_history(
         wanted = real & (after > 0) & (after <= count)
         last = _conv_input(X, HISTORY, first, source, count - BACK + i, channel, real, MIXED, PER_HEAD, HEADS, BACK)
         saved = _conv_input(X, HISTORY, first, source, after - BACK + i, channel, wanted, MIXED, PER_HEAD, HEADS, BACK)
-        tl.debug_barrier()  # the target is usually the source
+        tl.debug_barrier()  # The target slot is usually also the source slot.
         tl.store(HISTORY + (target * BACK + i) * (HEADS * MIXED) + channel, last.to(X.dtype.element_ty), mask=real)
         tl.store(HISTORY + (snapshot * BACK + i) * (HEADS * MIXED) + channel, saved.to(X.dtype.element_ty), mask=wanted)
 
@@ -124,7 +124,8 @@ def _recur(
     values = 2 * K + head % GROUP * V + column
     requests = tl.load(COUNT)
     for index in range(tl.program_id(2), requests, tl.num_programs(2)):
-        request = REQUESTS + (requests - 1 - index) * 6  # prefills come last in the batch and take longest
+        # Start with the prefills, which come last in the batch and take longest.
+        request = REQUESTS + (requests - 1 - index) * 6
         first, count, source = tl.load(request).to(tl.int64), tl.load(request + 1), tl.load(request + 2).to(tl.int64)
         target, snapshot, after = (
             tl.load(request + 3).to(tl.int64),
@@ -136,7 +137,7 @@ def _recur(
         upcoming = _token_inputs(conv, scalars, dims, values, column < V, K)
         for i in range(count):
             q, k, v, q_scale, k_scale, decay, beta = upcoming
-            ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # the next token loads while this one is computed
+            ahead = tl.minimum(i + 1, count - 1).to(tl.int64)  # Prefetch the next token while this one is computed.
             upcoming = _token_inputs(
                 conv + ahead * (HEADS * MIXED), scalars + ahead * (HEADS * GROUP * 4), dims, values, column < V, K
             )

@@ -114,7 +114,7 @@ def _merge(
     merge = MERGES + token * 6
     own_first, own, own_stride = tl.load(merge), tl.load(merge + 1), tl.load(merge + 2)
     shared_first, count, stride = tl.load(merge + 3), own + tl.load(merge + 4), tl.load(merge + 5)
-    if count == 1:  # `_decode` has written the result itself
+    if count == 1:  # `_decode` has already written the result.
         return
     largest = tl.full([AT_ONCE], -1e30, tl.float32)
     total = tl.zeros([AT_ONCE], tl.float32)
@@ -160,7 +160,7 @@ def _prefill(
         row = (tl.load(item + 1) + member).to(tl.int64) * HEADS + head
         q = _load_rows(Q + row * (D + ROPE), real, D, D_PAD, True)
         q_rope = _load_rows(Q + row * (D + ROPE) + D, real, ROPE, ROPE_PAD, True)
-        diagonal = position // TILE * TILE  # every query sees all keys before it
+        diagonal = position // TILE * TILE  # Keys before this position need no causal mask.
         acc, total, largest = _attend(
             tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -float("inf"), tl.float32),
             q, q_rope, 0, keys, values, blocks, 0, diagonal, scale,
@@ -176,7 +176,7 @@ def _prefill(
 
 @dataclass(frozen=True)
 class Tiling:
-    """How a kernel is cut: query rows and keys per matrix product, Triton's warps and stages, programs per SM."""
+    """A kernel's launch parameters: query rows and keys per tile, Triton's warps and stages, and programs per SM."""
 
     rows: int
     keys: int
@@ -190,9 +190,9 @@ def _tilings(width: int, dtype: torch.dtype, shared_memory: int) -> tuple[Tiling
 
     Those for large GPUs are from `benchmarks/tune_attention.py` on an H200.
     """
-    if dtype == torch.float32 or width > 512:  # without tensor cores, large tiles only take long to compile
+    if dtype == torch.float32 or width > 512:  # Without tensor cores, large tiles only slow down compilation.
         return Tiling(16, 16, 4, 1, 2), Tiling(16, 16, 4, 1)
-    if shared_memory < 227 * 1024:  # these fit into the 99 KB of the smallest Ampere and Ada GPUs
+    if shared_memory < 227 * 1024:  # These tiles fit the 99 KB of the smallest Ampere and Ada GPUs.
         return Tiling(16, 32, 4, 3, 4 if width <= 128 else 2), Tiling(64 if width <= 256 else 32, 32, 4, 2)
     if width <= 128:
         return Tiling(64, 32, 4, 5, 3), Tiling(64, 64, 4, 5)
@@ -226,9 +226,9 @@ class PlannedAttention:
             )
         self.heads, self.width, self.scale = heads, width, scale * math.log2(math.e)
         self.group = heads // kv_heads
-        if kv_heads == 1:  # MLA has up to 128 query heads on its one KV head: several programs share them
+        if kv_heads == 1:  # MLA has up to 128 query heads on its single KV head, so several programs share them.
             self.group = max(size for size in range(1, 17) if heads % size == 0)
-        self._sms, shared_memory = 4, 0  # in Triton's interpreter
+        self._sms, shared_memory = 4, 0  # These values are for Triton's interpreter.
         if keys.is_cuda:
             gpu = torch.cuda.get_device_properties(keys.device)
             self._sms, shared_memory = gpu.multi_processor_count, gpu.shared_memory_per_multiprocessor
@@ -256,7 +256,8 @@ class PlannedAttention:
 
     def _options(self, tiling: Tiling) -> dict[str, Any]:
         rows, keys = max(tiling.rows, _padded(self.group)), math.gcd(tiling.keys, self.block_size)
-        registers = min(255, 2048 // (tiling.occupancy * tiling.warps) // 8 * 8)  # so that all workers run at once
+        # Limit the registers so that all workers are resident at once.
+        registers = min(255, 2048 // (tiling.occupancy * tiling.warps) // 8 * 8)
         return dict(
             self._shape, maxnreg=registers, ROWS=rows, TILE=keys, num_warps=tiling.warps, num_stages=tiling.stages
         )

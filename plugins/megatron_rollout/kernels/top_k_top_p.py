@@ -69,7 +69,7 @@ def _truncate(
         tops = tl.maximum(tops, _value(_load(ROW, start + columns, VOCAB)))
     top = tl.max(tops, 0)
 
-    # Kept are the keys above `edge`, and the first `ties` tokens that have that key.
+    # Keep the keys above `edge`, and the first `ties` tokens whose key equals it.
     edge, ties = _order(tl.full([], _MINUS_INFINITY, tl.int32)), tl.full([], 0.0, tl.float32)
     if top_k > 0:
         edge, higher = _search(ROW, top_k, top, scale, False, VOCAB, CHUNK)

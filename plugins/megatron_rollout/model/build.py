@@ -84,7 +84,7 @@ def transformer_config(
         variable_seq_lengths=pp > 1,
         moe_token_dispatcher_type="alltoall",  # variable_seq_lengths requires this, even for dense models.
         use_cpu_initialization=not on_gpu(),
-        perform_initialization=False,  # every weight is loaded
+        perform_initialization=False,  # Every weight is loaded afterwards.
         bias_dropout_fusion=False,
         bias_activation_fusion=on_gpu(),
         masked_softmax_fusion=False,

@@ -1,4 +1,4 @@
-"""Reads Hugging Face checkpoints slice by slice, dequantizing weights and splitting fused MoE experts."""
+"""Read Hugging Face checkpoints slice by slice, dequantizing weights and splitting fused MoE experts."""
 
 from __future__ import annotations
 
@@ -162,6 +162,7 @@ class HFReader:
         return piece
 
     def shape(self, name: str) -> tuple[int, ...]:
+        """Return the shape of a weight without reading its values."""
         if f"{name}{PACKED}" in self._stored:
             rows, columns = self._slice(f"{name}{PACKED}").get_shape()
             return rows, 8 * columns

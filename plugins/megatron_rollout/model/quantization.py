@@ -1,4 +1,4 @@
-"""Validates and converts the quantized weights of checkpoints and weight updates.
+"""FP8 and INT4 quantization: validate and convert the weights of checkpoints and weight updates.
 
 FP8: the tensor NAME comes with NAME_scale_inv or NAME_scale, which holds one scale per 128 x 128 block or a single
 one.

@@ -141,10 +141,11 @@ class RolloutRank(WireUpdates, PeerCopy):
         """Stop stepping until `resume`. The mode "retract" also preempts the running requests."""
         if mode == "retract":
             self.engine.retract()
-        self.updates.start_over()  # a trainer pauses before it sends its weights
+        self.updates.start_over()  # A trainer pauses generation before it sends weights.
         self.paused = True
 
     def do_resume(self) -> None:
+        """Continue stepping after `pause`."""
         self.updates.end_of_pause()
         self.paused = False
 
@@ -164,8 +165,9 @@ class RolloutRank(WireUpdates, PeerCopy):
         self.engine.suspend(keep_memory=True)
 
     def do_release_memory(self, tags: tuple[str, ...] | None = None) -> None:
-        """Suspend, release the KV cache according to its mode, and offload the weights if they are tagged and
-        releasable.
+        """Suspend the engine and release the tagged memory.
+
+        The KV cache is handled according to its mode. The weights are offloaded only if they are releasable.
         """
         self.engine.suspend()
         self.updates.released |= _PARTS & set(tags or _PARTS)
@@ -208,10 +210,10 @@ class RolloutRank(WireUpdates, PeerCopy):
             raise
 
     def do_refit_colocated(self, version: int, name: str, within_s: float = 120.0) -> None:
-        """Adopt the colocated trainer's weights, resharding them if the layouts differ. Collective over the trainer
-        cell.
+        """Adopt the colocated trainer's weights, resharding them if the layouts differ.
 
-        `name` identifies the process group for resharding. Pass a new name after a failure.
+        All ranks of the trainer cell must call this. `name` identifies the process group for resharding, and must be
+        new after a failure.
         """
         if self.shares_model:
             self.updates.refit(version, lambda: None, lambda: None)

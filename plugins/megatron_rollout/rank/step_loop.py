@@ -121,6 +121,7 @@ class StepLoop(threading.Thread):
         return future
 
     def outstanding(self) -> int:
+        """Return the number of requests that have been submitted and have not finished."""
         return len(self._samples)
 
     # -- the loop -----------------------------------------------------------------------------------------------

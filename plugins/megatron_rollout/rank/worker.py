@@ -84,7 +84,7 @@ class RolloutWorker(CellProcess):
 
         parallel.init_megatron(tp=spec.tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
         self.host_rollout(RolloutRank(spec), cell)
-        gc.freeze()  # a full collection would walk all of torch and megatron-core while the GPU waits
+        gc.freeze()  # A full collection would scan all of torch and megatron-core while the GPU waits.
 
     def host_rollout(self, rollout: RolloutRank, cell: int) -> None:
         """Start the step loop for a rank that has already been built."""

@@ -117,7 +117,7 @@ def named_tensors(payloads: Sequence[bytes], load_format: str | None, rank: int,
         if flattened:
             flat = found["flattened_tensor"].reshape(-1).view(torch.uint8)
             return [(str(m.name), _of_bucket(flat, m)) for m in found["metadata"]]
-        named = found.items() if isinstance(found, dict) else found  # an adapter comes as a mapping
+        named = found.items() if isinstance(found, dict) else found  # A LoRA adapter arrives as a mapping.
         return [(str(name), _unwrapped(name, tensor, rank)) for name, tensor in named]
     except BadWeights:
         raise

@@ -33,7 +33,7 @@ PACK_BELOW = 256 << 10
 _OUTPUT, _EMBEDDING = "output_layer.weight", "embedding.word_embeddings.weight"
 
 Ops = Sequence[TransferOp]
-Slices = Mapping[int | None, torch.Tensor]  # {task: its slice on this rank}
+Slices = Mapping[int | None, torch.Tensor]  # This rank's slice of each task in the plan.
 #: Maps a global parameter name to its metadata on each source rank.
 Sources = Mapping[str, Sequence[ParameterMetadata]]
 #: Maps a destination rank to the metadata of its parameters, by global name.
@@ -103,6 +103,7 @@ class ReshardTransfer:
         return plan
 
     def move(self) -> None:
+        """Transfer the weights window by window. Call `prepare` first."""
         synchronize()  # The source weights may have been written on another CUDA stream.
         self.moved.clear()
         models = (self._source, self._destination)

@@ -48,7 +48,7 @@ def listed(names: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class Entry:
-    """One Hugging Face tensor."""
+    """The name, shape and dtype of one Hugging Face tensor."""
 
     name: str
     dtype: torch.dtype
@@ -164,7 +164,8 @@ class HFLoader:
         Raises BadWeights with every unknown, repeated, missing or misshapen tensor. A model with persistent buffers is
         rejected too, because no Hugging Face tensor would update them.
         """
-        from megatron.core.resharding.utils import named_persistent_buffers  # not in the frameworks' megatron-core
+        # Imported late, because the frameworks' megatron-core lacks it.
+        from megatron.core.resharding.utils import named_persistent_buffers
 
         counts = Counter(name for name, _ in tensors)
         problems = []

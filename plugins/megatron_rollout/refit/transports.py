@@ -111,6 +111,7 @@ class BroadcastTransfer:
         self.link.agree(version, objection)
 
     def move(self) -> None:
+        """Broadcast the buckets, and write this rank's slices on the destination."""
         tensors = whole_tensors(self._source) if self._source is not None else iter(())
         try:
             for number, (stage, bucket) in enumerate(self._buckets):
@@ -204,6 +205,7 @@ class DiskTransfer:
             remove_old(self.root)
 
     def move(self) -> None:
+        """On the destination, load this rank's slices from the files that `prepare` opened."""
         if self._destination is None or (reader := self._reader) is None:
             return
         fault_point("refit_first_window")
@@ -264,6 +266,7 @@ class RefitMember:
             self.joined.prepare(version, within_s)
 
     def move(self) -> None:
+        """Call `Transfer.move`, and leave the transfer if it raises."""
         assert self.joined is not None
         with self._left_by_all():
             self.joined.move()

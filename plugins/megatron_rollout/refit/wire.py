@@ -173,8 +173,9 @@ class WireUpdates:
         load_format: str | None = None,
         weight_version: int | None = None,
     ) -> None:
-        """Load all weights from a Hugging Face checkpoint directory. Every rank reads its own slices of the same
-        version.
+        """Load all weights from a Hugging Face checkpoint directory.
+
+        Every rank reads its own slices of the same version.
 
         Raises:
             ValueError: The directory is unreadable or does not match the model. No weight has changed.
@@ -334,7 +335,7 @@ class WireUpdates:
             pairs, scale = adapter_pairs(tensors, self.loader.expected), adapter_scale(config)
         with self.updates.writing(f"adapter {name} is not completely loaded"):
             self.adapter.load(name, pairs, scale)
-        synchronize()  # as in `_update`
+        synchronize()  # The sender reuses its memory once it has the response.
         self._adapter_changed()
 
     def _adapter_changed(self) -> None:

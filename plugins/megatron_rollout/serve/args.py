@@ -220,7 +220,7 @@ def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
         architecture.over(tp).check_parallel(tp=tp, pp=pp)
     except ValueError:
         return False
-    delta = architecture.delta  # megatron-core's engine needs a layer with a KV cache in every stage
+    delta = architecture.delta  # megatron-core's engine needs a layer with a KV cache in every stage.
     return delta is None or not any(delta.layers.issuperset(stage) for stage in architecture.stages(pp))
 
 
@@ -307,6 +307,7 @@ def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: in
 
 
 def make_settings(args: argparse.Namespace) -> FrontendSettings:
+    """Return the HTTP server's settings from the parsed command line."""
     return FrontendSettings(
         host=args.host,
         token=args.api_key or None,

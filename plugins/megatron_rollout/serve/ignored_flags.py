@@ -40,7 +40,7 @@ HARMLESS = (
     # Tokenizer workers
     "detokenizer-worker-num", "disable-tokenizer-batch-decode", "dynamic-batch-tokenizer-",
     "enable-dynamic-batch-tokenizer", "enable-tokenizer-batch-encode", "tokenizer-",
-    # LoRA serving: the server merges the adapter into its weights instead
+    # LoRA serving: the server holds one adapter and needs no flag for it
     "enable-lora", "experts-shared-outer-loras", "lora-backend", "lora-target-modules", "lora-use-virtual-experts",
     "max-device-loras", "max-host-loras", "max-lora",
     # Logs and metrics

@@ -111,7 +111,7 @@ def _varlen_padded(
         )
         outputs.append(out.transpose(1, 2)[q_real])
         rows.append(q_rows[q_real])
-    if len(outputs) == 1:  # already in order
+    if len(outputs) == 1:  # A single group is already in the input order.
         return outputs[0]
     return torch.cat(outputs)[torch.cat(rows).argsort()]
 
@@ -219,7 +219,7 @@ class PairedAttention(SelfAttention):
 
 
 class NormedProjection(RowParallelLinear):
-    """Projection back to the hidden size, and a norm after it."""
+    """An output projection to the hidden size, followed by an RMSNorm."""
 
     def __init__(self, input_size: int, output_size: int, *, config: Any, **rest: Any) -> None:
         super().__init__(input_size, output_size, config=config, **rest)
@@ -238,7 +238,7 @@ class ValueProjection(RowParallelLinear):
         self.padded, self.size = input_size // config.num_attention_heads, size
 
     def forward(self, input_: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
-        if input_.shape[-1] != self.input_size_per_partition:  # generation's values have no padding
+        if input_.shape[-1] != self.input_size_per_partition:  # In generation, the values are not padded.
             input_ = input_.unflatten(-1, (-1, self.padded))[..., : self.size].flatten(-2)
         return super().forward(input_)
 

@@ -167,7 +167,7 @@ class GatedDelta(MegatronModule):
         gate = rest[..., : self.delta.rows[3]].unflatten(-1, (-1, self.delta.value)).flatten(1, 2)
         weight = copy_to_tensor_model_parallel_region(
             self.norm, group=self.tp
-        )  # each rank has only its heads' gradient
+        )  # Each TP rank computes the gradient of only its own heads.
         normed = F.rms_norm(out, (self.delta.value,), weight.float(), self.config.layernorm_epsilon)
         return (normed * F.silu(gate.float())).to(rest.dtype).flatten(1)
 

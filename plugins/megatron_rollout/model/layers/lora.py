@@ -1,7 +1,7 @@
-"""Applies a LoRA adapter unmerged: y = W x + B (A x). For inference only.
+"""Apply a LoRA adapter unmerged, as y = W x + B (A x). This supports inference only.
 
-A young adapter is smaller than bfloat16's resolution of both W and W x, so adding it to either rounds most of it away. Here
-B (A x) is added while W x is still in float32, and the sum is rounded once.
+Early in training, an adapter's effect is below bfloat16's resolution of both W and W x, so adding it to either would
+round most of it away. Here B (A x) is added while W x is still in float32, and the sum is rounded once.
 """
 
 from __future__ import annotations
@@ -50,7 +50,8 @@ def lora_linear(x: Tensor, weight: Tensor, adapter: LowRank | None) -> Tensor:
 
 def add_product(delta: Tensor, x: Tensor, y: Tensor) -> Tensor:
     """Add the matrix product, or batch of products, x y to `delta` in place, with a single rounding."""
-    if x.is_cuda and x.dtype != torch.float32:  # cuBLAS may round the product before it adds it, which loses `delta`
+    # cuBLAS may round the product before adding it, which would lose `delta`.
+    if x.is_cuda and x.dtype != torch.float32:
         return delta.add_((torch.mm if x.ndim == 2 else torch.bmm)(x, y, out_dtype=torch.float32))
     return delta.addmm_(x, y) if x.ndim == 2 else delta.baddbmm_(x, y)
 

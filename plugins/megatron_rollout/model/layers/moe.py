@@ -103,8 +103,9 @@ class Router(torch.nn.Module):
 
 
 class SparseMLP(MegatronModule):
-    """An MoE layer with megatron-core's MLP interface: [S, B, H] to ([S, B, H], None). `dense` builds the shared
-    expert.
+    """An MoE layer with megatron-core's MLP interface: [S, B, H] to ([S, B, H], None).
+
+    The constructor's `dense` argument builds the shared expert.
     """
 
     def __init__(

@@ -18,7 +18,7 @@ class RMSNorm(torch.nn.Module):
     With `layernorm_zero_centered_gamma`, it multiplies by 1 + weight in float32.
     """
 
-    invariant = False  # see `make_invariant`
+    invariant = False  # `make_invariant` sets this.
 
     def __init__(self, config: Any, hidden_size: int, eps: float = 1e-5, **_: Any) -> None:
         super().__init__()
