@@ -23,6 +23,8 @@ class _Options(sglang_engine.ServerArgs):
 
 
 class MegatronEngine(ServerActor, sglang_engine.SGLangEngine):
+    """Miles' engine actor, which starts a Megatron server instead of SGLang."""
+
     def init(self, *given: Any, **named: Any) -> Any:
         authorize_engine_actor(self.args)
         patch(sglang_engine, "ServerArgs", _Options, reason="SGLang must not adapt the options to its own kernels.")

@@ -20,6 +20,8 @@ class _Options(upstream.ServerArgs):
 
 
 class MegatronEngine(ServerActor, upstream.SGLangEngine):
+    """slime's engine actor, which starts a Megatron server instead of SGLang."""
+
     def init(self, *given: Any, **named: Any) -> Any:
         authorize_engine_actor(self.args)
         patch(upstream, "ServerArgs", _Options, reason="SGLang would adapt the options to its own kernels.")

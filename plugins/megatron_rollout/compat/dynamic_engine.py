@@ -92,7 +92,7 @@ class Context(DynamicInferenceContext):
     is_tensor_state_allocated: bool
     memory_buffer: torch.Tensor
     _static: Any = None  # The `StaticMemory` behind the KV cache, if a suspend releases it.
-    _backup: tuple[torch.Tensor, torch.Tensor] | None = None  # (blocks in use, their contents on the host)
+    _backup: tuple[torch.Tensor, torch.Tensor] | None = None  # The blocks in use, and their contents in CPU memory.
 
     def _allocate_memory_buffer(self) -> None:
         if device().type != "cuda" or self.kv_cache_management_mode == KVCacheManagementMode.PERSIST:
@@ -110,7 +110,7 @@ class Context(DynamicInferenceContext):
         )
         self._static = StaticMemory(math.prod(shape) * self.params_dtype.itemsize, device())
         self.memory_buffer = self._static.tensor(shape, self.params_dtype)
-        self.static_kv_memory_pointers = True  # graphs stay valid over a suspend
+        self.static_kv_memory_pointers = True  # CUDA graphs stay valid across a suspend.
 
     def deallocate_inference_state_buffers(self) -> None:
         """Release the KV cache according to the KV mode."""
@@ -215,9 +215,9 @@ class Context(DynamicInferenceContext):
     # -- rotary embedding ---------------------------------------------------------------------------------------
 
     def fuse_rotary(self, rotary_embedding: torch.nn.Module, dtype: torch.dtype) -> None:
-        """Rotate queries with one kernel, and keys with the one that writes them into the cache. CUDA only.
+        """Fuse the model's `rotary_embedding` into one kernel for queries and the cache write for keys. CUDA only.
 
-        rotary_embedding: the model's. The kernels compute identical bits as megatron-core's unfused path.
+        The results are bitwise equal to those of megatron-core's unfused path.
         """
         from megatron_rollout.kernels.rope import RotaryTable
 
@@ -235,7 +235,7 @@ class Context(DynamicInferenceContext):
     def apply_rotary_emb_key(self, key: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
         if self.rotary_table is None:
             return super().apply_rotary_emb_key(key, *others, **named)
-        self._key_unrotated = True  # megatron-core appends the key next, which rotates it
+        self._key_unrotated = True  # The cache write that follows rotates the key.
         return key
 
     def append_key_value_cache(self, layer_number: int, key: torch.Tensor, value: torch.Tensor) -> None:
@@ -367,7 +367,7 @@ class BatchEngine(DynamicInferenceEngine):
         for request_id, token, logprobs in zip(request_ids.tolist(), sample.tolist(), log_probs, strict=True):
             request = requests[request_id].record.requests[-1]
             generated = request.generated_tokens
-            # a request that is being stopped has its last token already
+            # A request that is being stopped already has its last token.
             if request_id not in stopping and len(generated) < request.sampling_params.num_tokens_to_generate:
                 generated.append(token)
                 if not request.generated_log_probs:
@@ -402,7 +402,7 @@ class _Graphs(cuda_graphs.CudaGraphManager):
         runner = self.custom_cudagraphs_lookup_table[kwargs["inference_context"].padded_batch_dimensions]
         if runner is None or not runner.fwd_graph_recorded or torch.is_grad_enabled():
             return super().__call__(megatron_module, args, kwargs, cache_key)
-        # the rotary embedding is constant; batch and KV cache are read at the addresses that were captured
+        # RoPE is constant, and the batch and the KV cache are read at their captured addresses.
         runner.fwd_graph_input_kwargs["hidden_states"].copy_(kwargs["hidden_states"])
         runner.fwd_graph.replay()
         return tuple(runner.to_list(runner.fwd_graph_outputs))

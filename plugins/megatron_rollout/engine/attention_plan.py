@@ -63,7 +63,7 @@ def plan_decode(
     cuts = np.arange(workers + 1) * (ends[-1] if count else 0) // workers
     begins = np.union1d(starts, cuts[:-1]) if count else starts
     segment = ends.searchsorted(begins, side="right")
-    inside = begins >= starts[segment]  # a cut may fall into a segment's startup cost
+    inside = begins >= starts[segment]  # A share boundary may fall within a segment's startup cost.
     begins, segment = begins[inside], segment[inside]
 
     items = segments[segment]

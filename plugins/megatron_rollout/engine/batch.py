@@ -1,4 +1,4 @@
-"""What the scheduler hands to the model runner: the requests and tokens of one step, as NumPy arrays."""
+"""The requests and tokens of one step as NumPy arrays, which the scheduler passes to the model runner."""
 
 from __future__ import annotations
 
@@ -56,6 +56,7 @@ class Batch:
 
     @property
     def decode_tokens(self) -> int:
+        """The number of tokens of all decoding requests, including drafts."""
         return self.decoding * self.width
 
     @property

@@ -69,7 +69,7 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
         )
     mtp = config.speculative_algorithm == "mtp"
     block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype, mtp=mtp)
-    return CacheSize(blocks=max(1, left // block - 1), snapshots=snapshots)  # one block takes the padding tokens
+    return CacheSize(blocks=max(1, left // block - 1), snapshots=snapshots)  # One block is reserved for padding tokens.
 
 
 def default_max_requests(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> int:
@@ -77,5 +77,6 @@ def default_max_requests(architecture: Architecture, config: EngineConfig, *, tp
     total = config.buffer_size_gb * 2**30
     kv = min(512, config.max_sequence_length) * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype)
     state = state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
-    requests = int(min(1024, config.max_tokens or 1024, total / (kv + 3 * state)))  # states get at most a third
+    # Recurrent states get at most a third of the memory.
+    requests = int(min(1024, config.max_tokens or 1024, total / (kv + 3 * state)))
     return max(1, requests // tp) * tp

@@ -74,7 +74,8 @@ class PagedContext(DynamicInferenceContext):
             enable_chunked_prefill=True,
             enable_prefix_caching=config.prefix_caching,
             prefix_caching_eviction_policy=lru,
-            async_sched_mode=AsyncScheduleMode.LEGACY,  # its own asynchronous mode overlaps decode-only steps alone
+            # megatron-core's own asynchronous mode overlaps only pure decode steps.
+            async_sched_mode=AsyncScheduleMode.LEGACY,
             num_cuda_graphs=None,
             pg_collection=groups,
         )
@@ -82,7 +83,7 @@ class PagedContext(DynamicInferenceContext):
         self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
         # megatron-core keeps this on the GPU, where each write would wait for the running step.
         self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
-        spare = config.max_requests  # the slot of warm-up steps
+        spare = config.max_requests  # Warm-up steps use this slot.
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
         self.slots: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
@@ -90,7 +91,7 @@ class PagedContext(DynamicInferenceContext):
         self._prefill_states: list[tuple[int, int, int, int]] = []
 
     def _allocate_memory_buffer(self) -> None:
-        """Allocate nothing."""
+        """Allocate nothing, because `KVCache` owns the memory."""
 
     @property
     def running(self) -> list[int]:
@@ -107,11 +108,11 @@ class PagedContext(DynamicInferenceContext):
         return (blocks if self.snapshots is None else blocks[: self.snapshots.longest(hashes[: len(blocks)])]), 0
 
     def _reusable_blocks(self, req: DynamicInferenceRequest) -> int:
-        """The last token of a prompt is always computed, since its logits are needed."""
+        """Return how many blocks may come from the prefix cache. The last token is always computed, for its logits."""
         return (len(req.prompt_tokens) - 1) // self.block_size_tokens
 
     def blocks_to_admit(self, req: DynamicInferenceRequest) -> int:
-        """Return by how many blocks the allocatable ones shrink when the whole prompt of a new request is added."""
+        """Return how many allocatable blocks the whole prompt of a new request would use up."""
         blocks = -(-len(req.prompt_tokens) // self.block_size_tokens)
         matched, _ = self._find_kv_match_count(req, 0, blocks)
         return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
@@ -176,7 +177,7 @@ class PagedContext(DynamicInferenceContext):
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
         """Save the state of each decoding request that fills a block, in place of its previous snapshot."""
         for row in np.flatnonzero(lengths % self.block_size_tokens == 0):
-            key = ~int(self.request_ids[row])  # hashes are never negative
+            key = ~int(self.request_ids[row])  # A negative key cannot collide with a hash.
             snapshots.discard(key)
             if (slot := snapshots.write(key)) is not None:
                 states[row, 2:] = slot, 1
@@ -193,7 +194,7 @@ class PagedContext(DynamicInferenceContext):
     def _shared_blocks(self, table: np.ndarray) -> np.ndarray:
         if not self.enable_prefix_caching:
             return np.zeros(len(table), np.int32)
-        shared = (self.kv_block_allocator.block_ref_counts.numpy() > 1).take(table)  # -1 is the padding block
+        shared = (self.kv_block_allocator.block_ref_counts.numpy() > 1).take(table)  # Index -1 is the padding block.
         return np.where(shared.any(1), table.shape[1] - shared[:, ::-1].argmax(1), 0)
 
     def blocks_of(self, request_id: int) -> list[int]:

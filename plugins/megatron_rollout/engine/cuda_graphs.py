@@ -19,7 +19,7 @@ MAX_PREFILL_GRAPH = 2048
 
 def graph_sizes(largest: int, *, prefill: bool, multiple: int = 1, most: int | None = None) -> list[int]:
     """Return at most `most` ascending token counts up to `largest`, each rounded up to a `multiple`."""
-    if prefill:  # larger steps use kernels that depend on the host
+    if prefill:  # Larger steps use kernels that read their lengths on the CPU.
         largest = min(largest, MAX_PREFILL_GRAPH // multiple * multiple)
     sizes, size = {largest}, 32 if prefill else 1
     while size < largest:
@@ -65,7 +65,8 @@ class CudaGraphs(dict[tuple[bool | str, int], torch.cuda.CUDAGraph]):
         with torch.cuda.stream(self._stream):
             run()
             torch.cuda.synchronize()
-            graph.capture_begin(self._pool, capture_error_mode="thread_local")  # NCCL's watchdog thread keeps polling
+            # NCCL's watchdog thread keeps polling during the capture.
+            graph.capture_begin(self._pool, capture_error_mode="thread_local")
             try:
                 run()
             finally:

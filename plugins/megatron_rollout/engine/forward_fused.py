@@ -27,13 +27,13 @@ from megatron_rollout.model.layers.attention import GatedAttention
 
 
 class _KernelForward(Forward):
-    """What the fused and the batch-invariant forward share."""
+    """The base class of the fused and the batch-invariant forward pass."""
 
     name = "triton"
     captures_decode = True
 
     def _rows(self, tokens: int) -> int:
-        """Return the most requests that a step of so many tokens can have."""
+        """Return the maximum number of requests in a step of `tokens` tokens."""
         return min(tokens, self.config.max_requests)
 
     def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
@@ -102,7 +102,7 @@ class FusedForward(_KernelForward):
         return mlp.linear_fc2(swiglu(mlp.linear_fc1(x)[0], self.architecture.fp8))[0]
 
     def _project_and_cache(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor | None]:
-        if type(module) not in (SelfAttention, GatedAttention):  # other classes reorder or scale their heads
+        if type(module) not in (SelfAttention, GatedAttention):  # Other classes reorder or scale their heads.
             return super()._project_and_cache(module, x, cache)
         kv_heads, width = cache[0].shape[2:]
         heads = module.linear_qkv(x)[0][:, 0].unflatten(-1, (kv_heads, -1, width))
@@ -183,12 +183,12 @@ class InvariantForward(_KernelForward):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.captures_decode = not self.cache.recurrent  # Gated DeltaNet takes the torch path here
+        self.captures_decode = not self.cache.recurrent  # Gated DeltaNet uses the torch path here.
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = super()._arrays(batch, size)
         arrays["bounds"] = padded(arrays["bounds"], self._rows(size) + 1, len(batch.tokens))
-        arrays["table"] = padded(batch.table.T, self.table_width).T  # a graph needs a fixed stride
+        arrays["table"] = padded(batch.table.T, self.table_width).T  # A CUDA graph needs a fixed stride.
         return arrays
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:

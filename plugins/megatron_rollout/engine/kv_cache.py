@@ -64,7 +64,7 @@ class KVCache:
             shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
             shapes.append(((len(recurrent), unverified, delta.key_heads // tp * sum(delta.rows)), dtype))
         kv, *states = self._allocate(shapes)
-        kv = kv.transpose(3, 4)  # a head's part of a block is contiguous, which is how attention reads it
+        kv = kv.transpose(3, 4)  # Each head's part of a block is contiguous, as attention reads it.
         self.attention = {layer: (kv[i, 0], kv[i, -1]) for i, layer in enumerate(attention)}
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
         self.unverified = {layer: states[2][i] for i, layer in enumerate(recurrent)}
@@ -81,7 +81,8 @@ class KVCache:
             self._memory = torch.empty(self.nbytes, dtype=torch.uint8)
         else:
             self._memory = self._static.tensor((self.nbytes,), torch.uint8)
-        pieces = zip(self._memory.zero_().split(sizes), shapes, strict=True)  # a NaN would pass an attention mask
+        # Zero the memory, because an attention mask does not remove NaN.
+        pieces = zip(self._memory.zero_().split(sizes), shapes, strict=True)
         return [piece.view(dtype)[: math.prod(shape)].view(shape) for piece, (shape, dtype) in pieces]
 
     def release(self, blocks: Sequence[int] = (), slots: Sequence[int] = ()) -> None:

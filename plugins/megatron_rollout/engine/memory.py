@@ -108,10 +108,11 @@ class WeightMemory:
         self._static = _moved(list(model.parameters())) if captured and on_gpu() else None
         storages = {p.untyped_storage().data_ptr(): p.untyped_storage() for p in model.parameters()}
         self._storages = list(storages.values())
-        self._host: list[list[torch.Tensor]] = []  # the pieces of each storage
+        self._host: list[list[torch.Tensor]] = []  # The offloaded pieces of each storage.
 
     @property
     def resident(self) -> bool:
+        """Whether the weights are on the device."""
         return not self._host
 
     def release(self) -> int:

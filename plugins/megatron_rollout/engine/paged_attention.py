@@ -118,7 +118,7 @@ def varlen(
             values.append(v[used].flatten(0, 1)[:k_len])
             q_lens.append(q_len)
             k_lens.append(k_len)
-    out = torch.zeros_like(q)  # the last rows may be padding
+    out = torch.zeros_like(q)  # The last rows may be padding.
     if keys:
         packed = q[: sum(q_lens)], torch.cat(keys), torch.cat(values)
         out[: sum(q_lens)] = varlen_attention(*packed, q_lens, k_lens, softmax_scale)
@@ -155,7 +155,7 @@ def kvcache(
     attended = F.scaled_dot_product_attention(
         q[live].transpose(1, 2),
         keys,
-        values.masked_fill(~mask[:, -1, None, :, None], 0),  # blocks never written may hold NaN; 0 x NaN is NaN
+        values.masked_fill(~mask[:, -1, None, :, None], 0),  # Unwritten blocks may hold NaN, and 0 x NaN is NaN.
         attn_mask=mask[:, None],
         scale=softmax_scale,
         enable_gqa=q.shape[2] != k_cache.shape[2],

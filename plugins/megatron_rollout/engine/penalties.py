@@ -44,6 +44,7 @@ class Penalties:
             self.forget(slot)
 
     def forget(self, slot: int) -> None:
+        """Drop the penalties of the sample in `slot`."""
         self._samples.pop(slot, None)
 
     def enter(self, slots: Sequence[int]) -> bool:

@@ -58,7 +58,8 @@ class BlockAllocator(KVBlockAllocator):
         idle = self._idle()
         if len(idle) < num_blocks_needed:
             return False
-        count = min(len(idle), num_blocks_needed + self.pool_size // 128)  # the next steps need not search again
+        # Evict some extra blocks, so that the next steps need not search again.
+        count = min(len(idle), num_blocks_needed + self.pool_size // 128)
         self._deregister_blocks(idle[self.block_timestamps[idle].topk(count, largest=False).indices])
         return True
 
@@ -66,7 +67,7 @@ class BlockAllocator(KVBlockAllocator):
         return int(np.count_nonzero(self._idle_mask()))
 
     def forget(self) -> None:
-        """Empty the prefix cache. Blocks that requests use stay theirs."""
+        """Empty the prefix cache. Running requests keep their blocks."""
         if self.enable_prefix_caching:
             self._deregister_blocks(self._idle())
             self.block_hashes.fill_(-1)
@@ -128,9 +129,11 @@ class StateSnapshots:
         self.discard(key)
 
     def end_step(self) -> None:
+        """Make this step's snapshots readable, and the slots that it read evictable."""
         self._saved.update(self._writing)
         self._reading, self._writing = set(), {}
 
     def forget(self) -> None:
+        """Drop all snapshots."""
         self._free.extend(self._saved.values())
         self._saved.clear()

@@ -81,6 +81,7 @@ class Sample:
         )
 
     def output(self, reason: str, matched: str | int | None, routed_experts: bytes | None) -> GenerationOutput:
+        """Build the final output with this finish reason, matched stop and MoE routing."""
         return GenerationOutput(
             request_id=self.request.request_id,
             prompt_ids=self.request.prompt_ids,

@@ -22,9 +22,10 @@ from megatron_rollout.device import to_device, to_host
 from megatron_rollout.engine.penalties import Penalties
 from megatron_rollout.types import SamplingParams
 
-_MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)  # splitmix64's constants as signed int64
+# These are the constants of splitmix64 as signed int64.
+_MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
 _MASK = (1 << 64) - 1
-_BELOW_ONE = (1 << 24) - 1.0  # the largest number plus a half would round up to 2^24
+_BELOW_ONE = (1 << 24) - 1.0  # The largest draw plus 0.5 would otherwise round up to 2^24.
 
 
 def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
@@ -102,6 +103,7 @@ class Draws:
     kept: tuple[list[int], torch.Tensor, torch.Tensor] | None = None
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
+        """Return (token id, logprob) for the `count` most likely tokens of a row."""
         assert self.top is not None
         ids, logprobs = (part.numpy()[row, :count].tolist() for part in self.top)
         return tuple(zip(ids, logprobs, strict=True))
@@ -111,7 +113,7 @@ class Draws:
         """For each row that asked, the int32 ids that top-k and top-p kept, and its token's logprob among them."""
         assert self.kept is not None
         rows, mask, logprobs = self.kept
-        with torch.cuda.stream(_side_stream()):  # the engine's stream is busy with the next step
+        with torch.cuda.stream(_side_stream()):  # The engine's stream is busy with the next step.
             index, ids = mask.nonzero().int().cpu().numpy().T
         parts = np.split(ids, index.searchsorted(np.arange(1, len(rows))))
         return {row: (part.tobytes(), p) for row, part, p in zip(rows, parts, logprobs[rows].tolist(), strict=True)}
@@ -158,7 +160,7 @@ class RequestSampler(Sampling):
         self.penalties = Penalties(vocab_size, device)
         self._requests: dict[int, SamplingParams] = {}
         self._parameters: dict[int, _Parameters] = {}
-        self._new: list[int] = []  # slots that the device tables do not have yet
+        self._new: list[int] = []  # These slots have not been uploaded to the device tables yet.
         # The current batch, and what any of its rows needs.
         self._rows: list[int] | None = None
         self._slots = torch.empty(0, dtype=torch.long, device=device)
@@ -273,14 +275,14 @@ class RequestSampler(Sampling):
 
     def _truncate(self, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
-        if self.fused and logits.dtype == torch.bfloat16:  # penalized logits are float32
+        if self.fused and logits.dtype == torch.bfloat16:  # Penalized logits are float32.
             from megatron_rollout.kernels.top_k_top_p import truncate
 
             return truncate(logits, self._slots, *(self._tables[name] for name in ("temperature", "top_k", "top_p")))
         scaled = logits.float() / self._column("temperature")[:, None]
         slices = (
             x.split(64) for x in (scaled, self._column("top_k"), self._column("top_p"))
-        )  # bounds the sort's memory
+        )  # Chunking bounds the sort's memory.
         outside = torch.cat([apply_top_k_top_p(*rows).isneginf() for rows in zip(*slices, strict=True)])
         return logits.masked_fill(outside, -torch.inf), None
 

@@ -1,4 +1,4 @@
-"""megatron-core's `DynamicInferenceEngine` with the policies that RL rollouts need under KV cache pressure.
+"""The scheduler: continuous batching, admission and preemption on top of megatron-core's `DynamicInferenceEngine`.
 
 megatron-core does the continuous batching, the chunked prefill and the prefix matching. This subclass adds an admission
 watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix caching of
@@ -105,7 +105,7 @@ class Scheduler(DynamicInferenceEngine):
     def next_batch(self) -> tuple[Batch, list[Sample]] | None:
         """Return the next step and the samples that get a token from it, or None if nothing is left to compute."""
         context = self.context
-        ending = np.flatnonzero(self._tokens_left() <= 0)  # their last token is on its way
+        ending = np.flatnonzero(self._tokens_left() <= 0)  # Their last token is still being computed.
         self.remove([self.samples[int(context.request_ids[row])] for row in ending])
         while not context.can_decode(self.free_blocks):
             self.preempt([min(self.resident, key=self._redo_cost)])
@@ -157,20 +157,20 @@ class Scheduler(DynamicInferenceEngine):
         return [self.samples[request_id] for request_id in self.context.slots]
 
     def _redo_cost(self, sample: Sample) -> tuple[int, int]:
-        """Return the tokens that a sample has computed and shares with nobody. Among equals, the newest is cheapest."""
+        """Return a sort key for preemption: the computed tokens that no other sample shares, with ties to the newest."""
         if sample.id == self.context.chunked_prefill_request_id:
-            return 0, 0  # it may be waiting for memory itself, so only its removal guarantees progress
+            return 0, 0  # It may be waiting for memory itself, so only preempting it guarantees progress.
         return len(sample.tokens) - sample.cached_tokens, -sample.id
 
     def preempt(self, samples: list[Sample]) -> None:
-        """Free the blocks of running samples and queue them again. A token that is on its way is drawn again later."""
+        """Free the blocks of running samples and queue them again. A token still in flight is resampled later."""
         self.remove(samples)
         for sample in samples:
             self._on_preempt(sample)
             self._enqueue(sample)
 
     def remove(self, samples: list[Sample]) -> None:
-        """Forget samples, whether they wait or run. Their full blocks stay in the prefix cache."""
+        """Remove waiting or running samples. Their full blocks stay in the prefix cache."""
         context, resident = self.context, []
         for sample in samples:
             if self.samples.pop(sample.id, None) is None:
@@ -193,7 +193,7 @@ class Scheduler(DynamicInferenceEngine):
         self.free_blocks: int = self.context.kv_block_allocator.get_allocatable_count()
 
     def drop_prefix_cache(self) -> None:
-        """Forget all prefixes. What running samples compute from now on rests on old blocks, so it is not cached either."""
+        """Empty the prefix cache. Running samples depend on old blocks, so their later blocks are not cached either."""
         self.context.kv_block_allocator.forget()
         if self.context.snapshots is not None:
             self.context.snapshots.forget()

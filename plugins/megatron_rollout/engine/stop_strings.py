@@ -16,7 +16,8 @@ class StopStrings:
 
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
-        backend = getattr(tokenizer, "backend_tokenizer", None)  # ten times as fast as transformers' wrapper
+        # The backend is ten times as fast as transformers' wrapper.
+        backend = getattr(tokenizer, "backend_tokenizer", None)
         decode = tokenizer.decode if backend is None else functools.partial(backend.decode, skip_special_tokens=False)
         self._text = functools.cache(lambda token: decode([token]))
 

@@ -39,6 +39,7 @@ class ScenarioFailed(RuntimeError):
 
 
 def expect(what: str, found: Any, expected: Any) -> None:
+    """Raise ScenarioFailed unless `found` equals `expected`."""
     if found != expected:
         raise ScenarioFailed(f"{what}: expected {expected}, found {found}")
 
