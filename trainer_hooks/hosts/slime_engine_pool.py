@@ -15,6 +15,7 @@ from trainer_hooks.cells.fleet import RestartPolicy
 from trainer_hooks.cells.hardware import Slot, SlotTable, describe_gpus
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.restart import NoLiveEngines
+from trainer_hooks.hosts.slime_engine_start import STARTING
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ class EnginePool:
         self._first_slot = 0 if args.colocate else args.actor_num_nodes * args.actor_num_gpus_per_node
         self._places: dict[int, list[Slot] | None] = {}
         self._dead: set[int] = set()
+        self._starting: set[int] = set()
         self._given_up: set[int] = set()
         self._incarnations: Counter[int] = Counter()
         self._restarts: dict[int, list[int]] = defaultdict(list)
@@ -77,11 +79,14 @@ class EnginePool:
         """After a failed update, wait briefly for an engine to exit, and return whether one did."""
         deadline = time.monotonic() + _EXIT_S
         while not (died := self._report_deaths()) and time.monotonic() < deadline:
-            time.sleep(1.0)
+            time.sleep(0.25)
         return died
 
     def repair(self, rollout_id: int) -> None:
-        """Restart the dead engines that have hardware and restart budget.
+        """Put finished replacements into service, and restart the dead engines that have hardware and restart budget.
+
+        Call this before each weight update. It waits for replacements only if no engine is alive or the options ask
+        for it.
 
         Raises:
             NoLiveEngines: No engine is alive, and none came back within --cell-start-timeout.
@@ -93,6 +98,9 @@ class EnginePool:
             self._report_deaths()
             self._restart(rollout_id)
             if not engines or len(self._dead) < len(engines):
+                places = {n: place for n, place in self._places.items() if place and self._has_budget(n, rollout_id)}
+                if self._slots is not None:
+                    ray.get(self._manager.allow_restarts.remote(places))
                 return
             if self._given_up == self._dead or time.monotonic() > deadline:
                 raise NoLiveEngines("all rollout engines are dead, and none could be restarted")
@@ -109,8 +117,8 @@ class EnginePool:
                 continue
             self._places[number], self._restarts[number] = place, []
             self._given_up.discard(number)
-            if engine.handle is not None:
-                ray.get(self._manager.drop_engine.remote(number, "its GPUs were lost or excluded"))
+            self._starting.discard(number)
+            ray.get(self._manager.drop_engine.remote(number, "its GPUs were lost or excluded"))
 
     def _report_deaths(self) -> bool:
         causes = ray.get(self._manager.find_dead_engines.remote())
@@ -122,24 +130,37 @@ class EnginePool:
         self._dead = set(causes)
         return bool(new)
 
+    def _has_budget(self, number: int, rollout_id: int) -> bool:
+        self._restarts[number] = [at for at in self._restarts[number] if at > rollout_id - RestartPolicy.window_steps]
+        return number not in self._given_up and len(self._restarts[number]) < self._args.max_cell_restarts
+
     def _restart(self, rollout_id: int) -> None:
         places = {}
         for number in sorted(self._dead - self._given_up):
             if (place := self._places.get(number, [])) is None:
                 continue
-            recent = [at for at in self._restarts[number] if at > rollout_id - RestartPolicy.window_steps]
-            if len(recent) < self._args.max_cell_restarts:
-                places[number], self._restarts[number] = place, [*recent, rollout_id]
+            if number not in self._starting and self._has_budget(number, rollout_id):
+                self._restarts[number].append(rollout_id)
+                self._starting.add(number)
+            if number in self._starting:
+                places[number] = place
                 continue
             self._given_up.add(number)
-            gpus, cause = describe_gpus(place) or "its GPUs", f"it failed after {len(recent)} restarts"
+            gpus, cause = describe_gpus(place) or "its GPUs", f"it failed after {len(self._restarts[number])} restarts"
             logger.warning("rollout engine %d is given up: %s. Check %s.", number, cause, gpus)
             self._note("cell_given_up", number, cause=cause)
             self._note("gpus_excluded", number, gpus=gpus, cause=cause)
         if not places:
             return
-        failed = ray.get(self._manager.replace_dead_engines.remote(places), timeout=2 * self._args.cell_start_timeout)
+        limit_s = self._args.cell_start_timeout
+        waits = self._args.on_cell_failure == "wait" or self._args.inject_fault  # An injected fault needs its target.
+        failed = ray.get(
+            self._manager.replace_dead_engines.remote(places, limit_s if waits else 0.0), timeout=2 * limit_s
+        )
         for number in places:
+            if failed.get(number) == STARTING:
+                continue
+            self._starting.remove(number)
             if number in failed:
                 logger.warning("rollout engine %d did not restart: %s", number, failed[number])
             else:

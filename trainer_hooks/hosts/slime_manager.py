@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +14,7 @@ from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.restart import NoLiveEngines
-from trainer_hooks.hosts.slime_engine_start import EngineStarter
+from trainer_hooks.hosts.slime_engine_restarts import EngineRestarts
 from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
 from trainer_hooks.slime import keeps_engines
 
@@ -54,12 +53,19 @@ def _with_own_engines(manager: Any) -> Any:
     for name in ("offload", "onload", "onload_weights", "onload_kv", "recover_updatable_engines", "_get_rollout_data"):
         require(manager, name, reason="The rollout manager carries on without dead engines.")
     require(rollout.ServerGroup, "start_engines", params=("port_cursors",), reason="Engines restart on spare GPUs.")
+    require(rollout.SGLangEngine, "_register_to_router", reason="A new engine gets requests only with current weights.")
 
     class CellManager(manager):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
+            self._restarts = EngineRestarts(self._updatable(), self.args.cell_start_timeout)
+            self.engine_watch.after_check = self._restarts.start_allowed
+
         def _split_train_data_by_dp(self, data: Any) -> Any:
             return _whole(data)
 
         def _get_rollout_data(self, rollout_id: int) -> Any:
+            self._restarts.begin_generation()
             try:
                 return super()._get_rollout_data(rollout_id)
             except Exception as error:
@@ -69,9 +75,11 @@ def _with_own_engines(manager: Any) -> Any:
 
         def offload(self) -> None:
             self.health_monitoring_pause()
+            self._restarts.offload()
             self._on_colocated_engines("release_memory_occupation")
 
         def onload(self, tags: list[str] | None = None) -> None:
+            self._restarts.onload()
             self._on_colocated_engines("resume_memory_occupation", tags=tags)
 
         def onload_weights(self) -> None:
@@ -101,29 +109,32 @@ def _with_own_engines(manager: Any) -> Any:
         def find_dead_engines(self) -> dict[int, str]:
             """Check the engines that receive weights, and return the cause of each death by engine number."""
             self.health_monitoring_pause()
+            self._restarts.begin_update()
             self.engine_watch.check()
             for monitor in self._health_monitors:
                 group = monitor._server_group
                 for index, engine in enumerate([] if group.needs_offload else group.engines):
                     monitor._check_engine_health(index, engine)
             self.engine_watch.check()
+            dead = self._restarts.dead()
             return {
                 number: self.engine_watch.causes.get((id(group), index), "slime found it dead")
                 for number, (group, index) in enumerate(self._updatable())
-                if group.engines[index] is None
+                if number in dead
             }
 
         def drop_engine(self, number: int, cause: str) -> None:
-            group, index = self._updatable()[number]
-            self.engine_watch.drop(group.engines[index], cause)
+            self._restarts.cancel(number, cause)
+            self.engine_watch.drop(self._restarts.handle(number), cause)
 
-        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]]) -> dict[int, str]:
-            """Start these engines in parallel, and return the cause of each failed start by engine number."""
-            starter, engines = EngineStarter(self.args.cell_start_timeout), self._updatable()
-            with ThreadPoolExecutor(len(places)) as pool:
-                starts = {number: pool.submit(starter.start, *engines[number], at) for number, at in places.items()}
+        def allow_restarts(self, places: Mapping[int, Sequence[Slot]]) -> None:
+            self._restarts.allow(places)
+
+        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]], wait_s: float) -> dict[int, str]:
+            """See `EngineRestarts.collect`."""
+            missing = self._restarts.collect(places, wait_s)
             self.engine_watch.check()
-            return {number: start.result() for number, start in starts.items() if start.result()}
+            return missing
 
         def _updatable(self) -> list[tuple[Any, int]]:
             groups = getattr(self._get_updatable_server(), "server_groups", ())
@@ -153,7 +164,7 @@ def _with_borrowed_engines(manager: Any) -> Any:
         def drop_engine(self, number: int, cause: str) -> None:
             raise NoLiveEngines(f"rollout engine {number} is unusable: {cause}")
 
-        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]]) -> dict[int, str]:
+        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]], wait_s: float) -> dict[int, str]:
             self.recover_updatable_engines()
             return {}
 
