@@ -27,6 +27,7 @@ from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTab
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
+from trainer_hooks.cells.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.hosts.actor_start import RayWithThreads, starting
 from trainer_hooks.hosts.rank import CellData, CellPlace
@@ -80,6 +81,8 @@ class HostCells:
         self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
         load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
         self.run.may_start.set()
+        replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
+        self._spares = WarmSpares(enabled=replaceable and not getattr(args, "no_warm_spares", False))
         self.cells = TrainGroup(
             self.role,
             self._start,
@@ -154,7 +157,7 @@ class HostCells:
 
         made: list[Any] = []
         try:
-            with starting(made, check_place):
+            with starting(made, check_place, self._spares, self.size):
                 self._starts[index] = self.start_host(index, args, places, made)
         except BaseException:
             kill_actors(made, [])
@@ -329,6 +332,7 @@ class HostCells:
     def _end(self) -> None:
         """Shut down at the end of the training script."""
         atexit.unregister(self._end)
+        self._spares.close()
         self.cells.close()
         if self.role == "actor":  # The actor's group ends the run.
             if self.next_rollout == self.args.num_rollout and self.cells.live:

@@ -21,7 +21,7 @@ from megatron.core import parallel_state as mpu
 from megatron.core.distributed.finalize_model_grads import reset_model_temporary_tensors
 from megatron.core.distributed.param_and_grad_buffer import shard_buffer
 
-from megatron_rollout.device import synchronize
+from megatron_rollout.device import preload, synchronize
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.fault_injection import fault_point
 from trainer_hooks.cells.group import GroupError
@@ -108,6 +108,11 @@ class HostRank(CellRank):
     _goes_on = False
     _awake = True
     _must_be_finite = False
+
+    @staticmethod
+    def preload() -> None:
+        """Import what the optimizer and the tokenizer would import during `init`. Warm spares call this."""
+        preload("torch._dynamo", "transformers.models.auto.tokenization_auto")
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
         """Initialize the framework's actor and prepare it for cross-cell training."""
