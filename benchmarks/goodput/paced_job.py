@@ -1,0 +1,85 @@
+"""The workload of `bench_goodput.py`: slime's `train.py` on a tiny model, with a delay per token.
+
+As a program, it runs in slime's environment: paced_job.py TRAIN_SCRIPT --output-dir DIR [options]
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+CELLS, SERVERS, SAMPLES = 3, 2, 96
+#: The response lengths repeat in this order. A prompt has 6 tokens on average.
+LENGTHS = (24, 10, 18, 14, 22, 8, 20, 12)
+_GENERATED = SAMPLES * sum(LENGTHS) / len(LENGTHS)
+#: Seconds per token in one server and in one cell, for 14 s of generation and 6 s of training per rollout.
+GENERATE_TOKEN_S, TRAIN_TOKEN_S = 14.0 * SERVERS / _GENERATED, 6.0 * CELLS / (_GENERATED + 6 * SAMPLES)
+
+
+def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
+    """Record that all earlier rollouts are trained and served, then generate as usual."""
+    from slime.rollout import sglang_rollout
+
+    with Path(args.output_dir, "progress").open("a") as file:
+        print(rollout_id, time.time(), file=file)
+    output = sglang_rollout.generate_rollout(args, rollout_id, data_source, evaluation=evaluation)
+    versions = {version for group in output.samples for sample in group for version in sample.weight_versions}
+    if len(versions) != 1:
+        raise RuntimeError(f"rollout {rollout_id} was generated with the weight versions {versions}")
+    return output
+
+
+async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
+    """Generate a response of a fixed length, so that all rollouts are equal work."""
+    from slime.rollout import sglang_rollout
+
+    fixed = {"max_new_tokens": LENGTHS[sample.index % len(LENGTHS)], "ignore_eos": True}
+    return await sglang_rollout.generate(args, sample, sampling_params | fixed)
+
+
+def announce_trainer(args: Any) -> None:
+    """Tell the benchmark which process to kill."""
+    number = args.trainer_cell.index if args.num_trainer_cells else args.rank
+    Path(args.output_dir, f"trainer-{number}.pid").write_text(str(os.getpid()))
+
+
+def pace_training(args: Any, rollout_id: int, step_id: int, model: Any, *_: Any) -> None:
+    """Make the micro-batches of a step take a fixed time per token, including their real computation."""
+
+    def delay(module: Any, inputs: Any, named: dict[str, Any], output: Any) -> None:
+        if module.training:
+            module.due += named["input_ids"].numel() * TRAIN_TOKEN_S
+            time.sleep(max(0.0, module.due - time.monotonic()))
+
+    if not hasattr(model[0], "due"):
+        model[0].register_forward_hook(delay, with_kwargs=True)
+    model[0].due = time.monotonic()
+
+
+def main(script: str, *given: str) -> None:
+    from trainer_hooks.chaos.testbed import job, on_ray, train_host
+
+    directory = Path(given[given.index("--output-dir") + 1], "job")
+    if not directory.exists():
+        job.make_job(directory, rollouts=0)
+    gpus = CELLS if "--colocate" in given else CELLS + SERVERS
+    live = train_host.live_options(directory, SERVERS)
+    prompts = directory / "prompts.jsonl"
+    prompts.write_text(prompts.read_text() * SAMPLES)
+    ours = f"""--rollout-backend megatron --num-gpus-per-node {gpus} --num-rollout 10000
+        --rollout-batch-size {SAMPLES // job.ANSWERS} --global-batch-size {SAMPLES} --rollout-max-requests {SAMPLES}
+        --rollout-kv-cache-gb 0.05 --update-weight-buffer-size 536870912
+        --use-dynamic-batch-size --max-tokens-per-gpu 96 --data-pad-size-multiplier 1
+        --router-balance-abs-threshold 0 --router-prometheus-host 127.0.0.1
+        --rollout-function-path paced_job.generate_rollout --custom-generate-function-path paced_job.generate
+        --custom-megatron-init-path paced_job.announce_trainer
+        --custom-megatron-before-train-step-hook-path paced_job.pace_training"""
+    options = job.options(directory, *live, *ours.split(), *given, gpus=CELLS, generates=True)
+    on_ray.main(str(gpus), "trainer_hooks.slime", script, *options)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
