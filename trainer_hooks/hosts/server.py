@@ -48,6 +48,8 @@ def server_command(args: Any) -> list[str]:
             command += [option, str(value)]
     if noise := getattr(args, "rollout_sampling_noise", None):
         command += ["--rollout-sampling-noise", noise]
+    if (fp8 := getattr(args, "rollout_fp8_weights", "auto")) != "auto":
+        command += ["--rollout-fp8-weights", fp8]
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
