@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import re
 import sys
 import traceback
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any, NoReturn
 
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.hosts.resume import History
 from trainer_hooks.log import iter_events
 
@@ -36,6 +38,9 @@ def fatal_loss(error: BaseException | None) -> str:
     while error is not None:
         if isinstance(error, NoLiveCells | NoLiveEngines):
             return first_line(error).partition(": ")[2]
+        # Ranks fetch their samples from the rollout manager, and report a failure only as text.
+        if isinstance(error, StepFailed) and re.search(r"\b(OwnerDied|ObjectLost)Error\b", str(error)):
+            return "the samples were lost with the rollout manager or its node"
         if isinstance(error, ray.exceptions.RayActorError) and getattr(error, "actor_init_failed", False):
             return ""
         if isinstance(

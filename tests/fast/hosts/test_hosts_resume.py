@@ -14,6 +14,7 @@ from dist_utils import wait_for
 from megatron_rollout.config import ConfigError
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.audit import audit
+from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.hosts import restart, resume
@@ -206,6 +207,8 @@ def test_only_lost_processes_cause_a_restart():
     assert "rollout manager" in restart.fatal_loss(ray.exceptions.ActorDiedError())
     assert restart.fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
     assert restart.fatal_loss(StepFailed("a gradient is not finite")) == ""
+    lost = first_line(ray.exceptions.OwnerDiedError("00", None, ""))
+    assert "rollout manager" in restart.fatal_loss(StepFailed(f"a step fails whenever it is tried: cell 0: {lost}"))
 
 
 def test_a_forked_checkpoint_writer_dies_with_its_rank():
