@@ -28,7 +28,8 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path):
     import slime
 
     job, log, roles = make_job(tmp_path / "job"), tmp_path / "log", tmp_path / "roles.yaml"
-    roles.write_text(json.dumps({"megatron": [{"role": "critic", "overrides": {"save": f"{tmp_path}/critic"}}]}))
+    critic = {"load": f"{job}/iter_0000000", "save": f"{tmp_path}/critic"}
+    roles.write_text(json.dumps({"megatron": [{"role": "critic", "overrides": critic}]}))
     more = f"""--num-trainer-cells 1 --advantage-estimator ppo --megatron-config-path {roles} --debug-train-only
         --rollout-function-path {__name__}.generate_rollout --save {tmp_path}/actor --save-interval 2
         --output-dir {tmp_path} --inject-fault checkpoint:SIGKILL:critic:0@2"""
