@@ -1,5 +1,6 @@
 """The generation kernels and CUDA graphs under random arrivals, aborts, preemptions and pauses, and at real lengths."""
 
+import numpy as np
 import pytest
 import torch
 from engine_scenarios import gpu_like_engine, live
@@ -54,3 +55,30 @@ def test_the_nucleus_holds_the_token_and_renormalizes_its_logprob(make_rank):
         ):
             assert len(ids) == 20 and token in memoryview(ids).cast("i")
             assert within == pytest.approx(logprob - torch.tensor([p for _, p in top]).logsumexp(0).item(), abs=1e-4)
+
+
+def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
+    """Slow decay makes the states matter. The prefills start from nothing and from a snapshot, and two save one."""
+    from megatron_rollout.engine.attention_plan import plan_chunked
+    from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
+
+    assert has_chunked_kernels(), "install the gpu extra"
+    rank = make_rank("delta", cuda_graph_impl="none", std=0.5)
+    layer, cache = rank.model.decoder.layers[0].self_attention, rank.engine.runner.cache.recurrent[0]
+    layer.A_log.data.fill_(-5)
+    requests = np.array(
+        [[0, 1, 0, 0, 0, 0], [1, 2100, -1, 1, 5, 2048], [2101, 2051, 4, 2, 0, 0], [4152, 2048, 3, 3, 6, 2048]]
+    )
+    chunked, rest = plan_chunked(requests)
+    plan = dict(
+        state_requests=requests, request_count=[4], token_rows=np.arange(4).repeat(requests[:, 1]), after_chunks=rest
+    )
+    plan = {name: torch.tensor(array).int().cuda().flatten() for name, array in plan.items()}
+    x, results = torch.randn(6200, len(layer.in_proj.weight)).bfloat16().cuda(), []
+    for parts in (chunked, ()):
+        torch.manual_seed(0)
+        history, states = (torch.randn_like(tensor[:7]) for tensor in cache)
+        results.append([gated_delta(layer, x, history, states, plan, 4, parts).float(), *states])
+    assert len(chunked) == 3
+    for found, expected in zip(*results, strict=True):
+        assert (found - expected).norm() < 0.02 * expected.norm()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import importlib.util
 from collections.abc import Sequence
 from typing import Any
 
@@ -20,7 +19,7 @@ from megatron_rollout.engine.forward import Forward
 from megatron_rollout.engine.step_inputs import padded
 from megatron_rollout.kernels.attention import invariant_attention
 from megatron_rollout.kernels.fused import add_rms_norm, swiglu
-from megatron_rollout.kernels.gated_delta import gated_delta
+from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
 from megatron_rollout.kernels.kv_append import append_kv, append_latent
 from megatron_rollout.kernels.planned_attention import PlannedAttention
 from megatron_rollout.model.layers.attention import GatedAttention
@@ -50,7 +49,8 @@ class FusedForward(_KernelForward):
     @functools.cached_property
     def _has_chunked_kernels(self) -> bool:
         wanted = bool(self.cache.recurrent) and on_gpu() and self.config.dtype == "bfloat16"
-        return wanted and self.config.attention_backend != "triton" and importlib.util.find_spec("fla") is not None
+        wanted = wanted and not self.config.deterministic  # The library chooses its tiles by timing them.
+        return wanted and self.config.attention_backend != "triton" and has_chunked_kernels()
 
     @functools.cached_property
     def attention(self) -> PlannedAttention | None:

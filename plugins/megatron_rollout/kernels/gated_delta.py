@@ -12,11 +12,13 @@ drafts are verified.
 
 from __future__ import annotations
 
+import importlib.metadata
 from collections.abc import Sequence
 
 import torch
 import triton
 import triton.language as tl
+from packaging.version import Version
 from torch import Tensor
 
 #: Channels of the convolution per program.
@@ -165,6 +167,14 @@ def _gated_norm(
     gate, weight = gate.to(tl.float32), tl.load(WEIGHT + dims, mask=dims < V, other=0.0).to(tl.float32)
     out = x * tl.rsqrt(tl.sum(x * x, 1) / V + eps)[:, None] * weight * gate * tl.sigmoid(gate)
     tl.store(OUT + at, out.to(OUT.dtype.element_ty), mask=real)
+
+
+def has_chunked_kernels() -> bool:
+    """Return whether a tested flash-linear-attention is installed. Release 0.4 silently ignores `state_v_first`."""
+    try:
+        return Version("0.6.2") <= Version(importlib.metadata.version("fla-core")) < Version("0.7")
+    except importlib.metadata.PackageNotFoundError:
+        return False
 
 
 def _chunked(conv: Tensor, scalars: Tensor, state: Tensor, heads: int) -> tuple[Tensor, Tensor]:
