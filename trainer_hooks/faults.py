@@ -67,17 +67,17 @@ def parse_fault(text: str) -> Fault:
     """Parse `MOMENT:HOW:SIDE:CELL@ROLLOUT`. Raises ValueError listing what is wrong."""
     match = _LINE.fullmatch(text)
     if match is None:
-        raise ValueError(f"{text!r} is no fault: MOMENT:HOW:SIDE:CELL@ROLLOUT, as before_vote:SIGKILL:trainer:0@1")
+        raise ValueError(f"{text!r} must be MOMENT:HOW:SIDE:CELL@ROLLOUT, such as before_vote:SIGKILL:trainer:0@1")
     moment, how, side, cell, rollout = match.groups()
     at_once = (*DRIVER_MOMENTS, "now")
     moments = (*(ROLLOUT_MOMENTS if side == "rollout" else TRAINER_MOMENTS), *at_once)
     problems = []
     if moment not in moments:
-        problems.append(f"moments of a {side} cell are {', '.join(moments)}, not {moment}")
+        problems.append(f"the injection points of a {side} cell are {', '.join(moments)}, not {moment}")
     if how not in HOWS:
-        problems.append(f"how is one of {', '.join(HOWS)}, not {how}")
+        problems.append(f"HOW must be one of {', '.join(HOWS)}, not {how}")
     if how == "exception" and moment in at_once:
-        problems.append(f"nothing can raise an exception in a cell at {moment}")
+        problems.append(f"an exception cannot be injected at {moment}; use a signal")
     if problems:
         raise ValueError(f"fault {text!r}: {'; '.join(problems)}")
     return Fault(moment, how, side, int(cell), int(rollout))

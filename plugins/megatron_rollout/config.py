@@ -357,7 +357,7 @@ class RolloutConfig:
         layout, gpus, cells, ranks = self.layout, self.rollout_num_gpus, self.num_rollout_cells, self.ranks_per_cell
         tp, pp = layout.tensor_model_parallel_size, layout.pipeline_model_parallel_size
         if (cp := layout.context_parallel_size) != 1:
-            yield f"--rollout-context-parallel-size {cp}: generation has no context parallelism; it is 1"
+            yield f"--rollout-context-parallel-size {cp}: generation has no context parallelism; set it to 1"
         if (requests := self.engine.max_requests) % tp:
             yield f"max_requests {requests} is not divisible by --tensor-model-parallel-size {tp}"
         if wrong := [*_count("--num-rollout-cells", cells), *_count("--rollout-num-gpus", gpus)]:
@@ -388,7 +388,7 @@ class RolloutConfig:
         if self.colocate and self.skip_weight_load:
             yield "skip_weight_load excludes --colocate: the trainer's processes have the weights"
         if self.expose_http and not is_loopback(self.host) and not self.token:
-            yield f"--host {self.host} is wider than loopback: a token is required"
+            yield f"--host {self.host} is not a loopback address, so a token is required"
         if not 0 <= self.max_failed_fraction <= 1:
             yield f"--max-failed-fraction must be in [0, 1], got {self.max_failed_fraction!r}"
 

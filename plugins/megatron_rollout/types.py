@@ -336,7 +336,7 @@ def sample_seed(rollout_seed: int, rollout_id: int, sample_index: int, draw: int
 def check_version(version: object, newest: int) -> None:
     """Raise ValueError unless `version` is a non-negative integer that is not below `newest`."""
     if isinstance(version, bool) or not isinstance(version, int) or version < 0:
-        raise ValueError(f"a weight version is an integer >= 0, got {version!r}")
+        raise ValueError(f"a weight version must be an integer >= 0, got {version!r}")
     if version < newest:
         raise ValueError(f"weight version {version} is below the newest one, {newest}: versions only grow")
 

@@ -257,7 +257,9 @@ def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.
 
 def _short(problem: str, directory: str) -> str:
     return re.sub(
-        rf"--rollout-backend megatron cannot run this: |{directory}/model/config.json: |; supported are .*", "", problem
+        rf"--rollout-backend megatron cannot run this: |{directory}/model/config.json: |; the supported types are .*",
+        "",
+        problem,
     )
 
 

@@ -202,6 +202,6 @@ def test_an_engine_that_is_not_a_megatron_server_ends_the_run(
     server: Any, lives: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.backend, servers = "sglang", Servers(monkeypatch, [lives])
-    with pytest.raises(RuntimeError, match="is sglang: this host is not supported"):
+    with pytest.raises(RuntimeError, match="is sglang: this framework version is not supported"):
         servers.start()
     assert servers.happened == ["aborted"]

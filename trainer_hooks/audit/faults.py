@@ -55,4 +55,4 @@ def _faults_and_deaths(events: Sequence[Event]) -> Problems:
         if colocated and other is not None:  # Both cells share their processes.
             explained.remove(other)
             continue
-        yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without a fault for it"
+        yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without an injected fault"

@@ -35,7 +35,7 @@ class MembershipRules(Rules):
         if members == before and role not in self._restored:
             yield f"quorum {quorum_id} of {role} has the members of quorum {before_id}"
         for processes, problem in (
-            (before - members - self._gone, "left the quorum; nothing happened to it"),
+            (before - members - self._gone, "left the quorum without a death or suspension"),
             (members & self._gone, "is in the quorum after its death"),
             (members - before - self._healed, "joined the quorum without a heal"),
         ):

@@ -48,7 +48,7 @@ class RunRules(Rules):
             if event.kind != "run_started":
                 yield "the log must begin with run_started"
         elif before.kind == "run_finished" and not resumes:
-            yield "follows run_finished, and is no resume"
+            yield "follows run_finished, but is not a resume"
         elif event.kind == "run_started" and not resumes:
             yield "a second run_started that is not a resume"
 

@@ -93,7 +93,7 @@ class StepRules(Rules):
         attempt, tried = self._tried(event)
         cell = event["cell"]
         if cell not in tried.cells:
-            yield f"cell {cell} is no member of {attempt}"
+            yield f"cell {cell} is not a member of {attempt}"
         elif cell in tried.shards:
             yield f"cell {cell} trains twice in {attempt}"
         else:

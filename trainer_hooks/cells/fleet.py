@@ -242,7 +242,7 @@ class Fleet:
         with self.changed:
             cell = self.cells[index]
             if cell.out:
-                raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is out already")
+                raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is already out of the run")
             if why := self.needed_for(index):
                 raise ValueError(f"{self._name} cell {index} is the last {why}")
             up = cell.alive  # A starting cell is killed when its start finishes.

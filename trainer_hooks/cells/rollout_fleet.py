@@ -79,7 +79,9 @@ class RolloutFleet(Fleet):
         if self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD):
             self.generation.dispatcher.give_up(index)
         else:
-            self.generation.dispatcher.fail_all(f"no rollout cell is left and none comes back; the last: cell {index}")
+            self.generation.dispatcher.fail_all(
+                f"no rollout cell is left and none will be replaced; the last was cell {index}"
+            )
 
     def write_off(self, index: int) -> None:
         """Give up a colocated cell together with its trainer cell."""

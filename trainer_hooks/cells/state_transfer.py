@@ -65,7 +65,7 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) not in _ALLOWED:
-            raise pickle.UnpicklingError(f"a rank's state names {module}.{name}")
+            raise pickle.UnpicklingError(f"a rank's state names {module}.{name}, which may not be unpickled")
         return super().find_class(module, name)
 
 

@@ -222,7 +222,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             return long_run(chaos, options.soak, console)
         for setup, group in sessions(trial for trial in trials if trial.breaks) + cluster_sessions(trials):
             if options.budget is not None and time.monotonic() - began > options.budget * 60:
-                console.print(f"the budget of {options.budget:g} minutes is used up: {setup} and what follows is left")
+                console.print(f"the budget of {options.budget:g} minutes is used up; skipping {setup} and later runs")
                 break
             console.print(f"{setup}: {len(group)} trials", highlight=False)
             found = chaos.session(setup, group)

@@ -105,7 +105,9 @@ class SlimeChaos(Chaos):
             output = self._run([], self.longest + 1)
             start, end = (weights(path) for path in (self.directory / "job" / "hf", output / f"weights-{self.longest}"))
             if (moved := distance(start, end)) < MOVED:
-                raise SessionFailed(f"the run without failure proves nothing: its weights moved by {moved:.1e}")
+                raise SessionFailed(
+                    f"the fault-free baseline is not a valid reference: its weights moved by {moved:.1e}"
+                )
             output.rename(kept)
         self._undisturbed = kept
         return kept
@@ -165,7 +167,7 @@ class SlimeChaos(Chaos):
         lasting = early.keys() & late.keys()
         before, after = (sum(sample[pid] for pid in lasting) for sample in (early, late))
         if after > before * (1 + _GROWTH):
-            problems.append(f"the {len(lasting)} processes that live all the time grew from {before} to {after} MB")
+            problems.append(f"the {len(lasting)} long-lived processes grew from {before} to {after} MB")
         seconds = round(time.monotonic() - began)
         return problems, dict(rollouts=trained, kills=len(kills), memory_mb=[before, after], seconds=seconds)
 

@@ -386,7 +386,7 @@ class Chaos:
             events = self.run(setup, self.longest + 1, [])
             weights = weights_by_version(events)
             if len(set(weights.values())) != self.longest + 2:
-                raise SessionFailed(f"the run without failure proves nothing: its weights are {weights}")
+                raise SessionFailed(f"the fault-free baseline is not a valid reference: its weights are {weights}")
             self._references[setup] = events
         return self._references[setup]
 

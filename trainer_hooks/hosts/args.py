@@ -160,7 +160,7 @@ def common_problems(args: Any) -> list[str]:
         hint = "a rollout cell is one replica; more GPUs (--rollout-num-gpus) make more cells"
         problems.append(f"--sglang-dp-size {args.sglang_dp_size}: {hint}")
     for name, hint in (
-        ("prefill_num_servers", "cells prefill and decode in one engine"),
+        ("prefill_num_servers", "prefill-decode disaggregation is not supported"),
         ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
         ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
         ("multimodal_token_space_processing", "it depends on SGLang's processor; leave it out"),
@@ -203,7 +203,7 @@ def group_problems(args: Any, group: Any) -> list[str]:
     if kind == "placeholder":
         return []
     if kind != "regular":
-        return [f"worker_type {kind}: cells prefill and decode in one engine; use regular"]
+        return [f"worker_type {kind}: prefill-decode disaggregation is not supported; use regular"]
 
     def setting(name: str) -> Any:
         return group.overrides.get(name, getattr(args, f"sglang_{name}", None))

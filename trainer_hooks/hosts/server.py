@@ -65,7 +65,7 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
     words = shlex.split(launch_command(*given, **named))
     if "sglang.launch_server" not in words:
         raise ValueError(
-            f"--rollout-backend megatron: this host starts no sglang.launch_server but {shlex.join(words)}"
+            f"--rollout-backend megatron: the framework starts no sglang.launch_server but {shlex.join(words)}"
         )
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
@@ -83,7 +83,7 @@ def check_backend(url: str, api_key: str | None = None, args: Any = None) -> Non
     backend = answer.json().get("backend", "sglang")
     if backend != "megatron":
         raise RuntimeError(
-            f"--rollout-backend megatron, but the engine at {url} is {backend}: this host is not supported"
+            f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
         )
     ours, theirs = nccl_version(), answer.json().get("nccl_version")
     if ours and theirs and ours != theirs:

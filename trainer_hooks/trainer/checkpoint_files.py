@@ -154,7 +154,7 @@ def check_checkpoints(args: argparse.Namespace, prompts: PromptData) -> None:
 def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     checkpoint, state = _newest(args, verify=True)
     if (saved := state["shards"]) != (now := shards(args)):
-        raise ValueError(f"--load: {args.load} was saved by cells of {saved}, this run's are of {now}")
+        raise ValueError(f"--load: {args.load} was saved by cells of {saved}, but this run has {now}")
     try:
         copy(prompts).load_state_dict(migrate_data_position(state["data"], prompts))
     except ValueError as error:

@@ -370,7 +370,7 @@ def _sizes(args: argparse.Namespace, prefix: str) -> dict[str, int]:
 def _conflicts(args: argparse.Namespace) -> Iterator[str]:
     estimator = args.advantage_estimator
     if args.use_critic and estimator != "ppo":
-        yield f"--use-critic: --advantage-estimator {estimator} has no use for values"
+        yield f"--use-critic: --advantage-estimator {estimator} does not use a critic; choose ppo"
     if args.kl_coef and estimator == "grpo":
         yield "--kl-coef: --advantage-estimator grpo takes --kl-loss-coef instead"
     if args.tis_clip_low > args.tis_clip:
@@ -383,9 +383,9 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
     if args.num_rollout == 0 and args.hf_checkpoint and not args.eval_prompt_data:
         yield "--num-rollout 0 needs --eval-prompt-data: it only evaluates"
     if args.rm_type and args.custom_rm_path:
-        yield f"--rm-type {args.rm_type}: --custom-rm-path {args.custom_rm_path} takes its place; give one"
+        yield f"--rm-type {args.rm_type}: --custom-rm-path {args.custom_rm_path} overrides it; choose one"
     if args.warmup_data and args.hf_checkpoint and not args.label_key:
-        yield "--warmup-data needs --label-key: the answers to learn from"
+        yield "--warmup-data needs --label-key, the field that holds the target answers"
     if args.partial_rollout and args.deterministic:
         yield "--partial-rollout: --deterministic restarts a failed cell's samples from the prompt; choose one"
     if args.on_cell_failure == "wait" and not args.use_fault_tolerance:

@@ -95,7 +95,7 @@ class Runtime:
         started.callback(ray.shutdown)
         store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
         self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
-        first = next(self.log.recovered, None)  # a run continues under the name that it began with
+        first = next(self.log.recovered, None)  # A resumed run keeps its original name.
         self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
         self.log.append(
             "run_started",
@@ -264,7 +264,7 @@ class Runtime:
         self.log.append("accepted", rollout_id=rollout_id, samples=[s.index for s in samples], roles=roles)
 
     def _learning(self, rollout_id: int) -> list[str]:
-        """The roles that train on the samples of a rollout."""
+        """Return the roles that train on the samples of a rollout."""
         return [
             role for role in sorted(self.groups) if role != "actor" or rollout_id >= self.args.num_critic_only_steps
         ]

@@ -171,7 +171,7 @@ def count_cells(args: argparse.Namespace) -> None:
         )
     there, count = gpu_count(), processes(args)
     needed = count * args.num_gpus_per_actor
-    if 0 < there < needed and args.ray_address is None:  # an existing cluster may grow
+    if 0 < there < needed and args.ray_address is None:  # An existing cluster may still grow.
         raise ValueError(
             f"{count} processes need {needed:g} GPUs, this machine has {there}: fewer cells or --colocate need "
             "fewer, and with --num-gpus-per-actor below 1 colocated cells share one"
@@ -260,7 +260,7 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
     order = dict(shuffle=args.rollout_shuffle, seed=args.rollout_seed, day=first_day(args))
     prompts = read(args.prompt_data, "--prompt-data", n_samples_per_prompt=args.n_samples_per_prompt, **order)
     lengths = (len(prompt_ids(tokenizer, prompt.prompt)) for prompt in prompts.prompts)
-    # transformers makes an empty tokenizer where the files are missing
+    # If the files are missing, transformers creates an empty tokenizer.
     if (first := next(lengths)) == 0:
         raise ValueError(
             f"--hf-checkpoint {args.hf_checkpoint}: its tokenizer is missing or makes no tokens of a prompt"

@@ -153,7 +153,7 @@ class TrainerRank:
         """
         model = self.reference if reference else self.ddp
         if model is None:
-            raise RuntimeError("logprobs of the reference were asked for, but the trainer was built without one")
+            raise RuntimeError("reference logprobs were requested, but this trainer has no reference model")
         return forward_only(model, self.micro_batches(shard), lambda batch, logits: response_logprobs(batch, logits)[0])
 
     def values(self, shard: Shard) -> list[torch.Tensor]:

@@ -110,11 +110,11 @@ class _Metrics(Collector):
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         self.requests = Counter(
-            "megatron_rollout_http_requests", "Calls answered", ["route", "status"], registry=self._registry
+            "megatron_rollout_http_requests", "HTTP requests handled", ["route", "status"], registry=self._registry
         )
         self.seconds = Histogram(
             "megatron_rollout_http_request_seconds",
-            "Time to the answer's start (streams: to the first event)",
+            "Seconds until the response starts, or until a stream's first event",
             ["route"],
             buckets=(0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800),
             registry=self._registry,
@@ -142,7 +142,7 @@ class _Metrics(Collector):
             ("generated_tokens", "Tokens sampled", status.generated_tokens),
             ("prompt_tokens", "Tokens of prompts processed", status.prompt_tokens),
             ("sample_tokens", "Tokens of finished samples", frontend.finished_tokens),
-            ("http_disconnects", "Calls aborted because their client went away", frontend.disconnects),
+            ("http_disconnects", "Calls aborted because their client disconnected", frontend.disconnects),
         ):
             yield CounterMetricFamily(f"megatron_rollout_{name}", text, value=float(value))
         samples = CounterMetricFamily("megatron_rollout_samples", "Samples finished", labels=["finish_reason"])
@@ -251,7 +251,7 @@ def check_sender(headers: Headers, *, loopback: bool) -> None:
         )
     site = headers.get("sec-fetch-site", "none")
     if "origin" in headers or site not in ("none", "same-origin"):
-        raise RequestError(403, "requests of web pages are refused; to look at this page, enter its address yourself")
+        raise RequestError(403, "requests from web pages are rejected; open this URL directly in the address bar")
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     kind = headers.get("content-type", "").partition(";")[0].strip().lower()
     if has_body and kind != "application/json":  # Browsers send this type only after a CORS preflight.

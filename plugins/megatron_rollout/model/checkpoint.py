@@ -70,7 +70,7 @@ def _read_index(path: Path) -> dict[str, str]:
     try:
         return dict(json.loads(path.read_text())["weight_map"])
     except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{path}: no index of tensors: {type(error).__name__}: {error}") from error
+        raise ValueError(f"{path}: not a valid safetensors index: {type(error).__name__}: {error}") from error
 
 
 class HFReader:

@@ -82,7 +82,9 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
     """Build the architecture of a Hugging Face config. Raises ValueError with every key that is unsupported."""
     model_type = config.get("model_type")
     if not isinstance(model_type, str) or model_type not in FAMILIES:
-        raise ValueError(f"model_type {model_type!r} is not supported; supported are {', '.join(sorted(FAMILIES))}")
+        raise ValueError(
+            f"model_type {model_type!r} is not supported; the supported types are {', '.join(sorted(FAMILIES))}"
+        )
     family = FAMILIES[model_type]
     stated = dict(config) if family.text_only else _text_config(config)
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:

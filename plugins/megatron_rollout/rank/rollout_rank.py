@@ -117,7 +117,7 @@ class RolloutRank(WireUpdates, PeerCopy):
             self.engine,
             model,
             expected=self.loader.expected,
-            lacking="" if has_weights else "no refit has brought weights yet",
+            lacking="" if has_weights else "no refit has loaded weights yet",
             group=self.cell_group,
             memory=self._memory,
             adapter=self.adapter,
@@ -219,7 +219,7 @@ class RolloutRank(WireUpdates, PeerCopy):
             self.updates.refit(version, lambda: None, lambda: None)
             return
         if self._trainer is None:
-            raise ValueError("refit_colocated: no trainer lives in this process")
+            raise ValueError("refit_colocated: this process has no colocated trainer")
         if self.refit_member.joined is None or self.refit_member.joined.link.name != name:
             world = dict(rank=dist.get_rank(), world_size=dist.get_world_size())
             store = dist.distributed_c10d._get_default_store()
@@ -265,7 +265,7 @@ class RolloutRank(WireUpdates, PeerCopy):
             return
         kinds = {"CPU": torch.profiler.ProfilerActivity.CPU, "GPU": torch.profiler.ProfilerActivity.CUDA}
         if unknown := set(activities or ()) - set(kinds):
-            raise ValueError(f"activities must be of {list(kinds)}, got {sorted(unknown)}")
+            raise ValueError(f"activities must be among {list(kinds)}, got {sorted(unknown)}")
         try:
             os.makedirs(output_dir, exist_ok=True)
         except OSError as error:

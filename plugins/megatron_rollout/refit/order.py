@@ -115,7 +115,7 @@ class WeightUpdates:
     def check_memory(self) -> None:
         """Raise ValueError while the weights' memory is released."""
         if self._memory is not None and not self._memory.resident:
-            raise ValueError("the memory of the weights is released: take it back first (resume_memory_occupation)")
+            raise ValueError("the memory of the weights is released: call resume_memory_occupation first")
 
     @contextlib.contextmanager
     def writing(self, lacking: str) -> Iterator[None]:

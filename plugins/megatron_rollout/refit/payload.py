@@ -99,7 +99,7 @@ def _unpickle(data: bytes) -> Any:
 def is_flattened(load_format: str | None) -> bool:
     """Return whether the tensors arrive as one flat buffer. Raises BadWeights for an unknown format."""
     if load_format not in (None, "flattened_bucket"):
-        raise BadWeights(f"load_format {load_format!r} is not supported; known are None and 'flattened_bucket'")
+        raise BadWeights(f"load_format {load_format!r} is not supported; use None or 'flattened_bucket'")
     return load_format is not None
 
 

@@ -113,7 +113,7 @@ class WireUpdates:
             link, _ = self._joined.pop(group_name)
             link.close()
         elif group_name not in self._broken:
-            raise ValueError(f"group {group_name!r} was not joined; joined are {sorted(self._joined)}")
+            raise ValueError(f"group {group_name!r} was not joined; the joined groups are {sorted(self._joined)}")
 
     def do_begin_weight_update(self, selector: str = "all") -> None:
         """Open an update, abandoning any open one, whose trainer may have died."""
@@ -181,7 +181,7 @@ class WireUpdates:
             ValueError: The directory is unreadable or does not match the model. No weight has changed.
         """
         if load_format not in (None, "auto", "safetensors"):
-            raise ValueError(f"load_format {load_format!r} is not supported from a directory; known is 'safetensors'")
+            raise ValueError(f"load_format {load_format!r} is not supported from a directory; use 'safetensors'")
         version = self.engine.version if weight_version is None else weight_version
         with together(self.cell_group):
             try:

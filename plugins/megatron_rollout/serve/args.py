@@ -158,11 +158,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     names = [word.partition("=")[0].removeprefix("--").replace("_", "-") for word in rest if word.startswith("--")]
     problems = [f"--{line}" for line in option_problems(dict.fromkeys(names) | {"chat-template": args.chat_template})]
     if not 0 <= (args.mem_fraction_static or 0) <= 1:
-        problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: a share is between 0 and 1")
+        problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: must be between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
         problems.append(f"--dp-size {args.dp_size}: a rollout cell is one replica; start more servers")
     if args.nnodes > 1 and not args.dist_init_addr:
-        problems.append(f"--nnodes {args.nnodes}: --dist-init-addr must say where the machines meet")
+        problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
         ranks = args.tp_size * args.pp_size
         if stages < 1 or ranks % stages:
@@ -190,11 +190,11 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
         if name.startswith(HARMLESS) and f"--{name}" not in known:
             logger.warning("%s has no effect on Megatron rollout cells", name)
         elif (ours := known.get(f"--{name}")) is None:
-            found.append(f"{name}: a rollout cell has no such setting; leave it out")
+            found.append(f"{name}: Megatron rollouts do not support this flag; leave it out")
         elif ours.choices and value is not None and value not in ours.choices:
-            found.append(f"{name} {value}: a rollout cell has {', '.join(ours.choices)}; leave it out")
+            found.append(f"{name} {value}: the supported values are {', '.join(ours.choices)}; leave it out")
         elif name == "chat-template" and value is not None and not (value.endswith(".jinja") and Path(value).is_file()):
-            found.append(f"{name} {value}: a rollout cell has none of SGLang's own templates; give a .jinja file")
+            found.append(f"{name} {value}: SGLang's named templates are not supported; give a .jinja file")
     return found
 
 
@@ -208,7 +208,7 @@ def layout(architecture: Architecture, tp: int, pp: int) -> tuple[int, int]:
         for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
             if _fits(architecture, ranks // stages, stages):
                 if ranks < tp * pp:
-                    raise ValueError(f"{tp * pp} GPUs a cell do not divide this model; {ranks} would")
+                    raise ValueError(f"{tp * pp} GPUs per server do not divide this model; {ranks} would")
                 return ranks // stages, stages
     raise ValueError(
         f"{pp} pipeline stages of this model's {architecture.num_layers} layers: one would have no attention"

@@ -22,11 +22,15 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
         "--speculative-algorithm",
         help="EAGLE or NEXTN drafts with the checkpoint's MTP head, NGRAM with suffix matches",
     )
-    add("--speculative-num-steps", type=int, help=f"most draft tokens per step, up to {MAX_DRAFT_TOKENS} (default: 3)")
+    add(
+        "--speculative-num-steps",
+        type=int,
+        help=f"maximum draft tokens per step, up to {MAX_DRAFT_TOKENS} (default: 3)",
+    )
     add(
         "--speculative-num-draft-tokens",
         type=int,
-        help="most verified tokens per step, which is one more than the drafts",
+        help="maximum verified tokens per step, which is one more than the drafts",
     )
     add("--speculative-eagle-topk", type=int, default=1, help="ignored; drafts form one chain instead of a tree")
     add("--speculative-draft-model-path", help="ignored; only the served checkpoint's own MTP head is used")

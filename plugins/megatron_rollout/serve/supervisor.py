@@ -158,6 +158,6 @@ def _wait_until_up(ranks: Sequence[Rank]) -> None:
         try:
             error = rank.pipe.recv()
         except EOFError:
-            error = f"it ended while it started ({rank.ending()})"
+            error = f"it exited during startup ({rank.ending()})"
         if error:
             raise CellEnded(f"cell 0: rank {rank.number}: {error}")

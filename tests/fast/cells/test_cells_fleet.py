@@ -153,7 +153,7 @@ def test_suspend_and_resume_cost_no_restart(make: Make) -> None:
     fleet.suspend(1)
     time.sleep(0.1)
     assert bench.states() == [State.READY, State.SUSPENDED] and bench.gone == [1] and fleet.coming() == []
-    with pytest.raises(ValueError, match="out already"):
+    with pytest.raises(ValueError, match="already out of the run"):
         fleet.suspend(1)
     fleet.resume(1)
     assert fleet.restarts[1].at_steps == []

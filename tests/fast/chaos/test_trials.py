@@ -48,10 +48,10 @@ class Actor:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("SIGKILL", "is no fault"),
-        ("lunch:SIGKILL:trainer:0@1", "moments of a trainer cell are"),
-        ("before_vote:SIGKILL:rollout:0@1", "moments of a rollout cell are"),
-        ("before_vote:gently:trainer:0@1", "how is one of"),
+        ("SIGKILL", "must be MOMENT:HOW:SIDE:CELL@ROLLOUT"),
+        ("lunch:SIGKILL:trainer:0@1", "the injection points of a trainer cell are"),
+        ("before_vote:SIGKILL:rollout:0@1", "the injection points of a rollout cell are"),
+        ("before_vote:gently:trainer:0@1", "HOW must be one of"),
         ("idle:exception:trainer:0@1", "at idle"),
     ],
 )

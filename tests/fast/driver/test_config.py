@@ -70,7 +70,7 @@ def test_every_stage_of_a_server_has_attention():
     layers = frozenset(layer for layer in range(24) if layer % 4 != 3)
     delta = GatedDeltaNetConfig(layers=layers, key_heads=16, value_heads=16, key=128, value=128, window=4)
     assert serve_args.layout(replace(QWEN3_4B, num_layers=24), tp=7, pp=1) == (1, 7)
-    with pytest.raises(ValueError, match="7 GPUs a cell do not divide this model; 6 would"):
+    with pytest.raises(ValueError, match="7 GPUs per server do not divide this model; 6 would"):
         serve_args.layout(replace(QWEN3_4B, num_layers=24, delta=delta), tp=7, pp=1)
 
 
@@ -174,7 +174,7 @@ def test_number_of_cells_from_gpus_or_as_given() -> None:
         ({"refit_transport": "mcore"}, "refit_transport mcore needs refit_backend"),
         ({"refit_transport": "mcore", "refit_backend": "nvshmem"}, "refit_backend nvshmem is unsupported"),
         ({"refit_backend": "gloo"}, "refit_backend gloo is only for refit_transport reshard or mcore, which is No"),
-        ({"expose_http": True, "host": "0.0.0.0"}, "--host 0.0.0.0 is wider than loopback: a token is required"),
+        ({"expose_http": True, "host": "0.0.0.0"}, "--host 0.0.0.0 is not a loopback address, so a token is required"),
         ({"max_failed_fraction": 1.5}, "--max-failed-fraction must be in [0, 1], got 1.5"),
         ({"colocate": True}, "--colocate needs the trainer's layout"),
         ({"colocate": True, "train_layout": TRAIN, "skip_weight_load": True}, "skip_weight_load excludes --colocate"),

@@ -99,7 +99,7 @@ def test_sglang_tuning_flags_are_accepted(checkpoints, caplog):
     tuned = "--enable-dp-attention --dp-size 8 --enable-dp-lm-head --speculative-algorithm EAGLE --kv-cache-dtype auto"
     args = started(checkpoints["qwen3"], sglang=f"--tp-size 8 {tuned}")
     assert (args.tp_size, args.pp_size) == (4, 2) and "TP 8 x PP 1 does not divide this model" in caplog.text
-    with pytest.raises(ConfigError, match="16 GPUs a cell do not divide this model; 8 would"):
+    with pytest.raises(ConfigError, match="16 GPUs per server do not divide this model; 8 would"):
         started(checkpoints["qwen3"], sglang="--tp-size 16")
 
 

@@ -44,7 +44,7 @@ def check_takeover_and_copy(directory, sender_tp=1, **shape):
         sender, old = start(tp_size=sender_tp)
         receiver, new = start(standby, load_format="dummy", base_gpu_id=sender_tp)
         assert children(receiver.pid) == warm, "the warm rank has exited, as it does if it holds GPU memory"
-        with pytest.raises(RuntimeError, match="no refit has brought weights"):
+        with pytest.raises(RuntimeError, match="no refit has loaded weights"):
             receiver.call("offer_weights", 60)
         old.post("/update_weight_version", json={"new_version": "7"}).raise_for_status()
         plan = {"name": "copy"} | sender.call("offer_weights", 60)

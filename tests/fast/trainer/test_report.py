@@ -75,7 +75,5 @@ def test_log_continues_only_with_a_checkpoint_of_the_same_run(tmp_path: Path) ->
 def test_a_checkpoint_of_another_layout_is_rejected(tmp_path: Path) -> None:
     args = options(tmp_path, load=str(tmp_path), tensor_model_parallel_size=2, trainer_cell_size=2)
     checkpoint(tmp_path, 1, state(shards=shards(options(tmp_path))))
-    with pytest.raises(
-        ValueError, match="saved by cells of TP 1, PP 1 and 1 ranks, this run's are of TP 2, PP 1 and 2"
-    ):
+    with pytest.raises(ValueError, match="saved by cells of TP 1, PP 1 and 1 ranks, but this run has TP 2, PP 1 and 2"):
         check_checkpoints(args, None)  # type: ignore[arg-type]

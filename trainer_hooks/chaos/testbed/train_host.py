@@ -39,7 +39,7 @@ def main() -> None:
     parser.add_argument("--rollout-python")
     parser.add_argument("--servers", action="store_true")
     parser.add_argument("--no-launcher", action="store_true", help="run the script directly")
-    parser.add_argument("--script", default="train.py", help="the host's, in its checkout")
+    parser.add_argument("--script", default="train.py", help="the training script in the framework's checkout")
     args, more = parser.parse_known_args()
     job, gpus = args.directory.resolve(), max(1, args.num_trainer_cells) * args.trainer_cell_size
     if not job.exists():

@@ -34,9 +34,8 @@ class SpeculativeContext(PagedContext):
         super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
         self.draft_length = DraftLength(architecture, config, tp=groups.tp.size())
         self._lookahead = config.lookahead
-        self._drafts = self._in_flight = (
-            0  # These count the drafts per request of the next step and of unfinished ones.
-        )
+        # These count the drafts per request of the next step and of unfinished ones.
+        self._drafts = self._in_flight = 0
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
         self._snapshot_since = np.zeros(config.max_requests, np.int64)
 
