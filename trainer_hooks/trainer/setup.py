@@ -317,6 +317,8 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         kv_cache_management_mode=args.rollout_kv_mode,
         enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
         attention_backend=args.rollout_attention_backend,
+        # The audit compares the rollout's checksums with the trainer's.
+        fp8_weights="dequantize" if args.check_weights else getattr(args, "rollout_fp8_weights", None),
         dtype=_dtype(args),
         deterministic=args.deterministic,
         true_on_policy=args.true_on_policy,

@@ -81,13 +81,15 @@ def test_weights_and_kv_cache_take_the_static_fraction(pp, share):
     assert cache + share * 2 * 4.022e9 == pytest.approx(135e9, rel=1e-4)
 
 
-def test_a_gpu_server_reports_what_fits_and_rejects_what_does_not(monkeypatch, capsys):
+def test_a_gpu_server_reports_what_fits_and_rejects_what_does_not(monkeypatch, capsys, tmp_path):
+    (tmp_path / "config.json").write_text("{}")  # The server reads the quantization from it.
     monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
     monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 24 * 2**30)
     monkeypatch.setattr(serve_args, "read_architecture", lambda _: QWEN3_4B)
 
     def spec(flags):
-        return serve_args.make_spec(serve_args.parser().parse_args(f"--model m --context-length 8192 {flags}".split()))
+        argv = ["--model", str(tmp_path), "--context-length", "8192", *flags.split()]
+        return serve_args.make_spec(serve_args.parser().parse_args(argv))
 
     assert spec("--rollout-kv-cache-gb 9").engine.max_requests == 128
     assert "7.5 GiB of weights and 9.0 GiB of cache. That is 65,472 tokens, or 7 samples" in capsys.readouterr().err
