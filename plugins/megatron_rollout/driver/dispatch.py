@@ -56,6 +56,7 @@ class Router:
         self._max_imbalance = max_imbalance_tokens
         self._max_in_flight = max_in_flight
         self._max_deaths = max_deaths
+        self._least = sorted((0, cell) for cell in self.up)  # A heap of (load, cell) that may hold stale entries.
 
     def submit(self, *requests: GenerationRequest) -> None:
         """Queue requests for `take`. If an id is already in use, raise ValueError and queue nothing."""
@@ -66,8 +67,7 @@ class Router:
     def take(self) -> list[tuple[int, GenerationRequest]]:
         """Return the (cell, request) pairs that can be sent now: retries first, then in submission order."""
         taken = []
-        least = [(self.tokens[cell], cell) for cell in self.up]
-        heapq.heapify(least)
+        least = self._least
         while self._queued:
             while least and not (self._open(least[0][1]) and least[0][0] == self.tokens[least[0][1]]):
                 heapq.heappop(least)  # The cell is full, or the heap entry is stale.
@@ -78,7 +78,7 @@ class Router:
             self._where[request.request_id] = cell
             self._in_flight[cell][request.request_id] = request
             self.tokens[cell] += request.cost
-            heapq.heappush(least, (self.tokens[cell], cell))
+            self._load_changed(cell)
             taken.append((cell, request))
         return taken
 
@@ -97,6 +97,7 @@ class Router:
 
     def cell_up(self, cell: int) -> None:
         self.up.add(cell)
+        self._load_changed(cell)
 
     def cell_down(self, cell: int) -> dict[str, str]:
         """Stop routing to `cell` and requeue its requests. Return {request id: error} for those out of retries."""
@@ -125,6 +126,12 @@ class Router:
     def in_flight(self, cell: int) -> list[str]:
         return list(self._in_flight[cell])
 
+    def _load_changed(self, cell: int) -> None:
+        """Add the cell's current load to the heap, and drop the stale entries once they dominate it."""
+        heapq.heappush(self._least, (self.tokens[cell], cell))
+        if len(self._least) > 4 * len(self.tokens):
+            self._least[:] = sorted((self.tokens[one], one) for one in self.up)
+
     def _open(self, cell: int) -> bool:
         """Return whether `cell` can accept another request."""
         return cell in self.up and (self._max_in_flight is None or len(self._in_flight[cell]) < self._max_in_flight)
@@ -145,6 +152,7 @@ class Router:
     def _forget(self, request_id: str) -> None:
         if (cell := self._where.pop(request_id, None)) is not None:
             self.tokens[cell] -= self._in_flight[cell].pop(request_id).cost
+            self._load_changed(cell)
         self._deaths.pop(request_id, None)
 
 
@@ -162,19 +170,22 @@ class StaticRouter:
         self._in_flight: dict[int, set[str]] = {cell: set() for cell in self.up}  # Ids in each cell's running share.
         self._wanted: set[str] = set()  # Ids that still need an output.
         self._given_up: set[int] = set()
+        self._where: dict[str, int] = {}  # The cell whose shares contain each request.
+        self._changed: set[int] = set()  # The cells that may be able to start a share.
 
     def submit(self, *requests: GenerationRequest) -> None:
         """Queue one batch; a request's position in the call decides its cell."""
-        _reject_duplicates(requests, {name for shares in self._shares.values() for share in shares for name in share})
+        _reject_duplicates(requests, self._where)
         for offset, cell in enumerate(self._shares):
             if mine := {request.request_id: request for request in requests[offset :: len(self._shares)]}:
-                self._shares[self._runner_of(cell)].append(mine)
+                self._assign(self._runner_of(cell), mine)
                 self._wanted |= mine.keys()
 
     def take(self) -> list[tuple[int, GenerationRequest]]:
         """Return the next share of every idle cell that is up."""
         taken = []
-        for cell in self.up:
+        changed, self._changed = self._changed, set()
+        for cell in sorted(changed & self.up):
             if self._shares[cell] and not self._in_flight[cell]:
                 share = self._shares[cell][0]
                 self._in_flight[cell] = set(share)
@@ -191,37 +202,59 @@ class StaticRouter:
     def withdraw(self, *request_ids: str) -> None:
         """Ignore the outputs of these requests. They stay in their share, to preserve its composition."""
         self._wanted.difference_update(request_ids)
-        for cell, shares in self._shares.items():
-            self._in_flight[cell].difference_update(request_ids)
-            running = shares[:1] if self._in_flight[cell] else []
-            shares[:] = running + [share for share in shares[len(running) :] if not self._wanted.isdisjoint(share)]
+        cells = {name: self._where[name] for name in request_ids if name in self._where}
+        for name, cell in cells.items():
+            self._in_flight[cell].discard(name)
+        for cell in set(cells.values()):
+            self._drop_finished_shares(cell)
 
     def cell_down(self, cell: int) -> dict[str, str]:
         """Requeue the share that is running on `cell`."""
         self.up.discard(cell)
         self._in_flight[cell].clear()
-        self.withdraw()  # Drop the share if none of its outputs is still needed.
+        self._drop_finished_shares(cell)
         return {}
 
     def cell_up(self, cell: int) -> None:
         self.up.add(cell)
         self._given_up.discard(cell)
+        self._changed.add(cell)
 
     def give_up(self, cell: int) -> None:
         """Permanently reassign the shares of `cell` to the next remaining cell. Raise RuntimeError if there is none."""
         self.cell_down(cell)
         self._given_up.add(cell)
         while self._shares[cell]:
-            self._shares[self._runner_of(cell)].append(self._shares[cell].pop(0))
+            self._assign(self._runner_of(cell), self._shares[cell].pop(0))
 
     def cell_of(self, request_id: str) -> int | None:
-        return next((cell for cell, flying in self._in_flight.items() if request_id in flying), None)
+        cell = self._where.get(request_id)
+        return cell if cell is not None and request_id in self._in_flight[cell] else None
 
     def in_flight(self, cell: int) -> list[str]:
         return list(self._in_flight[cell])
 
+    def _assign(self, cell: int, share: dict[str, GenerationRequest]) -> None:
+        self._shares[cell].append(share)
+        self._where.update(dict.fromkeys(share, cell))
+        self._changed.add(cell)
+
+    def _drop_finished_shares(self, cell: int) -> None:
+        """Drop the cell's shares that are not running and whose outputs are no longer needed."""
+        kept = self._shares[cell][:1] if self._in_flight[cell] else []
+        for share in self._shares[cell][len(kept) :]:
+            if self._wanted.isdisjoint(share):
+                for name in share:
+                    del self._where[name]
+            else:
+                kept.append(share)
+        self._shares[cell] = kept
+        self._changed.add(cell)
+
     def _runner_of(self, cell: int) -> int:
         """Return the cell that runs the shares of `cell`."""
+        if cell not in self._given_up:
+            return cell
         left = [other for other in self._shares if other not in self._given_up]
         if not left:
             raise RuntimeError(f"all rollout cells {list(self._shares)} were given up; nothing can be generated")
