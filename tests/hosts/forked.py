@@ -13,8 +13,10 @@ import pickle
 import queue
 import threading
 import traceback
+import uuid
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, Future, wait
+from multiprocessing.connection import Client, Listener
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -32,21 +34,23 @@ _PRELOAD = [
 ]
 
 
-class Actor:
-    """A process that runs one object's methods: those of a concurrency group at once, the others in their order."""
+class Handle:
+    """Calls an actor over `pipe`. A copy in another process connects to the actor's Unix socket at `address`."""
 
-    def __init__(self, make: bytes, log: str) -> None:
-        context: Any = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(_PRELOAD)
-        self._pipe, theirs = context.Pipe()
-        # It is no daemon, because saving a checkpoint starts child processes.
-        self._process = context.Process(target=_serve, args=(theirs, make, log))
-        self._process.start()
-        theirs.close()
+    def __init__(self, address: str, pipe: Any = None) -> None:
+        self._address = address
         self._lock = threading.Lock()
         self._calls: dict[int, Future[Any]] = {}
         self._dead = False
-        threading.Thread(target=self._listen, daemon=True).start()
+        try:
+            self._pipe = pipe or Client(address, authkey=multiprocessing.current_process().authkey)
+        except (ConnectionError, EOFError):
+            self._dead = True
+        else:
+            threading.Thread(target=self._listen, daemon=True).start()
+
+    def __reduce__(self) -> Any:
+        return Handle, (self._address,)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -71,19 +75,39 @@ class Actor:
                 number, result, error = pickle.loads(self._pipe.recv_bytes())
                 future = self._calls[number]
                 future.set_result(result) if error is None else future.set_exception(error)
-        self._process.join()
+        self._await_exit()
         with self._lock:
             self._dead = True
             for future in self._calls.values():
                 if not future.done():
                     future.set_exception(ray.exceptions.ActorDiedError())
 
+    def _await_exit(self) -> None:
+        """Only the actor's parent can wait for its process."""
+
+
+class Actor(Handle):
+    """A process that runs one object's methods: those of a concurrency group at once, the others in their order."""
+
+    def __init__(self, make: bytes, log: str) -> None:
+        context: Any = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload(_PRELOAD)
+        address, (ours, theirs) = f"\0forked-{uuid.uuid4()}", context.Pipe()
+        # It is no daemon, because saving a checkpoint starts child processes.
+        self._process = context.Process(target=_serve, args=(theirs, address, make, log))
+        self._process.start()
+        theirs.close()
+        super().__init__(address, ours)
+
+    def _await_exit(self) -> None:
+        self._process.join()
+
     def end(self) -> None:
         self._process.kill()
         self._process.join()
 
 
-def _serve(pipe: Any, make: bytes, log: str) -> None:
+def _serve(driver: Any, address: str, make: bytes, log: str) -> None:
     with open(log, "a", buffering=1) as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
@@ -96,28 +120,36 @@ def _serve(pipe: Any, make: bytes, log: str) -> None:
     sending = threading.Lock()
     in_order: queue.SimpleQueue[Any] = queue.SimpleQueue()
 
-    def run(number: int, name: str, given: Any, options: Any) -> None:
+    def run(pipe: Any, number: int, name: str, given: Any, options: Any) -> None:
         result, failure = None, None
         try:
             result = getattr(served, name)(*given, **options)
         except Exception as error:  # Pass the error to the caller, as Ray does.
             traceback.print_exc()
             failure = error
-        with sending:
+        with sending, contextlib.suppress(ConnectionError):  # The caller may have died.
             pipe.send_bytes(cloudpickle.dumps((number, result, failure)))
 
-    def listen() -> None:
+    def listen(pipe: Any) -> None:
         while True:
             try:
-                call = cloudpickle.loads(pipe.recv_bytes())
-            except (EOFError, ConnectionResetError):  # the driver is gone
-                os._exit(1)
-            if hasattr(getattr(kind, call[1]), "__ray_concurrency_group__"):
+                call = pipe, *cloudpickle.loads(pipe.recv_bytes())
+            except (EOFError, ConnectionResetError):
+                if pipe is driver:
+                    os._exit(1)
+                return
+            if hasattr(getattr(kind, call[2]), "__ray_concurrency_group__"):
                 threading.Thread(target=run, args=call, daemon=True).start()
             else:
                 in_order.put(call)
 
-    threading.Thread(target=listen, daemon=True).start()
+    def accept(peers: Listener) -> None:
+        while True:
+            threading.Thread(target=listen, args=(peers.accept(),), daemon=True).start()
+
+    peers = Listener(address, authkey=multiprocessing.current_process().authkey)
+    threading.Thread(target=accept, args=(peers,), daemon=True).start()
+    threading.Thread(target=listen, args=(driver,), daemon=True).start()
     while True:
         run(*in_order.get())
 

@@ -92,6 +92,10 @@ class Vote:
     nonfinite: bool = False
     compute_s: float = 0.0
 
+    def objection(self, expected: Position | None) -> str:
+        """Return why this vote prevents a commit of the step at `expected`, or "" if it does not."""
+        return self.cause or ("" if self.position == expected else f"it is at step {self.position}, not {expected}")
+
 
 class Ballot:
     """Passes votes and decisions between a rank's training thread and the threads that serve the driver."""

@@ -24,6 +24,7 @@ from trainer_hooks.cells.early_stop import EarlyStop, stop_points
 from trainer_hooks.cells.group import CrossCellGroup, GroupError
 from trainer_hooks.cells.health import CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
+from trainer_hooks.cells.relay import CellVotes, Relay
 from trainer_hooks.cells.state import replicated_weights
 from trainer_hooks.cells.state_transfer import receive_state, send_state
 from trainer_hooks.faults import sketch
@@ -31,7 +32,7 @@ from trainer_hooks.faults import sketch
 T = TypeVar("T")
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
-CONCURRENCY = {"health": 4}
+CONCURRENCY = {"health": 6}
 
 
 class CellRank(CellProcess):
@@ -251,6 +252,31 @@ class CellRank(CellProcess):
     def next_vote(self, number: int, commit: bool | None = None) -> Vote:
         """Deliver the decision on the previous vote, if any, and return this rank's next vote in attempt `number`."""
         return self._ballot_of(number).next(commit, self.timeouts.attempt_s)
+
+    @ray.method(concurrency_group="health")
+    def cell_votes(
+        self, number: int, commit: bool | None, position: Position | None, ranks: Sequence[Any] | None
+    ) -> CellVotes:
+        """Call `next_vote` on all ranks of this cell, and return their votes as `Relay.votes` does.
+
+        Args:
+            position: The step that the ranks should vote on, or None if their work should have ended.
+            ranks: The actor handles of the cell. Only the first call needs them.
+        """
+        if ranks is not None:
+            self._relay = Relay(ranks)
+        self._relay.request_votes(number, commit)
+        return self._relay.votes(position, self.timeouts.attempt_s)
+
+    @ray.method(concurrency_group="health")
+    def remaining_votes(self, position: Position | None) -> CellVotes:
+        """Return further votes after `cell_votes` has returned early."""
+        return self._relay.votes(position, self.timeouts.attempt_s)
+
+    @ray.method(concurrency_group="health")
+    def abort_cell(self, reason: str, number: int) -> None:
+        """Call `abort_cross_cell` on all ranks of this cell. This needs an earlier call of `cell_votes`."""
+        self._relay.abort(reason, number)
 
     @ray.method(concurrency_group="health")
     def beat(self) -> tuple[int, str, str]:

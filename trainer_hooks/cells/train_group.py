@@ -1,8 +1,9 @@
-"""The driver of all trainer cells of one role: heals, quorums and optimizer steps.
+"""The driver of all trainer cells of one role: it splits batches and commits optimizer steps.
 
 One attempt of `TrainGroup.train` works as follows:
     1. The live cells form a quorum, the batch is split among them, and every rank starts on its shard.
     2. After the cross-cell all-reduce of a step's gradient, each rank votes and waits (`CellRank.commit`).
+       The first rank of each cell collects its cell's votes for the driver.
     3. If no rank objects or dies, the driver commits the step. It logs the decision before sending it.
     4. The next vote reports what each rank has applied. A cell that missed a committed step is killed and healed.
     5. After a discarded step, a new attempt starts from that step.
@@ -10,19 +11,20 @@ One attempt of `TrainGroup.train` works as follows:
 
 from __future__ import annotations
 
-import itertools
 import logging
 import re
-import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.threads import Threads
-from trainer_hooks.cells.fleet import Cell, Fleet, State
-from trainer_hooks.cells.health import DeathCause, DeathKind, answers_of, death_of, first_line
+from trainer_hooks.cells.calls import Call as Call
+from trainer_hooks.cells.calls import Failed as Failed
+from trainer_hooks.cells.calls import Requests, collect
+from trainer_hooks.cells.fleet import Cell
+from trainer_hooks.cells.health import DeathCause, DeathKind
 from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
+from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.stragglers import Stragglers
 
@@ -33,10 +35,6 @@ logger = logging.getLogger(__name__)
 _ATTEMPTS = 30
 #: Identical failures of the same quorum after which a step is not retried.
 _SAME_CAUSE = 3
-#: How often forming a quorum or healing a cell may fail before a cell is killed.
-_TRIES = 3
-#: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
-_GRACE_S = 10.0
 
 
 class StepFailed(RuntimeError):
@@ -60,33 +58,20 @@ class Share:
 
 #: Starts the training call, given (actor, reference to the cell's data, attempt number).
 Work = Callable[[Any, Any, int], Any]
-#: Starts a remote call, given (cell, actor of one of its ranks).
-Call = Callable[[Cell, Any], Any]
-#: Receives the first failure in a cell and its cause.
-Failed = Callable[[Cell, str], None]
 
 
-class TrainGroup(Fleet):
+class TrainGroup(Membership):
     """Trains one model in several cells, any of which may fail.
 
     Args:
         make_actors: Creates the `CellRank` actors of a cell.
         split: `split(data, cells)` returns one `Share` per cell.
-        store: The "host:port" of a rendezvous store outside all cells.
-        wait: Wait for replacements instead of training with the surviving cells.
         rebalance: Give stragglers smaller shares. `split` then gets the relative sizes as a third argument.
-        **fleet: See `Fleet`.
+        **fleet: See `Membership`, which also describes the other arguments, and `Fleet`.
 
     Attributes:
-        version: The weight version.
-        members: The cells of the current quorum.
-        quorum_id: Grows whenever the membership changes, also across restarts of the driver.
         results: `Vote.result` of the last attempt's first votes, by cell and rank.
         on_split: Called before each attempt.
-        on_heal: Called with (cell, source) before each state transfer.
-        on_up: Called when a cell has received the run's state.
-        on_down: Called with (cell, reason) before a cell is killed.
-        on_gone: Called with the index of a cell that was suspended or given up.
     """
 
     def __init__(
@@ -102,280 +87,15 @@ class TrainGroup(Fleet):
         rebalance: bool = False,
         **fleet: Any,
     ) -> None:
-        self.store = store
-        self.arbiter = arbiter
-        self.wait = wait
-        self.version = 0
         self.results: dict[int, list[Any]] = {}
         self.on_split: Callable[[], None] = lambda: None
-        self.on_heal: Callable[[Cell, Cell], None] = lambda cell, source: None
-        self.on_up: Callable[[Cell], None] = lambda cell: None
-        self.on_down: Callable[[Cell, str], None] = lambda cell, why: None
-        self.on_gone: Callable[[int], None] = lambda index: None
-        self.quorum_id = arbiter.quorum_ids.get(role, 0)
-        self.members: list[Cell] = []
         self._split = split
         self._rebalance = rebalance
         self._stragglers: Stragglers[Cell] = Stragglers()
         self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
         self._rotation = 0
         self._attempts = 0
-        self._link = 0  # The number of the latest cross-cell process group.
-        self._linked = False
-        self._heals = itertools.count(1)
-        self._served: Counter[int] = Counter()
-        super().__init__(
-            "trainer",
-            range(num_cells),
-            make_actors,
-            step=lambda: max(0, arbiter.committed.get(role, (0, 0))[0]),
-            role=role,
-            **fleet,
-        )
-        try:
-            self.start_all()
-        except BaseException:
-            self.shutdown()
-            raise
-        for cell in self.those(State.EMPTY):
-            self.holds_state(cell)
-
-    @property
-    def live(self) -> list[Cell]:
-        """Cells that hold the run's state, by index."""
-        return self.those(State.READY)
-
-    def leaving(self, cell: Cell, why: str) -> None:
-        if cell in self.members:
-            self._abort(f"cell {cell.index} is dead: {why}")
-        self.on_down(cell, why)
-
-    def gone(self, index: int) -> None:
-        self.on_gone(index)
-
-    def needed_for(self, index: int) -> str:
-        return "that holds the run's state" if [cell.index for cell in self.live] == [index] else ""
-
-    def irreplaceable(self) -> Sequence[Cell]:
-        live = self.live
-        responsive = [cell for cell in live if cell.heartbeat is not None and cell.heartbeat.responsive]
-        return () if len(responsive) > 1 else responsive or live
-
-    def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
-        """Admit a cell to the next quorum. `source` is the cell that it healed from, if any."""
-        if self.set_ready(cell):
-            giver = None if source is None else source.index
-            self._note("heal", cell, source=giver, version=self.version, start_seconds=cell.start_seconds, **transfer)
-            self.on_up(cell)
-
-    def heal_replacements(self) -> None:
-        """Heal all empty cells in parallel, each from a different live cell. Call this only between steps."""
-        while (waiting := self.those(State.EMPTY)) and (sources := self.live):
-            sources.sort(key=lambda cell: self._served[cell.index])
-            with Threads(len(waiting)) as pool:
-                list(pool.map(self._heal, waiting, sources))
-
-    def _heal(self, cell: Cell, source: Cell) -> None:
-        """Transfer the state in a process group of two, so that a failure does not break the quorum."""
-        number, began = next(self._heals), time.monotonic()
-        self._served[source.index] += 1
-        self.on_heal(cell, source)
-
-        def transfer(side: Cell, actor: Any) -> Any:
-            return (actor.receive_heal if side is cell else actor.send_heal).remote(self.store, number)
-
-        def free(failed: Cell, cause: str) -> None:
-            for actor in (*cell.actors, *source.actors):
-                actor.abort_heal.remote(f"cell {failed.index}: {cause}", number)
-
-        limit = self.timeouts.configure_s + self.timeouts.heal_s
-        moved, errors = self.by_cell([cell, source], transfer, limit, failed=free)
-        if not errors:
-            nbytes = sum(moved[cell.index])
-            seconds = time.monotonic() - began
-            logger.warning(
-                "%s cell %d healed from cell %d: %d bytes in %.1f s",
-                self.role, cell.index, source.index, nbytes, seconds,
-            )  # fmt: skip
-            self.holds_state(cell, source, seconds=seconds, bytes=nbytes)
-            return
-        cause = "; ".join(f"cell {index}: {first_line(error)}" for index, error in errors.items())
-        logger.warning("cell %d did not heal from cell %d: %s", cell.index, source.index, cause)
-        self._note("heal_failed", cell, source=source.index, cause=cause)
-        cell.misses += 1
-        if cell.misses >= _TRIES:
-            self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))
-
-    def gather(self, *, wait: bool | None = None, soon: bool = False) -> None:
-        """Heal the replacements that have started.
-
-        Args:
-            wait: Also wait for replacements that are still starting. Defaults to the group's setting.
-            soon: Do not wait for cells that have no hardware.
-
-        Raises:
-            NoLiveCells: No cell holds the run's state.
-        """
-        while True:
-            self.heal_replacements()
-            self.settle()
-            if not self.live:
-                raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
-            with self.changed:
-                missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
-                if not (missing and (self.wait if wait is None else wait)):
-                    return
-                self.changed.wait(0.5)
-
-    @property
-    def quorum(self) -> dict[str, Any]:
-        """The current quorum in the format of the event log and the control API."""
-        return {"quorum_id": self.quorum_id, "members": [[cell.index, cell.incarnation] for cell in self.members]}
-
-    def form_quorum(self) -> None:
-        """Connect the live cells in cross-cell process groups. Raises NoLiveCells."""
-        failures = 0
-        while True:
-            self.gather()
-            with self.changed:
-                live = self.live
-                if not live or any(cell.ending for cell in self.cells.values()):
-                    continue  # Handle the new death first.
-                changed = live != self.members
-                if self._linked and not changed:
-                    return
-                self.quorum_id += changed
-                self._link += 1
-                self.members, self._linked = live, True
-            if changed:
-                self.log.append("quorum", role=self.role, **self.quorum)
-            failed = self._form_link()
-            if not failed:
-                return
-            failures += 1
-            first, cause = failed[0]  # The later failures are consequences of the first.
-            if failures >= _TRIES and all(cell.alive for cell, _ in failed):
-                self.mark_dead(first, DeathCause(DeathKind.EXCEPTION, f"forming a quorum: {cause}"))
-
-    def _form_link(self) -> list[tuple[Cell, str]]:
-        """Form new cross-cell process groups. Return (cell, cause) of each failure, earliest first."""
-        failed = []
-        rank = {cell: rank for rank, cell in enumerate(self.members)}
-        place = self.store, self._link
-
-        def free(cell: Cell, cause: str) -> None:
-            failed.append((cell, cause))
-            self._abort(f"cell {cell.index}: {cause}")
-
-        self._call(
-            self.members,
-            lambda cell, actor: actor.configure.remote(*place, rank[cell], len(rank)),
-            self.timeouts.configure_s + self.timeouts.heartbeat_s,
-            failed=free,
-        )
-        return failed
-
-    def disconnect(self) -> None:
-        """Make the next quorum form new process groups even if its members are unchanged."""
-        self._linked = False
-
-    def _abort(self, reason: str) -> None:
-        """Abort the current cross-cell process groups once, so that no rank waits for a failed member."""
-        with self.changed:
-            if not self._linked:
-                return
-            self._linked = False
-            members, number = self.members, self._link
-        for cell in members:
-            for actor in cell.actors if cell.alive else ():
-                actor.abort_cross_cell.remote(reason, number)
-
-    def _call(
-        self,
-        cells: Sequence[Cell],
-        call: Call,
-        timeout_s: float,
-        *,
-        failed: Failed,
-        objection: Callable[[Any], str] = lambda answer: "",
-    ) -> dict[Cell, list[Any]]:
-        """Run a call on all ranks of `cells` in parallel, and return each rank's result or exception.
-
-        A cell is declared dead if one of its ranks died or stays blocked after another one failed. `failed` is
-        called as soon as the first rank of a cell fails.
-        """
-        deadline = time.monotonic() + timeout_s
-
-        def one(cell: Cell) -> list[Any]:
-            calls = {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
-            causes: list[str] = []
-
-            def first(rank: int, cause: str) -> None:
-                causes.append(f"rank {rank}: {cause}" if len(cell.actors) > 1 else cause)
-                failed(cell, causes[0])
-
-            found = answers_of(
-                calls, deadline, first, grace_s=_GRACE_S, objection=objection, strands_peers=_strands_peers
-            )
-            answers = [found[rank] for rank in sorted(found)]
-            deaths = [death for a in answers if isinstance(a, Exception) and (death := death_of(a))]
-            if deaths:
-                hangs = deaths[0].kind is DeathKind.HANG
-                cause = DeathCause(DeathKind.EXCEPTION, causes[0]) if hangs else deaths[0]
-                self.mark_dead(cell, cause)
-            return answers
-
-        with Threads(max(1, len(cells))) as pool:
-            return dict(zip(cells, pool.map(one, cells), strict=True))
-
-    def by_cell(
-        self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
-    ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error})."""
-        results, errors = {}, {}
-        for cell, answers in self._call(cells, call, timeout_s, failed=failed).items():
-            if raised := [answer for answer in answers if isinstance(answer, Exception)]:
-                errors[cell.index] = next((e for e in raised if death_of(e) is None), raised[0])
-            else:
-                results[cell.index] = answers
-        return results, errors
-
-    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]:
-        """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
-
-        An error that is not a death is raised, because it would recur on every cell.
-        """
-        results, failed = self.by_cell(cells, call, timeout_s)
-        for cell in cells:
-            if cell.index not in failed:
-                continue
-            error = failed[cell.index]
-            if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
-                raise error  # The cell was killed because its other ranks waited for this one.
-            # The error may be the consequence of another rank dying after it had replied.
-            if cell.alive and (len(cell.actors) == 1 or not self.died(cell)):
-                raise error
-        return results
-
-    def died(self, cell: Cell) -> bool:
-        """Ping every rank after a failed call, and return whether the cell is dead."""
-        self.by_cell([cell], lambda _, actor: actor.beat.remote(), self.timeouts.attempt_s)
-        self.settle()
-        return not cell.alive
-
-    def on_all(self, call: Callable[[Any], Any], timeout_s: float) -> dict[int, list[Any]]:
-        """Run `call(actor)` on every live cell, and return the survivors' results by cell and rank."""
-        return self.work(self.live, lambda _, actor: call(actor), timeout_s)
-
-    def on_one(self, call: Callable[[Any], Any], timeout_s: float) -> tuple[Cell, list[Any]]:
-        """Run `call(actor)` on one live cell, or on the next if it dies. Return (cell, results by rank).
-
-        Raises NoLiveCells if none is left.
-        """
-        while live := self.live:
-            if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
-                return live[0], found[live[0].index]
-        raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
+        super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
         """Split `data` among the quorum and return {cell: (share, [object reference])}.
@@ -513,21 +233,28 @@ class TrainGroup(Fleet):
         position = None if step is None else step.position
         causes: dict[int, str] = {}
 
-        def objection(vote: Vote) -> str:
-            return vote.cause or ("" if vote.position == position else f"it is at step {vote.position}, not {position}")
+        def request(cell: Cell) -> Requests:
+            leader = cell.actors[0]
+            if len(cell.actors) == 1:
+                return {0: leader.next_vote.remote(self._attempts, commit)}
+            ranks = None if cell in self._relaying else cell.actors
+            return {None: leader.cell_votes.remote(self._attempts, commit, position, ranks)}
 
         def failed(cell: Cell, cause: str) -> None:
             causes[cell.index] = cause
             self._abort(f"cell {cell.index}: {cause}")
 
-        answers = self._call(
+        answers = collect(
             members,
-            lambda _, actor: actor.next_vote.remote(self._attempts, commit),
+            request,
             self.timeouts.attempt_s,
             failed=failed,
-            objection=objection,
+            died=self.mark_dead,
+            objection=lambda vote: vote.objection(position),
+            request_rest=lambda cell: {None: cell.actors[0].remaining_votes.remote(position)},
         )
         votes = {cell: [vote for vote in found if isinstance(vote, Vote)] for cell, found in answers.items()}
+        self._relaying.update(cell for cell, cast in votes.items() if len(cast) > 1)
         return votes, causes | {cell.index: "" for cell in members if cell.index not in causes}
 
     def _applied(
@@ -551,14 +278,3 @@ class TrainGroup(Fleet):
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished
-
-
-def _strands_peers(answer: Any) -> bool:
-    """Return whether a rank's failure can leave the other ranks of its cell blocked in a collective.
-
-    A rank that votes on a step has passed all collectives of its cell, and a `GroupError` concerns only other cells.
-    Its peers may then be arbitrarily late, as pipeline stages are.
-    """
-    if isinstance(answer, Vote):
-        return answer.position is None
-    return not any(kind.__name__ == "GroupError" for kind in type(answer).__mro__)  # Importing it would load torch.

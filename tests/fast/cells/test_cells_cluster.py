@@ -16,7 +16,7 @@ from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 from megatron_rollout import ray_utils
 from megatron_rollout.sharding import split_train_data_by_dp
 from trainer_hooks.audit import audit
-from trainer_hooks.cells import train_group
+from trainer_hooks.cells import calls, train_group
 from trainer_hooks.cells.fleet import RestartPolicy, State
 from trainer_hooks.cells.hardware import Hardware
 from trainer_hooks.cells.health import CellTimeouts, DeathKind, Pulse
@@ -77,7 +77,7 @@ def test_missed_heartbeats_count_only_while_another_cell_responds():
 
 
 def test_a_death_does_not_kill_a_cell_whose_ranks_are_skewed(tmp_path, monkeypatch):
-    monkeypatch.setattr(train_group, "_GRACE_S", 0.05)
+    monkeypatch.setattr(calls, "_GRACE_S", 0.05)
     with group_of(2, tmp_path / "log", ranks=2, timeouts=PATIENT) as (group, log):
         late, data = group.cells[0].actors[1].worker, batches(1, 5)
         step = late._step
