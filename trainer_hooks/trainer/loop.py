@@ -16,6 +16,7 @@ from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
     as_step,
+    compact,
     convert_samples_to_train_data,
     evaluate,
     freeze,
@@ -102,6 +103,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         runtime.finish_generation()
     with report.phase("convert"):
         runtime.faults.point("convert")
+        compact(samples)
         data = convert_samples_to_train_data(args, samples)
         report.add(rollout_metrics(data))
     with report.phase("freeze"):

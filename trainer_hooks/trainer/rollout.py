@@ -33,6 +33,8 @@ _STATUS = {
     "abort": Sample.Status.ABORTED,
     "error": Sample.Status.FAILED,
 }
+#: The per-token fields of a sample, and the dtypes in which the driver keeps them.
+_ARRAYS = {"tokens": np.int32, "loss_mask": np.float32, "rollout_log_probs": np.float32}
 #: The columns that the value loss needs. Only these are sent to the critic.
 _CRITIC_COLUMNS = ("tokens", "response_lengths", "loss_masks", "sample_indices", "values", "returns")
 
@@ -98,6 +100,22 @@ def _fill(sample: Sample, output: GenerationOutput, tokenizer: Any) -> None:
 # -- samples to a batch ---------------------------------------------------------------------------------------------
 
 
+def compact(samples: Sequence[Sample]) -> None:
+    """Replace the per-token lists of `samples` with arrays, which the batch then shares instead of copying.
+
+    Call this after the rewards and the spill, which expect lists.
+    """
+    for sample in samples:
+        for name, dtype in _ARRAYS.items():
+            if (values := getattr(sample, name)) is not None:
+                setattr(sample, name, np.asarray(values, dtype))
+
+
+def _row(values: Any) -> Any:
+    """Return an array as it is, and a copy of a list. None becomes an empty list."""
+    return values if isinstance(values, np.ndarray) else list(values or [])
+
+
 def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sample]) -> Batch:
     """Convert samples to a batch of columns, ordered by prompt group. For GRPO, `rewards` are group-relative.
 
@@ -106,7 +124,7 @@ def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sa
     """
     samples = sorted(samples, key=lambda sample: sample.group_index)
     data: Batch = {
-        "tokens": [list(s.tokens) for s in samples],
+        "tokens": [_row(s.tokens) for s in samples],
         "response_lengths": [s.response_length for s in samples],
         "rewards": _shaped_rewards(args, samples),
         "raw_reward": [s.reward for s in samples],
@@ -114,7 +132,7 @@ def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sa
         "sample_indices": [s.index for s in samples],
         "group_indices": [s.group_index for s in samples],
         "loss_masks": [_loss_mask(s) for s in samples],
-        "rollout_log_probs": [list(s.rollout_log_probs or []) for s in samples],
+        "rollout_log_probs": [_row(s.rollout_log_probs) for s in samples],
     }
     if args.use_rollout_routing_replay:
         data["rollout_routed_experts"] = [_routed_experts(args, s) for s in samples]
@@ -126,10 +144,10 @@ def convert_samples_to_train_data(args: argparse.Namespace, samples: Sequence[Sa
     return data
 
 
-def _loss_mask(sample: Sample) -> list[int]:
+def _loss_mask(sample: Sample) -> Any:
     if sample.remove_sample:
         return [0] * sample.response_length
-    return list(sample.loss_mask if sample.loss_mask is not None else [1] * sample.response_length)
+    return _row(sample.loss_mask if sample.loss_mask is not None else [1] * sample.response_length)
 
 
 def _routed_experts(args: argparse.Namespace, sample: Sample) -> np.ndarray:
@@ -194,14 +212,14 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
     """Add the old and reference logprobs. Without `--kl-coef`, the first step gets its old ones from its own forward."""
     size = len(data["tokens"])
 
-    def logprobs(rows: Sequence[int], *, reference: bool = False) -> list[list[float] | None]:
+    def logprobs(rows: Sequence[int], *, reference: bool = False) -> list[Any]:
         """Return the logprobs of `rows`, with None for all other rows."""
         names = ["tokens", "response_lengths"]
         if "rollout_routed_experts" in data and not reference:
             names.append("rollout_routed_experts")
         batch = {name: [data[name][row] for row in rows] for name in names}
         found = group.logprobs({**batch, "dynamic_global_batch_size": len(rows)}, reference=reference)
-        by_row = {row: x.tolist() for row, x in zip(rows, found, strict=True)}
+        by_row = {row: _like(data["tokens"][row], x) for row, x in zip(rows, found, strict=True)}
         return [by_row.get(row) for row in range(size)]
 
     columns = {}
@@ -216,7 +234,7 @@ def optimizer_steps(args: argparse.Namespace, data: Batch) -> Iterator[Batch]:
     """Yield the batch of each optimizer step of a rollout."""
     for rows in plan_steps(args, data):
         step = {name: [column[row] for row in rows] for name, column in data.items()}
-        if None in step.get("log_probs", ()):
+        if any(row is None for row in step.get("log_probs", ())):
             del step["log_probs"]
         yield as_step(step, per_token=args.calculate_per_token_loss)
 
@@ -236,4 +254,10 @@ def as_step(data: Batch, *, per_token: bool) -> Batch:
         global_rollouts=counts.num_rollouts,
         rollout_mask_sums=counts.rollout_mask_sums,
     )
-    return {**data, "weights": [w.tolist() for w in weights], "dynamic_global_batch_size": counts.num_rollouts}
+    rows = [_like(mask, row) for mask, row in zip(data["loss_masks"], weights, strict=True)]
+    return {**data, "weights": rows, "dynamic_global_batch_size": counts.num_rollouts}
+
+
+def _like(row: Any, values: Any) -> Any:
+    """Return the tensor or array `values` as a float32 array if `row` is an array, and otherwise as a list."""
+    return np.asarray(values).astype(np.float32) if isinstance(row, np.ndarray) else values.tolist()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import batched
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from megatron.core.packed_seq_params import PackedSeqParams
@@ -112,7 +113,7 @@ class MicroBatch:
 
 def micro_batches(shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> list[MicroBatch]:
     """Distribute a shard across the cell's data-parallel ranks, and return this rank's micro-batches."""
-    tokens = [torch.as_tensor(t, dtype=torch.long) for t in shard["tokens"]]
+    tokens = [_tensor(t, torch.long) for t in shard["tokens"]]
     factor = sequence_length_factor(spec.tp, spec.cp, spec.sequence_parallel)
     multiple_of = spec.make_sequence_length_divisible_by or factor
     costs = [pad_length(len(t), multiple_of) for t in tokens]
@@ -123,5 +124,10 @@ def micro_batches(shard: Shard, spec: TrainSpec, groups: Any, layers: int) -> li
         packed = [list(rows) for rows in batched(range(len(costs)), spec.micro_batch_size)]
     mine = schedule_micro_batches(packed, costs, ranks=groups.dp.size())[groups.dp.rank()]
     packs = pack_sequences(tokens, mine, multiple_of=multiple_of, pad_sequences_alike=spec.qkv_format == "bshd")
-    tensors = {c: [torch.as_tensor(x, dtype=torch.float32) for x in shard[c]] for c in COLUMNS if c in shard}
+    tensors = {c: [_tensor(x, torch.float32) for x in shard[c]] for c in COLUMNS if c in shard}
     return [MicroBatch(pack, {**shard, **tensors}, spec, groups, layers) for pack in packs]
+
+
+def _tensor(row: Any, dtype: torch.dtype) -> torch.Tensor:
+    """Convert a list, array or tensor. Arrays are copied, because those from Ray's object store are read-only."""
+    return torch.tensor(row, dtype=dtype) if isinstance(row, np.ndarray) else torch.as_tensor(row, dtype=dtype)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from trainer_hooks.trainer.data import Sample
-from trainer_hooks.trainer.rollout import convert_samples_to_train_data, optimizer_steps, rollout_metrics
+from trainer_hooks.trainer.rollout import compact, convert_samples_to_train_data, optimizer_steps, rollout_metrics
 
 ARGS = argparse.Namespace(
     advantage_estimator="grpo",
@@ -77,3 +77,13 @@ def test_attributes_of_only_some_samples_are_kept() -> None:
     assert data["difficulty"] == [3, None]
     assert data["metadata"] == [{"source": "a"}, None]
     assert "teacher_log_probs" not in data
+
+
+def test_compact_samples_give_the_same_step_in_shared_arrays() -> None:
+    samples = [sample(i, 0, length, i, loss_mask=[1] * length) for i, length in enumerate([3, 0, 2])]
+    (expected,) = optimizer_steps(ARGS, convert_samples_to_train_data(ARGS, samples))
+    compact(samples)
+    (step,) = optimizer_steps(ARGS, convert_samples_to_train_data(ARGS, samples))
+    for name in ("tokens", "loss_masks", "rollout_log_probs", "weights"):
+        assert [row.tolist() for row in step[name]] == expected[name]
+    assert step["tokens"][0] is samples[0].tokens
