@@ -10,6 +10,8 @@ import pytest
 import torch
 import worlds
 
+from trainer_hooks.chaos.testbed.no_gpu import HOST
+
 PIPELINE = ("--pipeline-model-parallel-size", "2")
 
 
@@ -40,13 +42,14 @@ def interrupted(training):
 @pytest.mark.parametrize(
     ("training", "size", "more", "passes"),
     [
-        pytest.param(False, 1, (), 1, id="reference"),
-        pytest.param(False, 2, PIPELINE, 3, id="reference-PP", marks=pytest.mark.only("slime")),
+        pytest.param(False, 1, (), 1, id="logprobs"),
+        pytest.param(False, 2, PIPELINE, 3, id="logprobs-PP", marks=pytest.mark.only("slime")),
         pytest.param(True, 2, (*PIPELINE, "--overlap-grad-reduce"), 3, id="training-PP"),
     ],
 )
 def test_survivors_stop_at_the_first_opportunity(dense, reference, tmp_path, training, size, more, passes):
-    more = (*more, "--use-kl-loss", "--kl-loss-coef", "0.5", "--ref-load", str(reference))
+    if HOST == "slime":  # miles-rl needs Megatron Bridge to load this reference, so it stops in the old logprobs.
+        more = (*more, "--use-kl-loss", "--kl-loss-coef", "0.5", "--ref-load", str(reference))
     options = dict(size=size, rollouts=1, wait=True)
     baseline = cells.train_in_cells(dense, tmp_path / "baseline", *more, **options)
     run = cells.train_in_cells(dense, tmp_path / "killed", *more, actor=interrupted(training), **options)

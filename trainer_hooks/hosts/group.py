@@ -33,6 +33,7 @@ from trainer_hooks.hosts.actor_start import RayWithThreads, starting
 from trainer_hooks.hosts.rank import CellData, CellPlace
 from trainer_hooks.hosts.resume import load_own_checkpoint
 from trainer_hooks.hosts.run import Run, run_of
+from trainer_hooks.hosts.stored_batch import STORED, filler_rows, with_filler
 
 logger = logging.getLogger(__name__)
 
@@ -173,7 +174,7 @@ class HostCells:
             if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
                 self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
         self.cells.gather()
-        batch = self.fetch(rollout_data_ref)
+        batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
         if (rollout_id, self.role) not in self.run.accepted:
@@ -188,11 +189,15 @@ class HostCells:
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
         self._give_gpus_back()
-        return _by_rank(self.cells.results, *_filler(batch))
+        return _by_rank(self.cells.results, *filler_rows(batch))
 
     def fetch(self, rollout_data_ref: Any) -> dict[str, Any]:
-        """Fetch the whole batch from the rollout manager's reference."""
+        """Fetch the batch from the rollout manager, which has normally stored its samples already."""
         batch: dict[str, Any] = ray.get(rollout_data_ref[0].inner)
+        return batch
+
+    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+        """Return the batch in the form that `cut` reads. The frameworks' subclasses use `stored_batch.store_batch`."""
         return batch
 
     def _give_gpus_back(self) -> None:
@@ -224,12 +229,12 @@ class HostCells:
         self, data: tuple[int, dict[str, Any]], cells: int, weights: Sequence[float] | None = None
     ) -> list[Share]:
         """Split a rollout among cells by token count, equally or in proportion to `weights`."""
-        rollout_id, batch = data
+        rollout_id, batch = data[0], self.store(data[1])
         options = copy.copy(self.args)
         options.balance_data = True
         shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights)
         ranks = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
-        batch, filler = _with_filler(batch)
+        batch, filler = (batch, len(batch["tokens"])) if STORED in batch else with_filler(batch)
         steps = [[[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]] for shard in shards]
         parts = []
         for mine in steps:
@@ -350,27 +355,6 @@ def _counted(batch: dict[str, Any]) -> dict[str, Any]:
 def _ids(rollout_id: int, rows: Sequence[int]) -> list[str]:
     """Return sample IDs for the event log. The framework's own indices repeat for multi-segment rollouts."""
     return [f"{rollout_id}.{row}" for row in rows]
-
-
-def _with_filler(batch: dict[str, Any]) -> tuple[dict[str, Any], int]:
-    """Append a padding sample with a zero loss mask. Return the new batch and that sample's row."""
-    filler, shortest = _filler(batch)
-    more = {
-        name: [*column, column[shortest]]
-        for name, column in batch.items()
-        if isinstance(column, list | tuple) and len(column) == filler
-    }
-    more["loss_masks"][filler] = [0] * len(more["loss_masks"][filler])
-    more["rollout_ids"][filler] = max(more["rollout_ids"]) + 1
-    if "rollout_mask_sums" in more:
-        more["rollout_mask_sums"][filler] = 1
-    return {**batch, **more}, filler
-
-
-def _filler(batch: dict[str, Any]) -> tuple[int, int]:
-    """Return the row of the padding sample and the row that it copies."""
-    lengths = [len(tokens) for tokens in batch["tokens"]]
-    return len(lengths), lengths.index(min(lengths))
 
 
 def _by_rank(results: dict[int, list[Any]], filler: int, copied: int) -> list[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -12,12 +11,13 @@ import torch
 from miles.ray import actor_group, rollout
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
-from megatron_rollout.patches import patch, patched, require
+from megatron_rollout.patches import patch, require
 from trainer_hooks.hosts import hooks
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_group import Engines, ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.hosts.miles_push import PushingRank
 from trainer_hooks.hosts.rank import CellData, HostRank, OverCells, cell_actor
+from trainer_hooks.hosts.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 
 
 def install(rank: HostRank) -> None:
@@ -45,6 +45,7 @@ def install(rank: HostRank) -> None:
         return gather_log_data(name, args, rollout_id, dict(zip(log, means, strict=True)))
 
     hooks.install(rank, model)
+    read_shards(rank, "miles.backends.training_utils.data")
     hooks.log_once(rank, tracking_utils)
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
     patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
@@ -83,6 +84,9 @@ class MilesCells(ManagedCells):
         starts: list[Any] = actor_group.ray.get(calls)
         return starts
 
+    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+        return store_batch(batch, _package)
+
     def cut(
         self,
         batch: dict[str, Any],
@@ -90,7 +94,7 @@ class MilesCells(ManagedCells):
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        lengths = [len(tokens) for tokens in batch["tokens"]]
+        lengths = batch[STORED].lengths
         ranks = self._config["dp_size"]
         rows: list[list[int]] = [[] for _ in range(ranks)]
         micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
@@ -104,13 +108,7 @@ class MilesCells(ManagedCells):
                     start = len(mine)
                     mine.extend(one or [filler])
                     batches.append(list(range(start, len(mine))))
-        options = copy.copy(self.args)
-        options.balance_data = True
-        split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
-        with patched(
-            rollout, "get_seqlen_balanced_partitions", lambda *_, **__: rows, reason="Split by the cell's schedule."
-        ):
-            boxes = split(SimpleNamespace(args=options), batch, ranks)
+        boxes = [batch[STORED].shard(mine) for mine in rows]
         return CellData(boxes, counts, fillers, micro_batches=micro_batches)
 
     def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
@@ -122,12 +120,20 @@ class MilesCells(ManagedCells):
         return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
 
 
+def _package(batch: dict[str, Any], put: Put) -> None:
+    """Split `batch` into one shard per sample with Miles' own function."""
+    split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
+    with redirected_puts(rollout, put):
+        split(SimpleNamespace(args=SimpleNamespace(balance_data=False)), batch, len(batch["tokens"]))
+
+
 def _with_whole_batches(manager: Any) -> Any:
     require(manager, "_split_train_data_by_dp", reason="Only the driver knows which cells are alive.")
 
     class Manager(manager):
         def _split_train_data_by_dp(self, data: dict[str, Any], dp_size: int) -> list[Any]:
-            return [rollout.Box(ray.put({"rollout_ids": list(range(len(data["tokens"]))), **data}))]
+            batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
+            return [rollout.Box(ray.put(store_batch(batch, _package)))]
 
     return Manager
 

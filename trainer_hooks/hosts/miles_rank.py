@@ -11,7 +11,7 @@ from miles.backends.megatron_utils.ft.types import TrainStepOutcome
 from miles.utils.replay_base import all_replay_managers
 
 from megatron_rollout.patches import patch
-from trainer_hooks.hosts import hooks
+from trainer_hooks.hosts import hooks, miles_store
 from trainer_hooks.hosts.miles_push import PushingRank
 from trainer_hooks.hosts.rank import HostRank
 
@@ -52,6 +52,7 @@ def install(rank: HostRank) -> None:
         rank.sum_over_cells([tensor])
 
     hooks.install(rank, model)
+    miles_store.read_shards(rank)
     hooks.log_once(rank, tracking)
     patch(actor, "get_rollout_data", rollout_data_of_cell, reason="Keep the padding sample out of the logged rewards.")
     patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")

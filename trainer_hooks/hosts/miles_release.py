@@ -9,9 +9,11 @@ from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
 
 from megatron_rollout.patches import patch
+from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_batches import ObjectStoreCells
 from trainer_hooks.hosts.miles_group import ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.hosts.miles_rank import MilesRank
+from trainer_hooks.hosts.miles_store import with_stored_samples
 
 
 class CellActor(MilesRank, MegatronTrainRayActor):
@@ -35,4 +37,5 @@ def use_trainer_cells(args: Any) -> None:
     """Make Miles train in cells. Call this in the driver."""
     args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
     patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
+    derive_actor("miles.ray.placement_group", "RolloutManager", with_stored_samples)
     use_group(MilesCells)

@@ -149,8 +149,8 @@ def use_trainer_cells(args: Any) -> None:
     patch(
         "miles.ray.specs.rollout",
         "ROLLOUT_EXECUTOR_WORKER_CLASS",
-        "trainer_hooks.hosts.miles_workers.Executor",
-        reason="Save the dataset position after generation.",
+        "trainer_hooks.hosts.miles_executor.RolloutExecutor",
+        reason="Store samples by reference, and save the dataset position after generation.",
     )
     actor = "trainer_hooks.hosts.miles_actor.MilesActor"
     patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Create the train actors as ranks of cells.")

@@ -14,18 +14,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
-from miles.ray.rollout.rollout_executor import RolloutExecutor
 from miles.utils.workers import ray_worker_manager
 from miles.utils.workers.command_actor import CommandActor
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable, near_driver
-from trainer_hooks.hosts.data_position import with_early_position
 from trainer_hooks.hosts.miles_spares import install_spares
-
-#: Miles imports this class by name.
-Executor = with_early_position(RolloutExecutor)
-Executor.__name__ = Executor.__qualname__ = RolloutExecutor.__name__
 
 
 class BoundCommandActor(CommandActor):

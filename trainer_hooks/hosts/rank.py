@@ -58,7 +58,7 @@ class CellData:
     """One cell's share of a rollout.
 
     Attributes:
-        boxes: One object reference per data-parallel rank, in the framework's format.
+        boxes: One `stored_batch.Shard` per data-parallel rank, which the framework's `train` receives.
         counts: The number of micro-batches per rank in each step.
         fillers: The number of padding samples, by step and data-parallel rank.
         parts: For each step, the cell's fraction of all micro-batches times the number of cells. This weights auxiliary
@@ -154,7 +154,10 @@ class HostRank(CellRank):
                     self.train(rollout_id, self.data.boxes, **external)
                 self._unfinished = False
 
-        self.attempt(number, work)
+        try:
+            self.attempt(number, work)
+        finally:
+            self.data = None  # Its references would keep the samples in the object store.
 
     def _get_rollout_data(self, *arguments: Any) -> Any:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]

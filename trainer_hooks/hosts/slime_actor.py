@@ -21,6 +21,7 @@ from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts import hooks
 from trainer_hooks.hosts.rank import HostRank, OverCells
 from trainer_hooks.hosts.slime_weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
+from trainer_hooks.hosts.stored_batch import read_shards
 from trainer_hooks.slime import keeps_engines
 
 
@@ -47,6 +48,7 @@ def install(rank: HostRank) -> None:
         return rank.critic_values(compute) if rank.role == "critic" else compute()
 
     hooks.install(rank, model)
+    read_shards(rank, actor)
     hooks.log_once(rank, logging_utils)
     forward_only = patch(actor, "forward_only", forward_over_cells, reason="A critic's values survive its cell.")
     contribution = patch(

@@ -22,6 +22,7 @@ from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.rank import CellData, cell_actor
 from trainer_hooks.hosts.slime_actor import SlimeRank
 from trainer_hooks.hosts.slime_engine_pool import Engine, EnginePool
+from trainer_hooks.hosts.stored_batch import STORED
 from trainer_hooks.slime import keeps_engines
 
 #: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
@@ -88,6 +89,9 @@ class SlimeCells(HostCells):
             ray.get(self._manager.save.remote(rollout_id))
         return super().save_model(rollout_id, force_sync)
 
+    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+        return slime_manager.store(self.args, batch)
+
     def cut(
         self,
         batch: dict[str, Any],
@@ -95,8 +99,8 @@ class SlimeCells(HostCells):
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        split = functools.partial(slime_manager.split, self.args, self._config, batch)
-        return schedule.cut(slime_manager.splitting, split, steps, global_batch_sizes, filler)
+        build, sizes = slime_manager.splitting.build_dp_schedule, list(global_batch_sizes)
+        return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, global_batch_sizes=sizes)
 
     def _end(self) -> None:
         if self in self.created:

@@ -1,4 +1,4 @@
-"""slime's rollout manager for trainer cells: it returns unsplit batches and carries on without dead engines."""
+"""slime's rollout manager for trainer cells: it stores samples unsplit and carries on without dead engines."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ import ray
 from slime.ray import rollout
 from slime.utils.misc import Box
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import patch, patched, require
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.slime_engine_restarts import EngineRestarts
 from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
+from trainer_hooks.hosts.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.slime import keeps_engines
 
 # `splitting` is the module in which `_split` looks up slime's micro-batch schedule.
@@ -35,6 +36,26 @@ def split(args: Any, config: dict[str, Any], batch: dict[str, Any]) -> Sequence[
     return boxes
 
 
+def store(args: Any, batch: dict[str, Any]) -> dict[str, Any]:
+    """Store the samples of `batch` as slime's own split converts them. See `store_batch`."""
+
+    def package(padded: dict[str, Any], put: Put) -> None:
+        rows = [[row] for row in range(len(padded["tokens"]))]
+        with (
+            redirected_puts(splitting, put),
+            patched(
+                splitting,
+                "build_dp_schedule",
+                lambda *_, **__: (rows, [[[0]]] * len(rows), [1], [len(rows)]),
+                params=("total_lengths", "global_batch_size"),
+                reason="Convert each sample separately, because the driver assigns them to cells later.",
+            ),
+        ):
+            split(args, {"dp_size": len(rows)}, padded)
+
+    return store_batch(batch, package)
+
+
 def replaces_engines(args: Any) -> bool:
     """Return whether dead engines are restarted in a run with trainer cells."""
     return not args.rollout_external
@@ -45,8 +66,8 @@ def keep_batches_whole(manager: Any) -> Any:
     return _with_borrowed_engines(manager) if keeps_engines() else _with_own_engines(with_engine_watch(manager))
 
 
-def _whole(data: Any) -> list[Any]:
-    return [Box(ray.put(data))]
+def _unsplit(args: Any, data: Any) -> list[Any]:
+    return [Box(ray.put(store(args, data)))]
 
 
 def _with_own_engines(manager: Any) -> Any:
@@ -62,7 +83,7 @@ def _with_own_engines(manager: Any) -> Any:
             self.engine_watch.after_check = self._restarts.start_allowed
 
         def _split_train_data_by_dp(self, data: Any) -> Any:
-            return _whole(data)
+            return _unsplit(self.args, data)
 
         def _get_rollout_data(self, rollout_id: int) -> Any:
             self._restarts.begin_generation()
@@ -149,7 +170,12 @@ def _with_borrowed_engines(manager: Any) -> Any:
     class CellManager(manager):
         def __init__(self, *args: Any, **kwargs: Any) -> None:
             super().__init__(*args, **kwargs)
-            patch(self.batch_builder, "split_by_dp", _whole, reason="The driver splits batches among live cells.")
+            patch(
+                self.batch_builder,
+                "split_by_dp",
+                lambda data: _unsplit(self.args, data),
+                reason="The driver splits batches among live cells.",
+            )
 
         def get_updatable_engines_and_lock(self, with_dead: bool = True) -> Any:
             return super().get_updatable_engines_and_lock()

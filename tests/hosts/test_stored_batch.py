@@ -1,0 +1,52 @@
+"""A rank that reads a stored batch gets what slime's own split would give it, and the driver gets no token data."""
+
+import pickle
+import random
+from types import SimpleNamespace
+
+import pytest
+import ray
+import torch
+
+
+def make_batch(rng, count):
+    lengths = [rng.randint(2000, 4000) for _ in range(count)]
+    return dict(
+        tokens=[rng.choices(range(150_000), k=length) for length in lengths],
+        response_lengths=[length - 5 for length in lengths],
+        loss_masks=[[1] * (length - 5) for length in lengths],
+        rollout_mask_sums=[length - 5 for length in lengths],
+        rollout_log_probs=[[rng.random() for _ in range(length - 5)] for length in lengths],
+        rollout_routed_experts=[torch.full((length - 1, 2, 2), length, dtype=torch.int32) for length in lengths],
+        multimodal_train_inputs=[{"pixels": torch.ones(row).bfloat16()} if row % 2 else None for row in range(count)],
+        rollout_ids=list(range(count)),
+        raw_reward=[rng.random() for _ in lengths],
+        metadata=["slime drops this column"] * count,
+    )
+
+
+@pytest.mark.only("slime")
+@pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
+def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
+    from trainer_hooks.hosts import schedule, slime_manager
+    from trainer_hooks.hosts.stored_batch import STORED, with_filler
+
+    objects = []
+    monkeypatch.setattr(ray, "put", lambda value: objects.append(pickle.dumps(value)) or len(objects) - 1)
+    monkeypatch.setattr(ray, "get", lambda keys, **_: [pickle.loads(objects[key]) for key in keys])
+    args = SimpleNamespace(global_batch_size=4, balance_data=False, balance_by_flops=False)
+    config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
+    args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
+    batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitting, [4] * len(steps)
+    expected = schedule.cut(
+        module, lambda: slime_manager.split(args, config, with_filler(batch)[0]), steps, sizes, count
+    )
+    stored = slime_manager.store(args, batch)
+    assert len(pickle.dumps(stored)) < 1000
+    found = schedule.schedule_cell(
+        module.build_dp_schedule, args, config, stored[STORED], steps, global_batch_sizes=sizes
+    )
+    assert (found.counts, found.fillers) == (expected.counts, expected.fillers)
+    for shard, box in zip(found.boxes, expected.boxes, strict=True):
+        header, columns = shard.load(1.0)
+        torch.testing.assert_close(header | columns, ray.get([box.inner])[0], rtol=0, atol=0)

@@ -1,0 +1,174 @@
+"""Keep a rollout's samples in Ray's object store, so that the driver handles only their lengths and references.
+
+The rollout manager stores each sample once, in the format that the framework's trainer reads (`store_batch`). For each
+attempt, the driver assigns rows to the live ranks (`StoredSamples.shard`), and each rank fetches only its own
+(`Shard.load`). A failure therefore costs no second conversion or copy of the batch.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import ray
+import torch
+
+from megatron_rollout.patches import patch, patched
+from megatron_rollout.sharding import BATCH_WIDE
+
+if TYPE_CHECKING:
+    from trainer_hooks.cells.rank import CellRank
+
+#: The entry of a stored batch that holds its `StoredSamples`.
+STORED = "stored_samples"
+#: The columns that the driver reads, besides the lengths.
+_DRIVER_COLUMNS = ("rollout_ids", "response_lengths", "raw_reward")
+#: The entries of a framework's shard that depend on which cells are alive.
+_SCHEDULE = ("partition", "micro_batch_indices", "num_microbatches", "global_batch_sizes")
+_NUMPY_DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.float32)
+
+#: Receives a shard of one sample in the framework's format.
+Put = Callable[[dict[str, Any]], None]
+
+
+@dataclass(frozen=True)
+class Shard:
+    """References to the samples of one data-parallel rank and to the batch-wide columns, and the rank's schedule."""
+
+    samples: list[Any]
+    batch_wide: Any
+    schedule: dict[str, Any]
+
+    def load(self, timeout_s: float) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return (the batch-wide columns and the schedule, the per-sample columns). Raises Ray's fetch errors."""
+        batch_wide, *samples = ray.get([self.batch_wide, *self.samples], timeout=timeout_s)
+        columns = {}
+        for name in samples[0]:
+            parts = [_decode(sample[name]) for sample in samples]
+            columns[name] = torch.cat(parts) if isinstance(parts[0], torch.Tensor) else list(chain(*parts))
+        return batch_wide | self.schedule, columns
+
+
+@dataclass(frozen=True)
+class StoredSamples:
+    """The reference, token count and rollout ID of each row. The last row is the padding sample."""
+
+    samples: list[Any]
+    lengths: list[int]
+    rollout_ids: list[Any]
+    batch_wide: Any
+
+    def shard(self, rows: Sequence[int], **schedule: Any) -> Shard:
+        """Return the shard of a rank that trains `rows`. `schedule` holds further entries for the framework."""
+        return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
+
+
+def store_batch(batch: dict[str, Any], package: Callable[[dict[str, Any], Put], None]) -> dict[str, Any]:
+    """Put each sample into the object store. The samples live as long as this process and any reference to them.
+
+    Args:
+        batch: The framework's training batch. If it is already stored, it is returned as it is.
+        package: `package(batch, put)` splits a batch with the framework's own code into one shard per sample, and calls
+            `put` on each in order.
+
+    Returns:
+        A small batch for the driver, in which each row of "tokens" is a range of the same length.
+    """
+    if STORED in batch:
+        return batch
+    padded, filler = with_filler(batch)
+    lengths = padded["total_lengths"] = [len(tokens) for tokens in padded["tokens"]]
+    samples: list[Any] = []
+    batch_wide: dict[str, Any] = {}
+
+    def put(shard: dict[str, Any]) -> None:
+        sample = {}
+        for name, value in shard.items():
+            if name in _SCHEDULE:
+                continue
+            if name not in BATCH_WIDE and isinstance(value, list | torch.Tensor) and len(value) == 1:
+                sample[name] = _encode(value)
+            else:
+                batch_wide[name] = value
+        samples.append(ray.put(sample))
+
+    package(padded, put)
+    stored = StoredSamples(samples, lengths, padded["rollout_ids"], ray.put(batch_wide))
+    columns = {name: batch[name] for name in _DRIVER_COLUMNS if name in batch}
+    return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored}
+
+
+def redirected_puts(module: Any, put: Put) -> Any:
+    """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
+    return patched(
+        module, "ray", SimpleNamespace(**vars(ray) | {"put": put}), reason="Store each sample as a separate object."
+    )
+
+
+def read_shards(rank: CellRank, module: Any) -> None:
+    """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
+
+    def process_shard(*args: Any, **kwargs: Any) -> Any:
+        given = inspect.signature(process).bind(*args, **kwargs).arguments
+        shard = given["rollout_data_ref"][given["dp_rank"]]
+        columns: Mapping[str, Any] = {}
+        if isinstance(shard, Shard):
+            header, columns = shard.load(rank.timeouts.progress_s)
+            given["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(given["rollout_data_ref"])
+        return process(**given) | columns
+
+    process = patch(
+        module,
+        "process_rollout_data",
+        process_shard,
+        params=("rollout_data_ref", "dp_rank"),
+        reason="Each rank fetches its own samples from the object store.",
+    )
+
+
+def with_filler(batch: dict[str, Any]) -> tuple[dict[str, Any], int]:
+    """Append a padding sample with a zero loss mask. Return the new batch and that sample's row."""
+    filler, shortest = filler_rows(batch)
+    more = {
+        name: [*column, column[shortest]]
+        for name, column in batch.items()
+        if isinstance(column, list | tuple) and len(column) == filler
+    }
+    more["loss_masks"][filler] = [0] * len(more["loss_masks"][filler])
+    more["rollout_ids"][filler] = max(more["rollout_ids"]) + 1
+    if "rollout_mask_sums" in more:
+        more["rollout_mask_sums"][filler] = 1
+    return {**batch, **more}, filler
+
+
+def filler_rows(batch: dict[str, Any]) -> tuple[int, int]:
+    """Return the row of the padding sample and the row that it copies."""
+    lengths = [len(tokens) for tokens in batch["tokens"]]
+    return len(lengths), lengths.index(min(lengths))
+
+
+@dataclass(frozen=True)
+class _TensorData:
+    """A tensor as a NumPy array, which Ray stores with one copy. Pickling the tensor itself would take three."""
+
+    array: np.ndarray
+
+
+def _encode(column: Any) -> Any:
+    def encode(value: Any) -> Any:
+        supported = isinstance(value, torch.Tensor) and value.dtype in _NUMPY_DTYPES
+        return _TensorData(value.numpy(force=True)) if supported else value
+
+    return [encode(row) for row in column] if isinstance(column, list) else encode(column)
+
+
+def _decode(column: Any) -> Any:
+    def decode(value: Any) -> Any:
+        return torch.from_numpy(value.array.copy()) if isinstance(value, _TensorData) else value  # Ray's is read-only.
+
+    return [decode(row) for row in column] if isinstance(column, list) else decode(column)
