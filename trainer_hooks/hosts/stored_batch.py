@@ -106,8 +106,19 @@ def store_batch(batch: dict[str, Any], package: Callable[[dict[str, Any], Put], 
 def redirected_puts(module: Any, put: Put) -> Any:
     """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
     return patched(
-        module, "ray", SimpleNamespace(**vars(ray) | {"put": put}), reason="Store each sample as a separate object."
+        module, "ray", _RayWithPut(vars(module).get("ray"), put), reason="Store each sample as a separate object."
     )
+
+
+@dataclass(frozen=True)
+class _RayWithPut:
+    """Forwards everything but `put` to a module's `ray`, through which other threads may be starting engines."""
+
+    wrapped: Any
+    put: Put
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.wrapped, name)
 
 
 def read_shards(rank: CellRank, module: Any) -> None:
