@@ -25,6 +25,7 @@ def install(*tables: ModuleType) -> None:
         NAMES: Maps a current module path to the names that it lost, and each name to "module" or "module:new_name".
         SPLIT_MODULES: Maps a removed module to the modules in which its names are looked up, in order.
         ADAPTERS: Maps a current module to one whose `adapt(module)` adds old arguments and members to it on import.
+            "module:function" names another function.
     """
     sys.meta_path.insert(0, _Finder(tables))
 
@@ -96,7 +97,7 @@ class _MovedNamesLoader:
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
         for adapter in self._adapters:
-            importlib.import_module(adapter).adapt(module)
+            pkgutil.resolve_name(adapter if ":" in adapter else f"{adapter}:adapt")(module)
         fallback = vars(module).get("__getattr__")
 
         def resolve(name: str) -> Any:

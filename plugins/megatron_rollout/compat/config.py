@@ -16,13 +16,18 @@ TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")
 _LAYOUT_FIELDS = dict(
     data_parallel_size=1, expert_model_parallel_size=1, expert_tensor_parallel_size=None, transformer_impl="local"
 )
-_ENGINE_FIELDS = dict(inference_cuda_graph_scope="block", use_cuda_graphs_for_non_decode_steps=False)
+_ENGINE_FIELDS = dict(inference_cuda_graph_scope="block", use_cuda_graphs_for_non_decode_steps=True)
 _ROLLOUT_FIELDS = dict(
     trainer_num_ranks=None,
     update_weight_disk_dir=None,
     keep_prefix_cache_on_refit=False,
     release_weights_on_sleep="offload",
 )
+REMOVED_FIELDS = {
+    "LayoutConfig": [*_LAYOUT_FIELDS],
+    "EngineConfig": [*_ENGINE_FIELDS, "async_sched_mode"],
+    "RolloutConfig": [*_ROLLOUT_FIELDS],
+}
 _LAYOUT_ORDER = """tensor_model_parallel_size pipeline_model_parallel_size context_parallel_size data_parallel_size
     expert_model_parallel_size expert_tensor_parallel_size sequence_parallel transformer_impl"""
 _ENGINE_ORDER = """max_sequence_length max_requests max_tokens block_size_tokens buffer_size_gb kv_cache_management_mode
@@ -31,12 +36,6 @@ _ENGINE_ORDER = """max_sequence_length max_requests max_tokens block_size_tokens
 _ROLLOUT_ORDER = """layout engine train_layout rollout_num_gpus num_rollout_cells trainer_num_ranks colocate expose_http host
     token refit_transport refit_backend update_weight_disk_dir keep_prefix_cache_on_refit release_weights_on_sleep
     max_failed_fraction skip_weight_load timeouts"""
-
-
-class _Transport(str):
-    """A removed transport. It carries its directory, which `dataclasses.replace` would otherwise lose."""
-
-    directory: str | None
 
 
 class _LayoutMembers:
@@ -114,14 +113,13 @@ def adapt(config: Any) -> None:
         removed = given in ("colocated", "broadcast", "disk")
         original(self, *args, **(kwargs | {"refit_transport": None} if removed else kwargs))
         problems = _LayoutMembers.rollout_problems(self.layout)
+        problems += config.one_of("release_weights_on_sleep", self.release_weights_on_sleep, RELEASE_MODES)
         if removed:
             warn(f"RolloutConfig(refit_transport={given!r})")
-            transport = _Transport(given)
-            transport.directory = self.update_weight_disk_dir or getattr(given, "directory", None)
-            vars(self).update(refit_transport=transport, update_weight_disk_dir=transport.directory)
+            vars(self).update(refit_transport=given)
             if self.colocate != (given == "colocated"):
                 problems.append(f"refit_transport {given} needs colocate={not self.colocate}")
-            if given == "disk" and not transport.directory:
+            if given == "disk" and not self.update_weight_disk_dir:
                 problems.append("refit_transport disk needs update_weight_disk_dir")
         if self.colocate and self.trainer_num_ranks not in (None, ranks := self.num_cells * self.ranks_per_cell):
             problems.append(
@@ -137,6 +135,29 @@ def adapt(config: Any) -> None:
             # "async" took effect only on a GPU, which is what None means today.
             kwargs["async_scheduling"] = None if async_sched_mode == "async" else False
         original(self, *args, **kwargs)
+        scope = self.inference_cuda_graph_scope
+        config.raise_if(config.one_of("inference_cuda_graph_scope", scope, ("none", "layer", "block")))
+        if scope == "none":
+            vars(self).update(cuda_graph_impl="none")
+
+    @wrap(config.LayoutConfig, "__init__")
+    def init_layout(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:
+        original(self, *args, **kwargs)
+        config.raise_if(config.one_of("transformer_impl", self.transformer_impl, TRANSFORMER_IMPLS))
+
+    @wrap(config.LayoutConfig, "shares_model_with")
+    def shares_model_with(original: Any, self: Any, training: Any) -> bool:
+        return original(self, training) and self.transformer_impl == training.transformer_impl
+
+    @wrap(config, "rollout_spec")
+    def rollout_spec(original: Any, config: Any, hf_checkpoint: str) -> Any:
+        """Pass the old options on to the ranks, where `compat.old_options` applies them."""
+        spec = original(config, hf_checkpoint)
+        if config.keep_prefix_cache_on_refit:
+            vars(spec).update(keep_prefix_cache=True)
+        if config.release_weights_on_sleep == "discard" and spec.releasable_weights:
+            vars(spec).update(discard_weights=True)
+        return spec
 
     accept_removed_fields(config.LayoutConfig, _LAYOUT_FIELDS)
     accept_removed_fields(config.EngineConfig, _ENGINE_FIELDS)

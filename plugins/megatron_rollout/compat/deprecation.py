@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import os
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import InitVar, is_dataclass, make_dataclass
 from typing import Any
 
 
@@ -43,11 +44,25 @@ def wrap(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     return replace
 
 
+class _FieldsWithRemoved:
+    """Lists the removed fields that an instance has as `InitVar`s, which `replace` copies and `fields` leaves out."""
+
+    def __init__(self, fields: dict[str, Any], removed: Iterable[str]) -> None:
+        holder: Any = make_dataclass("Removed", [(name, InitVar, None) for name in removed])
+        self._fields, self._removed = fields, holder.__dataclass_fields__
+
+    def __get__(self, instance: Any, owner: type) -> dict[str, Any]:
+        given = getattr(instance, "__dict__", ())
+        return self._fields | {name: field for name, field in self._removed.items() if name in given}
+
+
 def accept_removed_fields(cls: type, defaults: Mapping[str, Any]) -> None:
-    """Let the constructor take these keywords, and keep them as plain attributes."""
+    """Let the constructor take these keywords, and keep them as attributes that `dataclasses.replace` copies."""
     removed = {name: value for name, value in defaults.items() if not hasattr(cls, name)}
     for name, value in removed.items():
         setattr(cls, name, value)
+    if is_dataclass(cls):
+        cls.__dataclass_fields__ = _FieldsWithRemoved(cls.__dataclass_fields__, removed)  # type: ignore[assignment]
 
     @wrap(cls, "__init__")
     def init(original: Any, self: Any, *args: Any, **kwargs: Any) -> None:

@@ -32,7 +32,9 @@ def test_removed_config_fields_are_accepted_and_the_warning_names_the_caller():
     with pytest.raises(ConfigError, match="data_parallel_size of a rollout cell must be 1, got 4"):
         RolloutConfig(layout=layout)
     old = dict(async_sched_mode="legacy", inference_cuda_graph_scope="none", use_cuda_graphs_for_non_decode_steps=True)
-    assert EngineConfig.for_device("cpu", **old) == EngineConfig.for_device("cpu", async_scheduling=False)
+    assert EngineConfig.for_device("cpu", **old) == EngineConfig.for_device(
+        "cpu", async_scheduling=False, cuda_graph_impl="none"
+    )
     old = dict(trainer_num_ranks=4, keep_prefix_cache_on_refit=True, release_weights_on_sleep="discard")
     rollout = RolloutConfig(LayoutConfig(2), rollout_num_gpus=4, colocate=True, train_layout=LayoutConfig(4), **old)
     assert (rollout.grid.frontend_ranks, rollout.nvlink_span, rollout.transport) == ([0, 2], 4, "colocated")
@@ -121,6 +123,8 @@ def test_generation_with_the_old_cluster_and_callbacks(tmp_path):
         generation.verify_served_addresses(served=generation.dp_openai_server_base_urls, reserved=urls)
         (output,) = generation.run([request], timeout_s=WAIT_S, on_output=seen.put)
         assert seen.get_nowait() == output
+        status = generation.cells[0].status(WAIT_S)
+        assert (status.serving, status.tokens_generated, status.steps, status.outstanding) == (True, 8, 8, 0)
         generation.max_failed_fraction = 0.5
         generation.check_failures([output, replace(output, finish_reason="error")])
         generation.refit_failed(index=0, cause="test", version=0)

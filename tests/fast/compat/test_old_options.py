@@ -1,0 +1,108 @@
+"""The configuration fields of b584427 that have no successor still take effect."""
+
+import pickle
+from dataclasses import fields, replace
+from types import SimpleNamespace
+
+import pytest
+
+from megatron_rollout import ConfigError, EngineConfig, GenerationRequest, LayoutConfig, RolloutConfig, SamplingParams
+from megatron_rollout.config import rollout_spec
+from megatron_rollout.driver.cell import RolloutCell
+from megatron_rollout.generation import Generation
+
+ENGINE = EngineConfig.for_device("cpu", max_sequence_length=128, max_requests=4, buffer_size_gb=0.02)
+SECOND_MODEL = dict(colocate=True, train_layout=LayoutConfig(2))
+
+
+def test_old_fields_survive_replace_and_pickle():
+    config = pickle.loads(pickle.dumps(replace(RolloutConfig(keep_prefix_cache_on_refit=True), skip_weight_load=True)))
+    assert replace(rollout_spec(config, "model"), tp=2).keep_prefix_cache
+    assert fields(config) == fields(RolloutConfig)
+
+
+@pytest.mark.parametrize(
+    "kind, name",
+    [
+        (EngineConfig, "inference_cuda_graph_scope"),
+        (LayoutConfig, "transformer_impl"),
+        (RolloutConfig, "release_weights_on_sleep"),
+    ],
+)
+def test_an_invalid_value_is_rejected(kind, name):
+    with pytest.raises(ConfigError, match=f"{name} must be one of .* got 'other'"):
+        kind(**{name: "other"})
+
+
+def test_another_transformer_implementation_gets_its_own_model():
+    shared = RolloutConfig(colocate=True, train_layout=LayoutConfig(transformer_impl="local"))
+    assert not shared.dedicated_model
+    assert replace(shared, train_layout=LayoutConfig(transformer_impl="transformer_engine")).dedicated_model
+
+
+def build(config, checkpoint, **spec):
+    from megatron_ranks import use_layout
+
+    from megatron_rollout.rank.rollout_rank import RolloutRank
+
+    use_layout()
+    return RolloutRank(replace(rollout_spec(config, checkpoint), load_weights=True, **spec))
+
+
+def generate(rollout):
+    from megatron_ranks import drain
+
+    rollout.engine.add(GenerationRequest("a", tuple(range(3, 43)), SamplingParams(max_new_tokens=3, seed=1)))
+    return drain(rollout.engine)["a"]
+
+
+def cached_after_refit(rank, world, checkpoint, keep):
+    rollout = build(RolloutConfig(engine=ENGINE, keep_prefix_cache_on_refit=keep), checkpoint)
+    generate(rollout)
+    rollout.do_randomize_weights(1)
+    return generate(rollout).cached_tokens
+
+
+@pytest.mark.parametrize("keep, cached", [(True, 32), (False, 0)])
+def test_the_prefix_cache_can_outlive_a_refit(one_rank, checkpoints, keep, cached):
+    assert one_rank.run(cached_after_refit, str(checkpoints["qwen3"]), keep) == [cached]
+
+
+def sleep_and_refit(rank, world, checkpoint):
+    from megatron_rollout.model.weights import load_hf
+
+    rollout = build(RolloutConfig(engine=ENGINE, release_weights_on_sleep="discard", **SECOND_MODEL), checkpoint)
+    before = generate(rollout)
+    rollout.do_release_memory()
+    assert {piece.untyped_storage().nbytes() for pieces in rollout._memory._host for piece in pieces} == {1}
+    rollout.do_resume_memory()
+    assert rollout.engine.suspended and "discarded" in rollout.updates.lacking
+    rollout.updates.refit(1, lambda: None, lambda: load_hf(rollout.model, rollout.weight_map, checkpoint))
+    return not rollout.engine.suspended and generate(rollout).logprobs == before.logprobs
+
+
+def test_discarded_weights_have_no_copy_and_return_with_a_refit(one_rank, checkpoints):
+    assert one_rank.run(sleep_and_refit, str(checkpoints["qwen3"])) == [True]
+
+
+@pytest.mark.parametrize("mode, version", [("offload", 1), ("discard", None)])
+def test_the_driver_knows_which_cells_have_discarded_their_weights(mode, version):
+    config, cell = RolloutConfig(release_weights_on_sleep=mode, **SECOND_MODEL), RolloutCell(0, [])
+    cell.version, commands = 1, []
+    state = dict(config=config, spec=rollout_spec(config, "model"), cells={0: cell}, _everywhere=commands.append)
+    Generation.finish_generation(SimpleNamespace(**state))
+    assert (cell.version, commands) == (version, ["release_memory"])
+
+
+def built_with(rank, world, checkpoint, engine):
+    old = dict(initial_version=7, model_overrides={"layernorm_epsilon": 0.5})
+    rollout = build(RolloutConfig(engine=replace(ENGINE, **engine)), checkpoint, **old)
+    runner = rollout.engine.runner
+    runner.forward.captures_prefill = True  # This is its value on a GPU.
+    runner.warm_up()
+    return runner.forward.captures_prefill, rollout.engine.version, rollout.model.config.layernorm_epsilon
+
+
+@pytest.mark.parametrize("engine, captures", [({}, True), ({"use_cuda_graphs_for_non_decode_steps": False}, False)])
+def test_old_fields_reach_the_rank(one_rank, checkpoints, engine, captures):
+    assert one_rank.run(built_with, str(checkpoints["qwen3"]), engine) == [(captures, 7, 0.5)]
