@@ -19,7 +19,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -201,13 +201,14 @@ class EventLog:
         self.listeners: list[Callable[[Event], None]] = []
         self._lock = threading.Lock()
         self._broken: BaseException | None = None
-        self._seq, self._end, self._sum = 0, 0, _FIRST
         self.path.parent.mkdir(parents=True, exist_ok=True)
         self._fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for event, chained, size in _read(self.path):
-                self._seq, self._end, self._sum = event.seq + 1, self._end + size, chained
+            reader = LogReader(self.path)
+            for _ in reader.read():
+                pass
+            self._seq, self._end, self._sum = reader.count, reader.offset, reader.checksum
             os.ftruncate(self._fd, self._end)
             _sync_directory(self.path.parent)
         except BaseException as error:
@@ -220,7 +221,7 @@ class EventLog:
     @property
     def recovered(self) -> Iterator[Event]:
         """The events that were there when the log was opened, read from the file."""
-        return (event for event, _, _ in islice(_read(self.path), self._recovered))
+        return islice(iter_events(self.path), self._recovered)
 
     def append(self, kind: str, **fields: Any) -> Event:
         """Write an event and return it.
@@ -282,6 +283,55 @@ class EventLog:
             raise
 
 
+class LogReader:
+    """Reads and verifies a log that may still be growing.
+
+    Attributes:
+        count: The number of events read so far.
+        offset: Their size in bytes.
+        checksum: The checksum of the last one.
+    """
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = Path(path)
+        self.count, self.offset, self.checksum = 0, 0, _FIRST
+        self._format = EVENT_LOG_FORMAT
+
+    def read(self) -> Generator[Event, None, None]:
+        """Yield the events that no earlier call has yielded. See `iter_events` for the errors."""
+        with open(self.path, "rb", buffering=1 << 20) as file:
+            if self.offset:  # A pipe cannot seek.
+                file.seek(self.offset)
+            for line in file:
+                if not line.endswith(b"\n"):
+                    return
+                yield self._parse(line)
+
+    @property
+    def _where(self) -> str:
+        return f"{self.path}, line {self.count + 1}"
+
+    def _parse(self, line: bytes) -> Event:
+        match = _LINE_START.match(line)
+        if match is None:
+            raise LogCorrupt(f"{self._where}: does not begin with a checksum")
+        written, body = match[1].decode(), line[match.end() : -1]
+        if written != (expected := _chain(self.checksum, body)):
+            raise LogCorrupt(
+                f"{self._where}: checksum {written} does not follow from this line and the one before (expected "
+                f"{expected}): edited, moved, repeated, or lines before it are missing"
+            )
+        fields = json.loads("{" + body.decode())
+        kind = fields.pop("kind")
+        if kind == "run_started":
+            self._format = fields.pop("format", 1)
+            check_format(self._format, EVENT_LOG_FORMAT, self._where)
+        if self._format == 1:
+            fields = migrate_event(kind, fields)
+        self.count, self.offset, self.checksum = self.count + 1, self.offset + len(line), written
+        return Event(fields.pop("seq"), fields.pop("time"), kind, fields)
+
+
 def iter_events(path: str | os.PathLike[str]) -> Iterator[Event]:
     """Yield the events of a log one at a time, migrated to the current format. A torn last line is ignored.
 
@@ -290,7 +340,7 @@ def iter_events(path: str | os.PathLike[str]) -> Iterator[Event]:
         UnsupportedFormat: A newer release wrote the log.
         OSError: The file cannot be read.
     """
-    return (event for event, _, _ in _read(Path(path)))
+    return LogReader(path).read()
 
 
 def read_events(path: str | os.PathLike[str]) -> list[Event]:
@@ -339,7 +389,7 @@ def _describe(expected: Any) -> str:
 
 # The first line is chained to this checksum.
 _FIRST = "0" * 32
-_LINE = re.compile(rb'\{"sum":"([0-9a-f]{32})",(.*)\n')
+_LINE_START = re.compile(rb'\{"sum":"([0-9a-f]{32})",')
 
 
 def _encode(event: Event, previous: str) -> tuple[bytes, str]:
@@ -354,34 +404,6 @@ def _encode(event: Event, previous: str) -> tuple[bytes, str]:
 
 def _chain(previous: str, body: bytes) -> str:
     return hashlib.blake2b(previous.encode() + body, digest_size=len(_FIRST) // 2).hexdigest()
-
-
-def _read(path: Path) -> Iterator[tuple[Event, str, int]]:
-    """Yield each event with the checksum and the size in bytes of its line."""
-    previous, version = _FIRST, EVENT_LOG_FORMAT
-    with open(path, "rb") as file:
-        for seq, line in enumerate(file):
-            if not line.endswith(b"\n"):
-                return
-            where = f"{path}, line {seq + 1}"
-            match = _LINE.fullmatch(line)
-            if match is None:
-                raise LogCorrupt(f"{where}: does not begin with a checksum")
-            written, body = match[1].decode(), match[2]
-            previous = _chain(previous, body)
-            if written != previous:
-                raise LogCorrupt(
-                    f"{where}: checksum {written} does not follow from this line and the one before (expected "
-                    f"{previous}): edited, moved, repeated, or lines before it are missing"
-                )
-            fields = json.loads(b"{" + body)
-            kind = fields.pop("kind")
-            if kind == "run_started":
-                version = fields.pop("format", 1)
-                check_format(version, EVENT_LOG_FORMAT, where)
-            if version == 1:
-                fields = migrate_event(kind, fields)
-            yield Event(fields.pop("seq"), fields.pop("time"), kind, fields), previous, len(line)
 
 
 def _sync_directory(directory: Path) -> None:

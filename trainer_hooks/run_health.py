@@ -18,7 +18,7 @@ class _Rollout:
 
     Attributes:
         whole: False for a driver's first rollout, whose time starts only after its generation.
-        disturbed: Whether a cell was down or a step was discarded.
+        disturbed: Whether a cell was down, a step was discarded or the run was restarted.
         discarded_s: Seconds spent on discarded attempts.
         useful_s: Its contribution to the goodput, once that is final.
     """
@@ -86,7 +86,8 @@ class RunHealth:
     def _on_attempt(self, event: Event) -> None:
         self._attempt_start = event.time
         if self._next is None and event["rollout_id"] >= 0:  # The warm-up has negative IDs.
-            self._next = _Rollout(event.time, whole=False, disturbed=bool(self._down))
+            restarted = self._clock is not None
+            self._next = _Rollout(event.time, whole=False, disturbed=restarted or bool(self._down))
             self._clock = event.time if self._clock is None else self._clock
 
     def _on_decision(self, event: Event) -> None:
@@ -153,6 +154,6 @@ class RunHealth:
                 self._baseline.append(last.useful_s)
 
     def _credit(self, rollout: _Rollout) -> float:
-        if rollout.whole and rollout.disturbed and self._baseline:
+        if rollout.disturbed and self._baseline:
             return fmean(self._baseline)
         return max(0.0, rollout.end - rollout.start - rollout.discarded_s)

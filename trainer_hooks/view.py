@@ -22,9 +22,10 @@ from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
 from trainer_hooks.formats import UnsupportedFormat
 from trainer_hooks.log import LogCorrupt, iter_events
+from trainer_hooks.log_summary import LogSummary
 
 _PAGE = Path(__file__).with_name("page.html")
-#: The JSON Lines files that the dashboard reads.
+#: The JSON Lines files of a run. The dashboard reads the event log through `/summary`.
 _LOGS = ("events.jsonl", "metrics.jsonl")
 #: Content security policy: no external resources, and no embedding in frames.
 _POLICY = "default-src 'self' 'unsafe-inline' data:; frame-ancestors 'none'"
@@ -38,6 +39,10 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
         token: If set, prompts and responses require this bearer token. The dashboard reads it from the URL, as
             `/#TOKEN`.
     """
+    condensed = LogSummary(run / "events.jsonl")
+
+    def summary(request: Request) -> Response:
+        return Response(condensed.since(request.path_params["start"] - 1), media_type="application/json")
 
     def page(request: Request) -> Response:
         return FileResponse(_PAGE, headers={"Content-Security-Policy": _POLICY})
@@ -57,6 +62,7 @@ def routes(run: Path, token: str | None = None) -> list[Route]:
     return [
         Route("/", page),
         *(Route(f"/{name}", log) for name in _LOGS),
+        Route("/summary/{start:int}", summary),
         Route("/samples", rollouts),
         Route("/samples/{rollout:int}", samples),
     ]

@@ -191,7 +191,8 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
     text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
     assert "Run demo finished" in text and "cells ready 4 of 4" in text
-    assert page.count("<svg") == 6 and "held out" in text
+    assert page.count("<svg") == 9 and "held out" in text
+    assert "deaths 1 redone steps 0" in text and re.search(r"goodput 9\d\.\d%", text)
     assert "trainer 1 ● ready refits rollout 1 1 restart" in text
     assert "rollout 0 ● ready weights 4 from trainer 0" in text
     assert "weights 4 reached 2 rollout cells" in text and "run finished after 4 rollouts" in text

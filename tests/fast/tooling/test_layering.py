@@ -26,7 +26,7 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats log run_health arguments",
+        "formats log run_health log_summary arguments",
         "cells faults",
         "audit view control training",
         "trainer hosts slime miles",

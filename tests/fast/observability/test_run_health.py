@@ -1,0 +1,128 @@
+"""Goodput, live cells, deaths and redone steps, and their way to the trackers and to metrics.jsonl."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from trainer_hooks.hosts.tracking import RankTracker, RunTracker
+from trainer_hooks.log import Event, EventLog
+from trainer_hooks.run_health import RunHealth
+
+
+class Run:
+    """A slime run with two cells on each side. Without faults, a rollout generates for 14 s and trains for 6 s."""
+
+    def __init__(self):
+        self.health, self.now = RunHealth(), 0.0
+        self.start()
+        for rollout in range(3):
+            self.rollout(rollout)  # These take 46 s, because the first generation is not counted.
+
+    def log(self, kind, after_s=0, **fields):
+        self.now += after_s
+        self.health.see(Event(0, self.now, kind, fields))
+
+    def start(self):
+        self.log("run_started", rollout_cells=0, generates=False)
+        for cell in range(2):
+            self.log("heal", 50, cell=cell)
+            self.log("refit", rollout_cell=cell, ok=True)
+
+    def rollout(self, rollout, generate_s=14):
+        self.now += generate_s
+        for _ in range(2):
+            self.log("attempt", rollout_id=rollout)
+            self.log("committed", 3, rollout_id=rollout)
+
+    def check(self, goodput, trainers=2, servers=2, deaths=0, redone=0):
+        names = ("goodput", "live_trainer_cells", "live_rollout_cells", "cell_deaths", "redone_steps")
+        found = [self.health.metrics()[f"perf/{name}"] for name in names]
+        assert found == pytest.approx([goodput, trainers, servers, deaths, redone], abs=1e-5)
+
+
+def test_a_slow_rollout_without_a_failure_loses_nothing():
+    run = Run()
+    run.rollout(3, generate_s=500)
+    run.check(1.0)
+
+
+def test_a_discarded_attempt_and_the_slower_rollouts_until_the_heal_are_lost():
+    run = Run()
+    run.log("attempt", 14, rollout_id=3)
+    run.log("cell_dead", 2, side="trainer", cell=1)
+    run.log("decision", decision="discard")
+    run.rollout(3, generate_s=0)
+    run.rollout(4, generate_s=19)
+    run.check(86 / 93, trainers=1, deaths=1, redone=1)
+    run.log("heal", cell=1)
+    run.rollout(5)
+    run.rollout(6, generate_s=34)
+    run.check(146 / 153, deaths=1, redone=1)
+
+
+def test_a_server_death_that_is_logged_late_explains_the_rollout_before_it():
+    run = Run()
+    run.rollout(3, generate_s=28)
+    run.log("cell_dead", side="rollout", cell=0)
+    run.check(66 / 80, servers=1, deaths=1)
+
+
+def test_a_restart_loses_its_downtime_and_the_rollouts_after_the_checkpoint():
+    run = Run()
+    run.start()
+    run.log("restored", steps={"actor": [1, 1]})
+    run.rollout(2)
+    run.check(46 / 166, redone=2)
+
+
+def test_the_pause_before_a_finished_run_is_extended_is_not_lost():
+    run = Run()
+    run.log("run_finished")
+    run.start()
+    run.log("restored", steps={"actor": [2, 1]})
+    run.rollout(3)
+    run.check(1.0)
+
+
+def group_of(role, ranks):
+    """Return a train group with one rank per cell. A rank that is None has just died."""
+
+    def by_cell(cells, call, timeout_s):
+        (cell,) = cells
+        if (rank := ranks[cell.index]) is None:
+            return {}, {cell.index: RuntimeError("died")}
+        method = SimpleNamespace(remote=lambda *given: rank.exchange(None, *given))
+        return {cell.index: [call(cell, SimpleNamespace(exchange_metrics=method))]}, {}
+
+    live = [SimpleNamespace(index=index) for index in range(len(ranks))]
+    return SimpleNamespace(role=role, live=live, by_cell=by_cell, timeouts=SimpleNamespace(progress_s=1))
+
+
+def test_a_rollout_is_published_once_with_the_losses_of_all_roles(tmp_path):
+    sent = []
+    actor, critic = (RankTracker(lambda args, metrics, step_key: sent.append(metrics)) for _ in range(2))
+    critic.record(4, {"train/critic-loss": 7.0}, "train/step")
+    for rollout, loss in ((3, 9.0), (4, 1.0), (4, torch.tensor(2.0))):
+        actor.record(rollout, {"train/loss": loss, "train/kl": float("nan"), "train/note": "text"}, "train/step")
+    (tmp_path / "metrics.jsonl").write_text('{"rollout_id": 3, "torn')
+    with EventLog(tmp_path / "events.jsonl") as log:
+        tracker = RunTracker(log)
+        log.append("run_started", run="a", trainer_cells=3, rollout_cells=0, generates=False)
+        tracker.compare_servers({"a": 1, "b": 1, "c": 1})
+        tracker.compare_servers({"a": 1, "b": 2})
+        log.append("accepted", rollout_id=4, samples=[], roles=["actor", "critic"], reward=0.5)
+        tracker.report(group_of("critic", [critic]), 4)
+        tracker.report(group_of("actor", [None, actor, actor]), 4)
+    (health,) = sent
+    assert (health.pop("rollout/step"), health["perf/live_rollout_cells"], health["perf/cell_deaths"]) == (4, 2, 2)
+    row = {"rollout_id": 4, "rollout/reward": 0.5, "train/critic-loss": 7.0, "train/loss": 1.5, **health}
+    assert json.loads((tmp_path / "metrics.jsonl").read_text()) == row
+
+
+def test_a_failing_tracker_only_causes_a_warning(caplog):
+    rank = RankTracker(lambda *_: 1 / 0)
+    rank.record(0, {"train/loss": 1.0}, "train/step")
+    assert rank.exchange(None, 0, {"perf/goodput": 1.0}) == {"train/loss": 1.0}
+    assert "division by zero" in caplog.text
