@@ -11,9 +11,16 @@ os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # This must be set 
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A test that needs Ray must start it explicitly.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
+import httpx
 import pytest
 from dist_utils import RankPool
+from hypothesis import HealthCheck, settings
 from tiny_models import FAMILIES, MIXTURES, OTHERS, make_model
+
+# By default, Hypothesis fails an example after 200 ms and httpx a request after 5 s. A busy machine exceeds both.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
+vars(httpx._config.DEFAULT_TIMEOUT_CONFIG).update(httpx.Timeout(120).as_dict())
 
 
 @pytest.fixture(scope="session")

@@ -93,8 +93,8 @@ def test_a_forming_communicator_is_aborted(library, cells):
     assert library.ids == [list(range(-64, 64))] * 2
     cells.groups[0].abort("a cell died")
     with pytest.raises(GroupError, match="a cell died"):
-        forming.result(20)
-    assert library.aborted.wait(20)
+        forming.result(120)
+    assert library.aborted.wait(120)
 
 
 def test_a_stall_after_all_cells_arrived_meets_the_deadline(library, cells):
@@ -105,7 +105,7 @@ def test_a_stall_after_all_cells_arrived_meets_the_deadline(library, cells):
     assert not first.done(), "the other cell may only be slow"
     with pytest.raises(GroupError, match="although all cells have arrived"):
         cells.groups[1].all_reduce([torch.ones(1)])
-    assert library.aborted.wait(20)
+    assert library.aborted.wait(120)
 
 
 def test_an_asynchronous_error_ends_a_running_kernel(library, cells):
@@ -115,7 +115,7 @@ def test_an_asynchronous_error_ends_a_running_kernel(library, cells):
     wait_for(lambda: library.launched)
     library.status = REMOTE_ERROR
     with pytest.raises(GroupError, match="remote process exited"):
-        sending.result(20)
+        sending.result(120)
 
 
 def test_leaving_does_not_drop_the_last_message(library, cells, monkeypatch):
@@ -125,5 +125,5 @@ def test_leaving_does_not_drop_the_last_message(library, cells, monkeypatch):
     leaving = cells.submit(cells.groups[1].close)
     assert not library.aborted.wait(0.3)
     cells.groups[0].close()
-    leaving.result(20)
+    leaving.result(120)
     assert library.aborted.is_set()

@@ -42,12 +42,12 @@ def test_attempts_travel_as_dicts() -> None:
 def test_each_vote_waits_for_its_own_decision() -> None:
     ballot = Ballot()
     with ThreadPoolExecutor(1) as rank:
-        first = rank.submit(ballot.vote, Vote((0, 0)), 10)
-        second = rank.submit(ballot.vote, Vote((0, 1), "NaN"), 10)
-        assert ballot.next(None, 10) == Vote((0, 0)) and not first.done()
-        assert ballot.next(True, 10) == Vote((0, 1), "NaN") and first.result(10) and not second.done()
+        first = rank.submit(ballot.vote, Vote((0, 0)), 120)
+        second = rank.submit(ballot.vote, Vote((0, 1), "NaN"), 120)
+        assert ballot.next(None, 120) == Vote((0, 0)) and not first.done()
+        assert ballot.next(True, 120) == Vote((0, 1), "NaN") and first.result(120) and not second.done()
         rank.submit(ballot.end, Vote(None, applied=(0, 0)))
-        assert ballot.next(False, 10) == Vote(None, applied=(0, 0)) and not second.result(10)
+        assert ballot.next(False, 120) == Vote(None, applied=(0, 0)) and not second.result(120)
     assert ballot.next(False, 0.01) == Vote(None, applied=(0, 0)), "work that has ended says so whenever it is asked"
 
 

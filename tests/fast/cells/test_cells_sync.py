@@ -79,7 +79,7 @@ class Generation:
     def outputs(self, count: int) -> list[GenerationOutput]:
         """Submit `count` requests and return their outputs."""
         outputs = self.dispatcher.submit([GenerationRequest(f"{uuid4()}-{i}", (1,)) for i in range(count)])
-        return [output.result(20.0) for output in outputs]
+        return [output.result(120.0) for output in outputs]
 
 
 Make = Callable[..., Generation]
@@ -191,11 +191,11 @@ def test_the_dispatcher_never_waits_for_the_fleet(make: Make) -> None:
         request = GenerationRequest("late", (1,))
         asks = threading.Thread(target=lambda: late.extend(generation.dispatcher.submit([request])), daemon=True)
         asks.start()
-        asks.join(20.0)
+        asks.join(120.0)
         assert not asks.is_alive()
     wait_for(lambda: generation.fleet.behind() == [0])
     refit(generation, 1, [0])
-    late[0].result(20.0)
+    late[0].result(120.0)
 
 
 def test_invalid_suspend_and_resume_are_rejected(make: Make) -> None:

@@ -153,7 +153,7 @@ def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Pa
         make = group._make_actors
 
         def slow(cell: int) -> Any:
-            may_start.wait(20.0)
+            may_start.wait(120.0)
             return make(cell)
 
         group._make_actors = slow
@@ -186,7 +186,7 @@ def test_gather_waits_for_a_cell_that_starts_right_after_the_heals(tmp_path: Pat
             may_start.set()
             wait_for(lambda: group.cells[1].alive)
 
-        group.build = lambda cell: may_start.wait(20.0)
+        group.build = lambda cell: may_start.wait(120.0)
         group.heal_replacements = heal_too_early
         group.cells[1].actors[0].worker.die()
         wait_for(lambda: group.cells[1].state is State.STARTING)
@@ -200,7 +200,7 @@ def test_a_cell_that_is_suspended_while_it_starts_leaves_nothing_behind(tmp_path
         make = group._make_actors
 
         def slow(cell: int) -> Any:
-            may_start.wait(20.0)
+            may_start.wait(120.0)
             made.append(make(cell))
             return made[-1]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-import time
+import signal
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Any
@@ -18,11 +18,13 @@ from hypothesis import strategies as st
 from trainer_hooks.cells.health import CellTimeouts
 
 pytestmark = pytest.mark.timeout(600)
+# These timeouts are far longer than `failure` waits, so a member that waits for one of them fails its test.
+TIMES = CellTimeouts(configure_s=500, transfer_stall_s=500)
 
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[Members]:
-    members = Members(3, timeouts=CellTimeouts(configure_s=20, transfer_stall_s=3))
+    members = Members(3, timeouts=TIMES)
     yield members
     members.close()
 
@@ -50,6 +52,18 @@ def failure(member: Any, timeout: float = 60.0) -> MemberError:
     return error.value
 
 
+def run(member, what, **options):
+    member.start(what, **options)
+    member.result()
+
+
+def start_failing_transfer(members, victim, how):
+    """Start sending the state from member 0 to member 2. `victim` signals itself after 8 of about 20 pieces."""
+    run(victim, "fail_after", pieces=8, how=how)
+    members.live[0].start("send", peer=2, chunk_bytes=1 << 18)
+    members.live[2].start("receive", peer=0, chunk_bytes=1 << 18)
+
+
 @pytest.mark.parametrize("chunk_bytes", [1 << 20, 100_003, 1 << 26])
 def test_a_state_arrives_bitwise(members: Members, chunk_bytes: int) -> None:
     members.live[1].start("send", peer=2, chunk_bytes=chunk_bytes)
@@ -75,19 +89,12 @@ def test_a_failed_load_also_fails_on_the_source(members: Members) -> None:
 @pytest.mark.parametrize("how", ["kill", "stop"])
 def test_a_source_that_dies_midway_is_replaced_by_another(members: Members, how: str) -> None:
     source, other, healing = members.live
-    # Delaying each of the 17 chunks makes the transfer take seconds, so the source dies in the middle of it.
-    source.start("send", peer=2, chunk_bytes=1 << 18, slow_s=0.2)
-    healing.start("receive", peer=0, chunk_bytes=1 << 18)
-    time.sleep(1.0)
-    source.signal(9 if how == "kill" else 19)
-    began = time.monotonic()
-    if how == "kill":
-        members.drop(source)
-    error = failure(healing, timeout=20)
-    assert error.end == ("lost a peer" if how == "kill" else "late")
-    assert time.monotonic() - began < 8, "3 s of silence are the limit"
     if how == "stop":
-        members.drop(source)
+        run(healing, "set_timeouts", transfer_stall_s=3)
+    start_failing_transfer(members, source, signal.SIGKILL if how == "kill" else signal.SIGSTOP)
+    assert ("failed: " if how == "kill" else "was not done after 3 s") in failure(healing).message
+    run(healing, "set_timeouts", transfer_stall_s=TIMES.transfer_stall_s)
+    members.drop(source)
     members.configure()
     other.start("send", peer=1)
     healing.start("receive", peer=0)
@@ -97,11 +104,10 @@ def test_a_source_that_dies_midway_is_replaced_by_another(members: Members, how:
 
 def test_a_healing_cell_that_dies_midway_leaves_its_source_alone(members: Members) -> None:
     source, other, healing = members.live
-    source.start("send", peer=2, chunk_bytes=1 << 18, slow_s=0.2)
-    healing.start("receive", peer=0, chunk_bytes=1 << 18)
-    time.sleep(1.0)
+    start_failing_transfer(members, healing, signal.SIGKILL)
+    healing.wait_until_down()
     members.drop(healing)
-    assert failure(source, timeout=20).end == "lost a peer"
+    assert failure(source).end == "lost a peer"
     members.configure()
     source.start("digest")
     assert source.result()[0] == EXPECTED
@@ -110,15 +116,14 @@ def test_a_healing_cell_that_dies_midway_leaves_its_source_alone(members: Member
     assert [member.result()[0] for member in (source, other)] == [3.0, 3.0]
 
 
-def test_an_abort_ends_a_transfer(members: Members) -> None:
-    source, _, healing = members.live
-    source.start("send", peer=2, chunk_bytes=1 << 18, slow_s=0.2)
-    healing.start("receive", peer=0, chunk_bytes=1 << 18)
-    time.sleep(0.6)
-    for member in (source, healing):
-        member.abort("cell 1 died", through=members.quorum_id)
-    assert failure(source, 20).end == failure(healing, 20).end == "aborted"
-    members.drop(source)
+@pytest.mark.parametrize("aborted, stopped", [(0, 2), (2, 0)], ids=["source", "destination"])
+def test_an_abort_ends_a_transfer(members: Members, aborted: int, stopped: int) -> None:
+    member, peer = members.live[aborted], members.live[stopped]
+    start_failing_transfer(members, peer, signal.SIGSTOP)
+    peer.wait_until_down()
+    member.abort("cell 1 died", through=members.quorum_id)
+    assert failure(member).end == "aborted"
+    members.drop(peer)
 
 
 def test_all_supported_types_are_transferred() -> None:

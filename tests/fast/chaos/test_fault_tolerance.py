@@ -123,7 +123,7 @@ def test_cells_of_a_lost_node_restart_on_a_spare_node(tmp_path: Path) -> None:
             log = tmp_path / "run" / "events.jsonl"
             wait_for(lambda: log.exists() and any(e.kind == "committed" for e in read_events(log)), SESSION_S)
             url = json.loads((tmp_path / "run" / "control.json").read_text())["url"]
-            (pid,) = httpx.get(f"{url}/status", timeout=10).json()["trainer"][1]["pids"]
+            (pid,) = httpx.get(f"{url}/status", timeout=120).json()["trainer"][1]["pids"]
             lost = next(n for n in cluster.worker_nodes if _raylet(n) == _parent(pid))
             cluster.remove_node(lost, allow_graceful=False)
             run_.finish(SESSION_S)
@@ -172,7 +172,7 @@ def test_a_process_is_gone_when_its_last_thread_is() -> None:
     try:
         wait_for(lambda: Path(f"/proc/{ending.pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z")
         kill_actors([], [ending.pid], 30.0)
-        assert ending.wait(10) == -signal.SIGKILL
+        assert ending.wait(120) == -signal.SIGKILL
     finally:
         ending.kill()
         ending.wait(30)

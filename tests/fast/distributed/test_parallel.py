@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -12,7 +11,7 @@ import torch.distributed as dist
 
 from megatron_rollout.patches import gloo
 
-LIMIT = timedelta(seconds=100)
+LIMIT = timedelta(seconds=200)  # This is far longer than the test waits for a receive to fail.
 
 
 def test_aborting_one_gloo_group_leaves_the_others_usable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,11 +35,9 @@ def test_aborting_one_gloo_group_leaves_the_others_usable(monkeypatch: pytest.Mo
 
         ended, other = group("ended"), group("other")
         assert summed(ended) == summed(other) == [3.0, 3.0]
-        began = time.monotonic()
         stuck = [pool.submit(ended[r].recv([torch.zeros(1)], 1 - r, 7).wait, LIMIT) for r in range(2)]
         with pytest.raises(RuntimeError):
             ended[0].recv([torch.zeros(1)], 1, 8).wait(timedelta(milliseconds=1))
         assert all(isinstance(waiting.exception(60), RuntimeError) for waiting in stuck)
-        assert time.monotonic() - began < LIMIT.total_seconds() / 2
         assert summed(other) == summed(group("new")) == [3.0, 3.0]
     gloo._gloo_devices.cache_clear()

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(180)
 
 def refused(port: int, host: str = "127.0.0.1") -> bool:
     try:
-        socket.create_connection((host, port), timeout=5).close()
+        socket.create_connection((host, port), timeout=120).close()
     except ConnectionRefusedError:
         return True
     return False
@@ -89,7 +89,7 @@ def test_eight_processes_of_two_runs_reserve_at_once():
     finally:
         for run in runs:
             run.kill()
-            run.communicate(timeout=10)
+            run.communicate(timeout=120)
 
 
 def test_a_port_that_is_being_served_cannot_be_bound_again():
@@ -113,14 +113,14 @@ def holder():
     process = subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     yield process, int(process.stdout.readline())
     process.kill()
-    process.communicate(timeout=10)
+    process.communicate(timeout=120)
 
 
 def serves(sock: socket.socket, calls: int) -> bool:
     """Return whether all of `calls` connections reach the listening socket `sock`."""
     sock.settimeout(5)
     for _ in range(calls):
-        with socket.create_connection(sock.getsockname(), timeout=5) as client:
+        with socket.create_connection(sock.getsockname(), timeout=120) as client:
             address = None
             while address != client.getsockname():  # Skip earlier connections that only probed the port.
                 accepted, address = sock.accept()
@@ -137,7 +137,7 @@ def test_a_server_takes_the_port_that_another_process_holds(holder):
     assert serves(sock, 20)  # No connection goes to the holder.
     with pytest.raises(OSError, match=f"cannot bind 127.0.0.1:{port}"):
         bind_socket("127.0.0.1", port, reserved=True)  # A second server tries the same port.
-    process.communicate("\n", timeout=10)
+    process.communicate("\n", timeout=120)
     assert serves(sock, 5)
     sock.close()
     assert refused(port)
@@ -158,7 +158,7 @@ def test_a_server_that_ends_leaves_the_port_held_for_the_next(holder):
 def test_a_holder_that_died_leaves_its_port_free(holder):
     process, port = holder
     process.kill()
-    process.wait(10)
+    process.wait(120)
     HeldPort("127.0.0.1", port).close()
 
 

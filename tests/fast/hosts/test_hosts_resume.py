@@ -224,4 +224,4 @@ time.sleep(120)
         writer = int(rank.stdout.readline())
         assert process_stat(writer) is not None
         rank.kill()
-    wait_for(lambda: process_stat(writer) is None, 20)
+    wait_for(lambda: process_stat(writer) is None, 120)

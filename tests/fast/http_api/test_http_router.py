@@ -55,7 +55,7 @@ def processes():
     yield start
     for process in started:
         process.kill()
-        process.communicate(timeout=10)
+        process.communicate(timeout=120)
 
 
 BODY = {
@@ -112,7 +112,7 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         assert httpx.post(stale.url + "/update_weights_from_disk", json=refit).status_code == 200
         router.until(healthy(good.url, stale.url))
 
-        stale.stop(5)
+        stale.stop(60)
         router.until(lambda health: not health[stale.url])
         engine = stale_engine()  # Restart on the same URL, as a recovery does.
         restarted = serve(build_app(engine), bind_socket("127.0.0.1", stale.port))
@@ -123,7 +123,7 @@ def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
         assert engine.submitted == []
         httpx.post(restarted.url + "/update_weights_from_disk", json=refit)
         router.until(healthy(good.url, restarted.url))
-        restarted.stop(5)
+        restarted.stop(60)
         engine.close()
 
 

@@ -44,7 +44,7 @@ class Bench:
         )
         faults: Any = SimpleNamespace(inject=self._do)
         self.server = Server(args, faults, {}, self._cells_of, lambda: {"rollout_id": 7})
-        self.client = httpx.Client(base_url=self.server.url, timeout=20)
+        self.client = httpx.Client(base_url=self.server.url, timeout=120)
 
     def _cells_of(self, side: str) -> Any:
         return SimpleNamespace(

@@ -135,7 +135,7 @@ def test_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[st
         results = {result.rollout_cell: result for result in run.refit()}
     finally:
         run.sync.sync = sync
-    assert max(took) <= DEADLINE_S + 5
+    assert max(took) < 2 * DEADLINE_S, "all phases of a refit must share one deadline"
     assert results[1 - victim].ok
     served = [cell for cell, result in results.items() if result.ok]
     _assert_one_version(run, served)

@@ -383,7 +383,7 @@ def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     answer = loop.submit([GenerationRequest("meanwhile", (1, 2, 3), SamplingParams(max_new_tokens=4))])[0].result(100)
     result = {"tokens": len(answer.output_ids), "waits": not waiting.done()}
     bucket = dict(group_name="long", names=[NORM], dtypes=["float32"], shapes=[[64]])
-    result["early"] = str(loop.call("update_weights_from_distributed", **bucket).exception(10))
+    result["early"] = str(loop.call("update_weights_from_distributed", **bucket).exception(120))
     late = loop.call("init_weights_update_group", group_name="short", timeout_s=0.5, **group)
     result["group"] = str(late.exception(100))
     payload = loop.call("update_weights_from_tensor", serialized_named_tensors=[pickle.dumps([("a", Handle())])])

@@ -35,7 +35,7 @@ class NamedServer(http.server.ThreadingHTTPServer):
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
-def get(url: str, timeout: float = 10) -> str:
+def get(url: str, timeout: float = 120) -> str:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     return str(opener.open(url, timeout=timeout).read(), "utf-8")
 
@@ -91,5 +91,5 @@ def near_node(near: str, far: str, far_pid: int) -> None:
             assert [get(url) for url in urls] == ["near", "far"]
         finally:
             other.kill()
-            other.wait(timeout=10)
+            other.wait(timeout=120)
     print(*urls, "told apart")

@@ -7,6 +7,7 @@ Members come from the fork server of `dist_utils` and die with it, and `Members`
 from __future__ import annotations
 
 import faulthandler
+import itertools
 import multiprocessing
 import os
 import queue
@@ -188,10 +189,20 @@ class _Cell:
         usual = self.group.timeouts
         if deadline_s is not None:
             self.group.timeouts = replace(usual, collective_s=deadline_s, attempt_s=attempt_s or deadline_s)
+
+        def handshake(*arguments: Any) -> Any:
+            """Apply `deadline_s` only to the wait for the other cells, and not to the transfer after it."""
+            values = type(self.group)._handshake(self.group, *arguments)
+            self.group.timeouts = usual
+            return values
+
+        if attempt_s:
+            self.group._handshake = handshake
         try:
             return self._reduce(elements, rounds)
         finally:
             self.group.timeouts = usual
+            vars(self.group).pop("_handshake", None)
 
     def _reduce(self, elements: int, rounds: int) -> float:
         import torch
@@ -206,6 +217,14 @@ class _Cell:
     def do_fail_in_reduce(self, elements: int, how: int) -> None:
         self.group.progress = lambda: os.kill(os.getpid(), how)
         self._reduce(elements, 1)
+
+    def do_fail_after(self, pieces: int, how: int) -> None:
+        """Make this process send itself the signal `how` once it has transferred this many more pieces."""
+        done = itertools.count(1)
+        self.group.progress = lambda: next(done) == pieces and os.kill(os.getpid(), how)
+
+    def do_set_timeouts(self, **seconds: float) -> None:
+        self.group.timeouts = replace(self.group.timeouts, **seconds)
 
     def do_pause_between_pieces(self, seconds: float) -> None:
         self.group.progress = lambda: time.sleep(seconds)
@@ -243,12 +262,11 @@ class _Cell:
     def do_make_state(self, seed: int, mib: int = 1) -> None:
         self.state = sample_state(seed, mib, self.group.device)
 
-    def do_send(self, peer: int, chunk_bytes: int = 1 << 20, slow_s: float = 0.0) -> int:
-        """Send the state to `peer`, pausing `slow_s` seconds after each chunk."""
+    def do_send(self, peer: int, chunk_bytes: int = 1 << 20) -> int:
+        """Send the state to `peer`."""
         from trainer_hooks.cells.state_transfer import send_state
 
         self.group.piece_bytes = chunk_bytes
-        self.group.progress = lambda: time.sleep(slow_s)
         return send_state(self.group, peer, self.state)
 
     def do_receive(

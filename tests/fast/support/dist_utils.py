@@ -249,7 +249,7 @@ def wait_for[T](what: Callable[[], T], seconds: float = 120.0) -> T:
     return found
 
 
-def kill_and_reap(pids: Sequence[int], timeout: float = 10.0) -> None:
+def kill_and_reap(pids: Sequence[int], timeout: float = 120.0) -> None:
     """Kill processes that a test started outside a pool, with their groups, and wait until they have exited."""
     for pid in pids:
         _kill_group(pid)

@@ -190,7 +190,7 @@ class FakeEngine:
 
     def close(self) -> None:
         self._inbox.put("stop")
-        self._thread.join(5)
+        self._thread.join(120)
 
     # The following methods simulate the step loop.
     def _loop(self) -> None:
@@ -349,7 +349,7 @@ def served(
         try:
             yield handle
         finally:
-            handle.stop(5)
+            handle.stop(60)
             engine.close()
 
 

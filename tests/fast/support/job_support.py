@@ -54,7 +54,7 @@ def run_to_end(output: Path, *options: str, modules: Path | None = None) -> tupl
 def _end(process: subprocess.Popen[str]) -> None:
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
-        process.wait(10)
+        process.wait(120)
 
 
 def _left_behind(output: Path) -> list[int]:

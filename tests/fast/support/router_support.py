@@ -67,7 +67,7 @@ def sglang_router() -> Iterator[Router]:
     finally:
         client.close()
         process.kill()
-        process.wait(10)
+        process.wait(120)
 
 
 def healthy(*urls: str) -> Callable[[dict[str, bool]], bool]:

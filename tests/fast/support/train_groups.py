@@ -37,7 +37,7 @@ def group_of(
 
         def start(cell: int) -> list[Any]:
             actors = threads.actors(ranks)
-            get([a.join_cells.remote("actor", cell, i, timeouts, host="nowhere") for i, a in enumerate(actors)], 20.0)
+            get([a.join_cells.remote("actor", cell, i, timeouts, host="nowhere") for i, a in enumerate(actors)], 120.0)
             return actors
 
         group = TrainGroup(

@@ -103,7 +103,7 @@ def test_children_die_with_a_killed_parent() -> None:
         wait_for(lambda: not any(map(alive, pids)))
     finally:
         parent.kill()
-        parent.wait(timeout=10)
+        parent.wait(timeout=120)
 
 
 def test_local_functions_and_empty_worlds_are_rejected() -> None:
