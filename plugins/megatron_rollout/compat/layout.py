@@ -76,12 +76,12 @@ class ParallelLayout:
         return [rank for rank in range(self.world_size) if (c := self.coordinates(rank)).tp == 0 and c.pp == 0]
 
     def coordinates(self, rank: int) -> Coordinates:
-        """Position of `rank`. Raises IndexError outside the world."""
+        """Return the position of `rank`. Raises IndexError outside the world."""
         self._check(rank)
         return Coordinates(**{axis: rank // self._stride(axis) % getattr(self, axis) for axis in _DENSE_AXES})
 
     def rank_of(self, *, tp: int = 0, cp: int = 0, dp: int = 0, pp: int = 0) -> int:
-        """Rank at a position. Raises IndexError where an index is outside its axis."""
+        """Return the rank at a position. Raises IndexError if an index is outside its axis."""
         rank = 0
         for axis, index in zip(_DENSE_AXES, (tp, cp, dp, pp), strict=True):
             if not 0 <= index < getattr(self, axis):
@@ -121,17 +121,14 @@ def frontend_ranks(world_size: int, *, tp: int, pp: int) -> list[int]:
 
 
 def nvlink_domain_span(*layouts: ParallelLayout) -> int:
-    """GPUs that must share an NVLink domain for every one of `layouts` (both of them when colocated)."""
+    """Return how many GPUs must share an NVLink domain to suit all `layouts`."""
     if not layouts:
         raise ValueError("nvlink_domain_span needs at least one layout")
     return max(layout.nvlink_span for layout in layouts)
 
 
 def count_cells(gpus: int, layout: ParallelLayout, *, role: str) -> int:
-    """How many cells of `layout` fill `gpus` GPUs exactly. `role` ("rollout", "trainer") is for the message.
-
-    Raises ValueError naming the two numbers that disagree.
-    """
+    """Return how many cells of `layout` fill `gpus` GPUs. Raises ValueError, naming `role`, if some remain."""
     sizes = {"TP": layout.tp, "PP": layout.pp, "CP": layout.cp, "DP": layout.dp}
     product = "*".join(f"{name}={size}" for name, size in sizes.items() if size > 1 or name in ("TP", "PP"))
     if gpus < layout.world_size or gpus % layout.world_size:
@@ -176,12 +173,12 @@ class CellGrid:
         return self._together.rank_of(tp=position.tp, dp=cell, pp=position.pp)
 
     def cell_of(self, rollout_rank: int) -> tuple[int, int]:
-        """(cell, local rank) of a rollout rank."""
+        """Return the cell and the local rank of a rollout rank."""
         position = self._together.coordinates(rollout_rank)
         return position.dp, self.layout.rank_of(tp=position.tp, pp=position.pp)
 
     def slot(self, cell: int, local_rank: int) -> int:
-        """Slot that a cell's local rank occupies: cells lie one after another."""
+        """Return the slot of a cell's local rank. Each cell occupies consecutive slots."""
         self.rollout_rank(cell, local_rank)  # range checks
         return cell * self.ranks_per_cell + local_rank
 
@@ -195,10 +192,12 @@ class CellGrid:
 
 @dataclass(frozen=True)
 class Bundle:
-    """One GPU's worth of a Ray placement group.
+    """One GPU of a Ray placement group.
 
-    group: index of the placement group. index: of the bundle in it. node_id, host: the node the bundle is on and that
-    node's address. gpu: the GPU's id on that node as Ray reports it ("10", a UUID, None without GPUs).
+    Attributes:
+        group, index: The index of the placement group, and of the bundle within it.
+        node_id, host: The bundle's node and its address.
+        gpu: The GPU's ID on that node as Ray reports it, or None without GPUs.
     """
 
     group: int
@@ -209,10 +208,9 @@ class Bundle:
 
 
 def sort_bundles(bundles: Sequence[Bundle]) -> list[Bundle]:
-    """Bundles in slot order: group by group, in a group node by node, on a node by GPU number (10 after 2).
+    """Sort bundles into slot order: by placement group, node address and GPU number.
 
-    Nodes come in the numerical order of their addresses; those that share one (several raylets on a machine) in the
-    order of their first bundle. Without GPU ids the bundle index decides.
+    Nodes that share an address keep the order of their first bundles. Without GPU IDs, the bundle index decides.
     """
     first: dict[tuple[int, str], int] = {}
     for bundle in bundles:

@@ -17,8 +17,10 @@ class NoSurvivingShards(RuntimeError):
 class RefitMembership:
     """The ranks of one refit group.
 
-    train_world_size: trainer ranks, ranks 0 … train_world_size - 1 of the group. shards: surviving shards, ascending.
-    ranks_per_shard: ranks of one rollout cell (TP·PP).
+    Attributes:
+        train_world_size: The number of trainer ranks, which come first.
+        shards: The surviving rollout cells, in ascending order.
+        ranks_per_shard: TP x PP of one rollout cell.
     """
 
     train_world_size: int
@@ -47,11 +49,11 @@ class RefitMembership:
 
     @property
     def shard_prefixes(self) -> dict[int, int]:
-        """{surviving shard: its first rank among the generation ranks}."""
+        """The first generation rank of each surviving shard."""
         return {shard: position * self.ranks_per_shard for position, shard in enumerate(self.shards)}
 
     def generation_rank(self, shard: int, local_rank: int) -> int:
-        """New rank among the generation ranks. Raises KeyError for a shard that does not take part."""
+        """Return the new rank among the generation ranks. Raises KeyError if the shard is no member."""
         if shard not in self.shards:
             raise KeyError(f"shard {shard} does not take part; those that do: {list(self.shards)}")
         if not 0 <= local_rank < self.ranks_per_shard:
@@ -59,7 +61,7 @@ class RefitMembership:
         return self.shard_prefixes[shard] + local_rank
 
     def group_rank(self, shard: int, local_rank: int) -> int:
-        """Rank in the whole group, trainers first."""
+        """Return the rank in the whole group, in which the trainer's ranks come first."""
         return self.train_world_size + self.generation_rank(shard, local_rank)
 
     def rank_offset(self, shard: int) -> int:
@@ -86,9 +88,9 @@ def plan_membership(
 
 
 def ranked_workers[W](workers: Sequence[W], membership: RefitMembership | None) -> list[tuple[W, int, int]]:
-    """(worker, new generation rank, original rank) of those that take part; all of them, unchanged, without membership.
+    """Return (worker, new generation rank, original rank) for each member, or for all without a membership.
 
-    workers: every rank of every shard, shard by shard. Raises RuntimeError if a surviving shard reaches beyond them.
+    `workers` lists all ranks in shard order. Raises RuntimeError if it lacks those of a surviving shard.
     """
     if membership is None:
         return [(worker, rank, rank) for rank, worker in enumerate(workers)]

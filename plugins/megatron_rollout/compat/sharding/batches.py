@@ -22,13 +22,13 @@ from megatron_rollout.compat.sharding.shard import Shard, check_containers, kind
 def shard_by_batch_size(
     batch: Mapping[str, Any], n: int, allow_uneven: bool = True, *, schema: ColumnSchema = DEFAULT_SCHEMA
 ) -> list[Shard]:
-    """Split a batch of B samples into n contiguous shards of ceil(B / n) rows; the last ones get what is left
-    (5 samples over 4 shards: 2, 2, 1, 0).
+    """Split B samples into n contiguous shards of up to ceil(B / n) rows.
 
-    Invariants: the shards' rows, one after the other, are the batch's; every shard has every column, also with zero
-    rows, of the same container, dtype and width; batch-wide columns are whole in each.
+    Five samples over four shards give 2, 2, 1 and 0 rows. Every shard has every column, with the same container, dtype
+    and width. Batch-wide columns are not split.
 
-    Raises ValueError: n < 1; B not divisible by n without `allow_uneven`; columns of different lengths.
+    Raises:
+        ValueError: n is below 1, B is not divisible by n without `allow_uneven`, or the columns differ in length.
     """
     parts = check_parts(n, "number of shards")
     num_samples = count_samples(batch, schema)
@@ -50,13 +50,12 @@ def shard_by_batch_size(
 def merge_batches(
     batches: Sequence[Mapping[str, Any]], *, pad_token_id: int = 0, schema: ColumnSchema = DEFAULT_SCHEMA
 ) -> dict[str, Any]:
-    """Put shards together again, in the given order.
+    """Concatenate shards in order, keeping one copy of each batch-wide column.
 
-    Arrays and tensors whose rows differ in width are padded on the right to the widest: token ids with `pad_token_id`,
-    all else with 0. A batch-wide column is taken once.
+    Arrays and tensors are right-padded to the widest: token IDs with `pad_token_id`, and other columns with 0.
 
-    Raises ValueError: no batch; a column that one of them lacks; containers or numbers of dimensions that differ;
-    batch-wide columns that disagree.
+    Raises:
+        ValueError: There is no shard, or the shards differ in columns, containers, dimensions or batch-wide values.
     """
     if not batches:
         raise ValueError("no batches to merge")
@@ -90,7 +89,7 @@ def _join(name: str, values: Sequence[Any], pad: int) -> Any:
     widened = [_widen(value, tuple(shape), pad) for value in values]
     if isinstance(values[0], np.ndarray):
         return np.concatenate(widened)
-    import torch  # loaded already: the values are tensors
+    import torch  # It is already loaded, because the values are tensors.
 
     return torch.cat(widened)
 

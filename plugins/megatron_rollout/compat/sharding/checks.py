@@ -14,11 +14,11 @@ _SHOWN = 8
 
 
 def check_batch(data: Mapping[str, Any], schema: ColumnSchema = DEFAULT_SCHEMA) -> int:
-    """The number of samples of a batch whose columns agree with each other.
+    """Validate a batch, and return its number of samples.
 
-    Raises ValueError that names columns, samples (by position) and the numbers that disagree: columns of different
-    lengths; a response longer than its tokens; a loss mask not as long as its response; total_lengths unlike tokens;
-    a sample index used twice; different rewards inside one rollout.
+    Raises:
+        ValueError: Lengths of columns, tokens, responses or masks disagree, a sample index repeats, or one rollout has
+            different rewards. The message names the columns and samples.
     """
     num_samples = count_samples(data, schema)
     problems = [
@@ -33,14 +33,14 @@ def check_batch(data: Mapping[str, Any], schema: ColumnSchema = DEFAULT_SCHEMA) 
 
 
 def as_list(column: Any) -> list[Any]:
-    """A column's rows as a list; scalars of arrays and tensors as Python numbers."""
+    """Return a column's rows as a list, with array and tensor scalars as Python numbers."""
     if isinstance(column, np.ndarray) or is_tensor(column):
         return column.tolist() if column.ndim == 1 else list(column)
     return [row.item() if getattr(row, "ndim", None) == 0 else row for row in column]
 
 
 def row_lengths(column: Any) -> list[int]:
-    """Length of each row: tokens of a sample, entries of a mask. A row without length counts as -1."""
+    """Return the length of each row, or -1 for a row that has none."""
     if (isinstance(column, np.ndarray) or is_tensor(column)) and column.ndim > 1:
         return [int(column.shape[1])] * int(column.shape[0])
     try:
@@ -50,7 +50,7 @@ def row_lengths(column: Any) -> list[int]:
 
 
 def token_lengths(data: Mapping[str, Any]) -> list[int] | None:
-    """Tokens of each sample: total_lengths where given for each, else the lengths of tokens; None without either."""
+    """Return each sample's token count from `total_lengths` or `tokens`, or None if both are missing."""
     totals, tokens = data.get("total_lengths"), data.get("tokens")
     if totals is not None:
         return [int(total) for total in as_list(totals)]
@@ -111,7 +111,7 @@ def _reward_problems(data: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _unequal_rewards(rewards: Sequence[Any], rollout_ids: Sequence[Hashable]) -> Iterator[str]:
-    """One message for each rollout whose samples carry different rewards: one trajectory has one reward."""
+    """Yield a message for each rollout whose samples have different rewards."""
     members: dict[Hashable, list[int]] = {}
     for i, rollout in enumerate(rollout_ids):
         members.setdefault(rollout, []).append(i)
@@ -123,7 +123,7 @@ def _unequal_rewards(rewards: Sequence[Any], rollout_ids: Sequence[Hashable]) ->
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equality of column values: arrays and tensors by content, NaN equal to NaN, containers entry by entry."""
+    """Compare two column values by content, treating NaN as equal to NaN."""
     if a is b:
         return True
     if is_tensor(a) or is_tensor(b):
@@ -142,5 +142,5 @@ def _to_numpy(tensor: Any) -> np.ndarray[Any, Any]:
     plain: Callable[[], Any] = tensor.detach().cpu().numpy
     try:
         return plain()
-    except TypeError:  # a dtype that NumPy lacks (bfloat16, float8): float32 holds it exactly
+    except TypeError:  # NumPy lacks bfloat16 and float8, which float32 represents exactly.
         return tensor.detach().cpu().float().numpy()

@@ -54,8 +54,7 @@ class FlopsCost:
 
 @dataclass(frozen=True)
 class BalanceOptions:
-    """How samples go to parts. data: balanced by cost, else strided by index. Options: --balance-data, --balance-by
-    tokens|flops (slime's --balance-by-flops means the latter), --balance-sizes free|equal."""
+    """The values of --balance-data, --balance-by and --balance-sizes. Without `data`, samples are assigned round-robin."""
 
     data: bool = False
     by: str = "tokens"
@@ -76,5 +75,5 @@ class BalanceOptions:
         return cls(bool(getattr(args, "balance_data", False)), by, getattr(args, "balance_sizes", None) or "free")
 
     def costs(self, args: Any, lengths: Sequence[int]) -> Sequence[float]:
-        """[n] costs of samples of the given lengths (tokens)."""
+        """Return the costs [n] of samples with `lengths` [n] tokens."""
         return FlopsCost.from_args(args)(lengths).tolist() if self.by == "flops" else lengths

@@ -21,11 +21,13 @@ MicroBatch = list[int]
 
 @dataclass(frozen=True)
 class MicroBatchOptions:
-    """How samples are packed and how counts are aligned inside one cell.
+    """How a cell packs its samples into micro-batches.
 
-    micro_batch_size: samples per micro-batch, if max_tokens is None. max_tokens: tokens per micro-batch
-    (--max-tokens-per-gpu times the context-parallel size, with --use-dynamic-batch-size). ranks: data-parallel ranks of
-    one cell. group: a rank's count is a multiple of it (--microbatch-group-size-per-vp-stage with virtual pipelining).
+    Attributes:
+        micro_batch_size: Samples per micro-batch, if `max_tokens` is None.
+        max_tokens: Tokens per micro-batch: --max-tokens-per-gpu times the context-parallel size.
+        ranks: The data-parallel ranks of one cell.
+        group: Each rank's number of micro-batches is a multiple of this, for virtual pipelining.
     """
 
     micro_batch_size: int = 1
@@ -35,8 +37,7 @@ class MicroBatchOptions:
 
     @classmethod
     def from_args(cls, args: Any, train_parallel_config: Mapping[str, Any] | None = None) -> MicroBatchOptions:
-        """From the framework's options and its train_parallel_config (dp_size: ranks inside one cell, cp_size, vpp_size,
-        microbatch_group_size_per_vp_stage; each 1 if absent). Raises one ValueError with all that is wrong."""
+        """Read the framework's options and parallel sizes, which default to 1. Raises ValueError with all problems."""
         config = dict(train_parallel_config or {})
         problems: list[str] = []
 
@@ -66,13 +67,10 @@ class MicroBatchOptions:
 
 
 def pack_micro_batches(lengths: Sequence[int], options: MicroBatchOptions) -> list[MicroBatch]:
-    """Pack samples into as few micro-batches as a linear pass finds.
+    """Pack samples with `lengths` [n] tokens into non-empty micro-batches of positions.
 
-    lengths: [n] tokens. Fixed size: consecutive `micro_batch_size` samples, the last may hold fewer. Token cap:
-    best-fit decreasing (at most 11/9 of the fewest possible, and a constant; Johnson et al. 1974).
-
-    Invariants: each position is in exactly one micro-batch, none is empty; with a cap no micro-batch is above it but
-    that of a single sample that is itself above it, and such a sample is alone. Deterministic.
+    A fixed size takes consecutive samples. A token cap uses best-fit decreasing, and gives a sample above the cap its
+    own micro-batch. The result is deterministic.
     """
     n = len(lengths)
     if options.max_tokens is None:
@@ -121,7 +119,7 @@ def split_to_multiple(
 def distribute(
     packed: list[MicroBatch], costs: Sequence[float], k: int, *, balance: bool, sizes: str
 ) -> list[list[MicroBatch]]:
-    """Whole micro-batches over k parts: balanced by the sums of their samples' costs, or assigned round-robin."""
+    """Assign whole micro-batches to k parts, balanced by cost or round-robin."""
     if balance:
         weights = [sum(costs[i] for i in micro_batch) for micro_batch in packed]
         parts = seqlen_balanced_partitions(weights, k, sizes=sizes)
@@ -157,13 +155,14 @@ def schedule_cell(
     costs: Sequence[float] | None = None,
     balance: bool = True,
 ) -> list[list[MicroBatch]]:
-    """Micro-batches of one cell in one step, packed over the whole cell, then distributed: [ranks][count][positions].
+    """Pack one cell's samples of a step, and return their positions by rank and micro-batch.
 
-    lengths: [n] tokens of the cell's samples (none: a cell that got no sample still takes part in the step).
-    costs: [n], what ranks are balanced by (default: lengths); balance False: micro-batches are assigned round-robin.
+    Every rank gets the same positive multiple of `options.group`, with empty micro-batches last.
 
-    Invariants: each position is in exactly one micro-batch; every rank has the same number of micro-batches, at least
-    one and a multiple of `options.group`; empty ones come last; the cap of `pack_micro_batches` holds.
+    Args:
+        lengths: The token counts [n] of the samples. A cell without samples still takes part in the step.
+        costs: The values [n] by which ranks are balanced. The default is `lengths`.
+        balance: If False, micro-batches are assigned round-robin.
     """
     packed = pack_micro_batches(lengths, options)
     return schedule_packed(packed, lengths, options, costs=lengths if costs is None else costs, balance=balance)

@@ -8,13 +8,13 @@ SIZES = ("free", "equal")
 
 
 def strided_partitions(n: int, k: int) -> list[list[int]]:
-    """Part p gets samples p, p + k, p + 2k, ...: the static assignment by index. Sizes differ by at most one."""
+    """Assign samples round-robin, so that part p gets samples p, p + k, p + 2k and so on."""
     k = check_parts(k)
     return [list(range(p, n, k)) for p in range(k)]
 
 
 def check_parts(k: int, name: str = "number of parts") -> int:
-    """`k` as an int; ValueError unless it is an integer >= 1."""
+    """Return `k` as an int. Raises ValueError unless it is an integer of at least 1."""
     try:
         if isinstance(k, bool):
             raise TypeError

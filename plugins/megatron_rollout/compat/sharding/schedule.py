@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class StepSchedule:
-    """One optimizer step. micro_batches[cell][rank][m]: global sample indices; [] is an empty micro-batch."""
+    """One optimizer step. `micro_batches[cell][rank][m]` lists global sample indices, and may be empty."""
 
     num_rollouts: int
     micro_batches: list[list[list[MicroBatch]]]
@@ -43,10 +43,12 @@ class StepSchedule:
 
 @dataclass(frozen=True)
 class DpSchedule:
-    """All steps of a batch. dropped: samples of a trimmed partial step. oversized: (sample, tokens) above the cap, each
-    alone in its micro-batch. notes: what a user should be told (dropped, kept partial, oversized); logged already.
+    """All optimizer steps of a batch. A part is one rank of one cell, numbered `cell * ranks + rank`.
 
-    The frameworks' flat form, over parts (cell-major: part = cell * ranks + rank): `partitions`, `micro_batch_indices`.
+    Attributes:
+        dropped: The samples of a trimmed partial step.
+        oversized: Pairs of sample and token count above the cap. Each has its own micro-batch.
+        notes: The warnings that were logged.
     """
 
     steps: list[StepSchedule]
@@ -100,26 +102,21 @@ def build_dp_schedule(
     num_cells: int | None = None,
     partitions: Sequence[Sequence[int]] | None = None,
 ) -> DpSchedule:
-    """Steps, cells, ranks and micro-batches of a whole batch.
+    """Assign each sample to one step, cell, rank and micro-batch, unless it is dropped with a partial step.
 
-    args: the framework's options (micro_batch_size, or use_dynamic_batch_size with max_tokens_per_gpu; balance_data,
-    balance_by, balance_sizes; disable_rollout_trim_samples and use_dynamic_global_batch_size keep a trailing partial
-    step, else it is trimmed). train_parallel_config: `MicroBatchOptions.from_args`, and `num_cells` unless given.
-    total_lengths: [n] tokens. global_batch_size: rollouts per step. rollout_indices: [n] rollout of each sample
-    (default: each its own). partitions: who has which sample, if that is decided already (`split_train_data_by_dp`):
-    one list of global indices per cell, or per rank in cell-major order.
+    The samples of a rollout stay in one step. The ranks of a cell run equally many micro-batches, but cells may differ.
 
-    Invariants, for the result `s`:
-    - each sample is in exactly one micro-batch of one step, or in `s.dropped`;
-    - samples of one rollout are in one step; a step has `global_batch_size` rollouts, but for a kept partial one;
-    - the ranks of a cell run the same number of micro-batches, at least one, a multiple of the virtual-pipeline group;
-      numbers of different cells are independent;
-    - a micro-batch holds at most max_tokens_per_gpu * cp_size tokens, but for a sample of `s.oversized`, alone in its;
-    - `s.micro_batch_indices[part]`, flattened, is range(len(`s.partitions[part]`));
-    - with `partitions`, no sample leaves its part.
+    Args:
+        args: The framework's batching and balancing options. `disable_rollout_trim_samples` and
+            `use_dynamic_global_batch_size` keep a partial last step.
+        train_parallel_config: The parallel sizes of one cell, and `num_cells` unless that is passed.
+        total_lengths: The token counts [n] of the samples.
+        global_batch_size: Rollouts per step.
+        rollout_indices: The rollout [n] of each sample. By default, each sample is its own rollout.
+        partitions: Fixed global indices for each cell, or for each rank in cell-major order.
 
-    Raises ValueError: a negative length; columns of different lengths; an option below 1; no step (names the rollouts
-    there are and those needed); partitions that aren't a partition of the samples.
+    Raises:
+        ValueError: A length, an option or `partitions` is invalid, or the rollouts do not fill one step.
     """
     options = MicroBatchOptions.from_args(args, train_parallel_config)
     balance = BalanceOptions.from_args(args)
@@ -196,7 +193,7 @@ def _checked_lengths(total_lengths: Sequence[int]) -> list[int]:
 
 
 def _placed(partitions: Sequence[Sequence[int]], n: int, cells: int, ranks: int) -> list[list[set[int]]]:
-    """Samples per cell and rank (or per cell), checked to be each of the n samples once."""
+    """Group the partitions by cell, and check that they contain each sample exactly once."""
     if len(partitions) not in (cells, cells * ranks):
         raise ValueError(
             f"{len(partitions)} partitions given, {cells} (one per cell) or {cells * ranks} (one per rank) expected"

@@ -22,10 +22,7 @@ class ColumnKind(Enum):
 
 @dataclass(frozen=True)
 class ColumnSchema:
-    """Known columns. `token_ids`: per-sample columns that are padded with the pad token (others with 0) when merged.
-
-    Raises ValueError for a name of both kinds.
-    """
+    """The known columns. Merging pads `token_ids` with the pad token. Raises ValueError for a name of both kinds."""
 
     per_sample: frozenset[str]
     batch_wide: frozenset[str]
@@ -39,7 +36,7 @@ class ColumnSchema:
     def extend(
         self, *, per_sample: Iterable[str] = (), batch_wide: Iterable[str] = (), token_ids: Iterable[str] = ()
     ) -> ColumnSchema:
-        """This schema with more columns (`token_ids` are per-sample ones); a known column can't change its kind."""
+        """Return a schema with more columns. A known column cannot change its kind."""
         ids = frozenset(token_ids)
         return ColumnSchema(
             self.per_sample | frozenset(per_sample) | ids,
@@ -48,10 +45,7 @@ class ColumnSchema:
         )
 
     def kind(self, name: str, value: Any, num_samples: int) -> ColumnKind:
-        """The kind of a column. Unknown ones: per sample iff a list, tuple, array or tensor of `num_samples` rows.
-
-        A known per-sample column whose value is None (a framework's way to say that it has none) is carried whole.
-        """
+        """Classify a column. An unknown one is per-sample if it has `num_samples` rows, and None is batch-wide."""
         if name in self.batch_wide:
             return ColumnKind.BATCH_WIDE
         if name in self.per_sample:
@@ -123,13 +117,13 @@ DEFAULT_SCHEMA = ColumnSchema(
 
 
 def is_tensor(value: Any) -> bool:
-    """Whether `value` is a torch tensor; doesn't import torch (without it there is none)."""
+    """Return whether `value` is a torch tensor, without importing torch."""
     torch = sys.modules.get("torch")
     return torch is not None and isinstance(value, torch.Tensor)
 
 
 def row_count(value: Any) -> int | None:
-    """Size of the first dimension of a list, tuple, array or tensor; None for anything else (0-d included)."""
+    """Return the length of a list, tuple, array or tensor, or None for scalars and other types."""
     if isinstance(value, list | tuple):
         return len(value)
     if isinstance(value, np.ndarray) or is_tensor(value):
@@ -138,8 +132,7 @@ def row_count(value: Any) -> int | None:
 
 
 def take_rows(value: Any, rows: Sequence[int]) -> Any:
-    """The given rows of a per-sample column, in that order, as the same kind of container (dtype, device and the other
-    dimensions included; arrays and tensors are copied)."""
+    """Copy the given rows of a column into a container of the same type, dtype and device."""
     if isinstance(value, list):
         return [value[i] for i in rows]
     if isinstance(value, tuple):
@@ -147,16 +140,16 @@ def take_rows(value: Any, rows: Sequence[int]) -> Any:
     index = np.asarray(rows, dtype=np.int64)
     if isinstance(value, np.ndarray):
         return value[index]
-    import torch  # loaded already: the value is a tensor
+    import torch  # It is already loaded, because the value is a tensor.
 
     return value[torch.as_tensor(index, device=value.device)]
 
 
 def count_samples(batch: Mapping[str, Any], schema: ColumnSchema = DEFAULT_SCHEMA) -> int:
-    """Number of samples in a batch: the rows of its known per-sample columns, or, without one, of all other columns
-    that have rows.
+    """Count the rows of the known per-sample columns or, if there are none, of the other columns.
 
-    Raises ValueError: columns of different lengths (names them and both numbers); no column with rows.
+    Raises:
+        ValueError: The columns differ in length, or none has rows.
     """
     rows = {name: row_count(value) for name, value in batch.items() if name not in schema.batch_wide}
     known = {name: rows[name] for name in rows if name in schema.per_sample and batch[name] is not None}

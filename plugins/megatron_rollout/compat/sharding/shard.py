@@ -40,7 +40,7 @@ class Shard(dict[str, Any]):
 def kind_in_shards(
     name: str, shards: Sequence[Mapping[str, Any]], rows: Sequence[int], schema: ColumnSchema
 ) -> ColumnKind:
-    """The kind of a column that all shards have; rows: samples in each of them."""
+    """Classify a column that all shards have. `rows` counts the samples of each shard."""
     first = shards[0]
     if isinstance(first, Shard) and name in first.kinds:
         return first.kinds[name]
@@ -49,7 +49,7 @@ def kind_in_shards(
 
 
 def check_containers(name: str, values: Sequence[Any]) -> None:
-    """ValueError unless all shards hold a column in the same kind of container."""
+    """Raise ValueError unless all shards hold the column in the same type of container."""
     first = type(values[0]).__name__
     for position, value in enumerate(values):
         if is_tensor(value) and is_tensor(values[0]):

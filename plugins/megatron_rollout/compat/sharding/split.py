@@ -24,26 +24,19 @@ def split_train_data_by_dp(
     schema: ColumnSchema = DEFAULT_SCHEMA,
     samples: Sequence[int] | None = None,
 ) -> list[Shard]:
-    """Split a batch into `dp_size` shards, one per cell (a host: per data-parallel rank).
+    """Split a batch into `dp_size` shards, balanced with --balance-data and otherwise round-robin.
 
-    args: the framework's options; read are balance_data, balance_by, balance_sizes, use_dynamic_global_batch_size,
-    num_steps_per_rollout and, for FLOPs, the model's dimensions. data: columns by name, never changed. samples: the
-    global indices to split (those of one step; default: all).
+    Args:
+        args: The framework's balancing and batch size options.
+        data: The columns by name. They are not modified.
+        samples: The global indices to split. The default is all of them.
 
-    Each shard holds `partition` (global indices of its rows, in row order), its rows of every per-sample column, and
-    every batch-wide column whole: the same object, not a copy. Added, if the batch has tokens but lacks it:
-    `total_lengths` ([n] tokens of every sample of the batch); and, with --use-dynamic-global-batch-size,
-    `dynamic_global_batch_size`.
+    Returns:
+        Shards with their global indices in `partition`, their rows of each per-sample column, and a reference to each
+        batch-wide column. `total_lengths` and `dynamic_global_batch_size` are added where they apply.
 
-    Balanced (`--balance-data`) by `seqlen_balanced_partitions` on tokens or FLOPs, else strided by index: the static
-    assignment that `--deterministic` relies on. A batch without lengths (prompts over rollout cells) counts every
-    sample as one.
-
-    Invariants: every sample is in exactly one shard; all shards have the same columns, also those without rows;
-    `merge_shards` gives the batch back.
-
-    Raises ValueError: what `check_batch` finds; dp_size < 1; unknown balance options; a `partition` column (the
-    data is a shard already: merge first); `samples` out of range or repeated.
+    Raises:
+        ValueError: The batch, `dp_size`, `samples` or an option is invalid, or `data` is already a shard.
     """
     num_parts = check_parts(dp_size, "dp_size")
     options = BalanceOptions.from_args(args)
@@ -82,15 +75,13 @@ def split_train_data_by_dp(
 
 
 def merge_shards(shards: Sequence[Mapping[str, Any]], *, schema: ColumnSchema = DEFAULT_SCHEMA) -> dict[str, Any]:
-    """Undo `split_train_data_by_dp`, in any order of the shards: rows by ascending global index, batch-wide columns
-    once, columns that the split added left out.
+    """Undo `split_train_data_by_dp`, given its shards in any order.
 
-    Columns that the cells added to every shard (values, log-probabilities) are merged too, by the schema or by having
-    one row per row of their shard. Shards that are plain mappings are taken as shards of a whole batch, every unknown
-    column judged in that way, and no column left out.
+    Columns that were added to every shard are merged too. Columns that the split added are dropped, unless the shards
+    are plain mappings.
 
-    Raises ValueError: no shard; a shard without `partition`; a sample missing or in two shards; shards whose columns
-    differ, whose rows aren't as many as their partition, or whose batch-wide columns disagree.
+    Raises:
+        ValueError: A sample is missing or repeated, a shard has no `partition`, or the shards' columns disagree.
     """
     if not shards:
         raise ValueError("no shards to merge")
@@ -142,7 +133,7 @@ def _rollout_ids(data: Mapping[str, Any], num_samples: int) -> Sequence[Any]:
 
 
 def _check_complete(shards: Sequence[Mapping[str, Any]]) -> None:
-    """Each sample of the split is in exactly one of the shards."""
+    """Check that each sample is in exactly one shard."""
     owners: dict[int, int] = {}
     for position, shard in enumerate(shards):
         if PARTITION not in shard:
@@ -177,7 +168,7 @@ def _join(name: str, values: Sequence[Any], shards: Sequence[Mapping[str, Any]],
             raise ValueError(f"column '{name}' has rows of shape {shapes[0]} in shard 0, {shape} in shard {position}")
     if isinstance(values[0], np.ndarray):
         return np.concatenate(values)[order]
-    import torch  # loaded already: the values are tensors
+    import torch  # It is already loaded, because the values are tensors.
 
     joined = torch.cat(list(values))
     return joined[torch.as_tensor(order, device=joined.device)]

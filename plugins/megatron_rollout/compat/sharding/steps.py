@@ -30,7 +30,7 @@ class StepPlan:
 
 
 def samples_by_rollout(rollout_ids: Sequence[Hashable]) -> dict[Hashable, list[int]]:
-    """Positions of each rollout's samples; rollouts in order of first appearance."""
+    """Return the positions of each rollout's samples, in order of first appearance."""
     members: dict[Hashable, list[int]] = {}
     for position, rollout in enumerate(rollout_ids):
         members.setdefault(rollout, []).append(position)
@@ -38,16 +38,14 @@ def samples_by_rollout(rollout_ids: Sequence[Hashable]) -> dict[Hashable, list[i
 
 
 def plan_steps(rollout_ids: Sequence[Hashable], global_batch_size: int, *, keep_partial: bool = False) -> StepPlan:
-    """Steps of `global_batch_size` rollouts each, in order of first appearance.
+    """Group rollouts into steps of `global_batch_size`, in order of first appearance.
 
-    rollout_ids: [n], one per sample; a rollout with several samples (segments) stays in one step. keep_partial:
-    trailing rollouts that don't fill a step make a smaller one; otherwise they are dropped. Either is logged and put in
-    `note`.
+    Args:
+        rollout_ids: The rollout [n] of each sample. A rollout's samples stay in one step.
+        keep_partial: Put the remaining rollouts into a smaller last step instead of dropping them.
 
-    Invariants: each sample is in exactly one step or in `dropped`; every step has `global_batch_size` rollouts, but for
-    a kept trailing one, which has fewer and at least one; at least one step.
-
-    Raises ValueError: global_batch_size < 1; no step (names the rollouts that there are and the ones needed).
+    Raises:
+        ValueError: `global_batch_size` is below 1, or the rollouts make no step.
     """
     size = check_parts(global_batch_size, "global_batch_size")
     members = list(samples_by_rollout(rollout_ids).values())
@@ -74,11 +72,7 @@ def plan_steps(rollout_ids: Sequence[Hashable], global_batch_size: int, *, keep_
 
 
 def check_global_batch_size(values: Mapping[int, int | None] | Sequence[int | None]) -> int | None:
-    """The dynamic global batch size that all cells of a step agree on (None if none carries one).
-
-    values: by cell (a sequence: by position). Every cell calls it before its first collective: a step whose cells
-    divide by different numbers must not begin. Raises ValueError that names the values and the cells that hold them.
-    """
+    """Return the dynamic global batch size of all cells, or None. Raises ValueError if the cells disagree."""
     by_cell = dict(values) if isinstance(values, Mapping) else dict(enumerate(values))
     holders: dict[int | None, list[int]] = {}
     for cell, value in by_cell.items():
