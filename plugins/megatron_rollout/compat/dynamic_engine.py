@@ -40,6 +40,7 @@ from megatron_rollout.device import device, on_gpu
 from megatron_rollout.engine.memory import StaticMemory
 from megatron_rollout.engine.sampling import RequestSampler
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig
+from megatron_rollout.model.layers.moe import Router
 from megatron_rollout.patches import patch
 
 
@@ -432,3 +433,10 @@ def _accept_derived_contexts() -> None:
 
     reason = "Let CUDA graphs accept a subclass of the inference context."
     check = patch(cuda_graphs, "_check_supported_type", check_or_derived, reason=reason, params=("meta",))
+
+
+def record_experts(model: torch.nn.Module, *, wanted: bool) -> None:
+    """Enable or disable routing capture for megatron-core's own engine on a model that is already built."""
+    config: Any = model.config
+    config.moe_enable_routing_replay = wanted
+    RouterReplay.global_router_replay_instances[:] = [m.replay for m in model.modules() if isinstance(m, Router)]

@@ -117,7 +117,7 @@ NAMES = {
     "megatron_rollout.model.build": {
         "Router": "megatron_rollout.model.layers.moe",
         "SparseMLP": "megatron_rollout.model.layers.moe",
-        "record_experts": "megatron_rollout.model.layers.moe",
+        "record_experts": "megatron_rollout.compat.dynamic_engine",
     },
     "megatron_rollout.model.checkpoint": {
         "PACKED": "megatron_rollout.model.quantization",

@@ -54,7 +54,7 @@ class Router(torch.nn.Module):
             _parameter(experts.num_experts, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
         )
         self.replay = RouterReplay()
-        RouterReplay.global_router_replay_instances.pop()  # `record_experts` registers only the engine's routers.
+        RouterReplay.global_router_replay_instances.pop()  # Otherwise megatron-core would keep every router alive.
 
     def forward(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         if _by_kernels(tokens) and self.experts.groups is None:
@@ -202,13 +202,6 @@ class SparseMLP(MegatronModule):
         out = _grouped_linear(weighted.to(tokens.dtype), self.fc2, ends, adapter_of(self, "fc2"))
         parts = out.new_zeros(chosen.numel(), out.shape[1]).index_copy(0, rows, out)
         return parts.view(len(tokens), k, -1).sum(1)
-
-
-def record_experts(model: torch.nn.Module, *, wanted: bool) -> None:
-    """Enable or disable routing capture for megatron-core's own engine on a model that is already built."""
-    config: Any = model.config
-    config.moe_enable_routing_replay = wanted
-    RouterReplay.global_router_replay_instances[:] = [m.replay for m in model.modules() if isinstance(m, Router)]
 
 
 def _grouped_linear(x: Tensor, weight: Tensor, ends: Tensor, adapter: LowRank | None) -> Tensor:
