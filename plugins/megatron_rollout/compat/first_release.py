@@ -3,6 +3,7 @@
 ADAPTERS = {
     "megatron_rollout.distributed.ports": "megatron_rollout.compat.old_options:adapt_settings",
     "megatron_rollout.driver.cell": "megatron_rollout.compat.status:adapt_cell",
+    "megatron_rollout.driver.dispatch": "megatron_rollout.compat.status:adapt_dispatcher",
     "megatron_rollout.engine.runner": "megatron_rollout.compat.old_options:adapt_runner",
     "megatron_rollout.generation": "megatron_rollout.compat.old_options:adapt_generation",
     "megatron_rollout.http.calls": "megatron_rollout.compat.old_options:adapt_frontend",

@@ -1,11 +1,11 @@
-"""b584427's `RolloutCell.status`."""
+"""b584427's `RolloutCell.status` and `Dispatcher.completed`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.compat.deprecation import add_members
+from megatron_rollout.compat.deprecation import add_members, wrap
 
 
 @dataclass(frozen=True)
@@ -36,6 +36,31 @@ class _WorkerMembers:
         now = LeaderClient(loop).status()
         counts = loop.outstanding(), loop.steps, loop.turns, now.generated_tokens
         return CellStatus(not now.reason, now.reason, loop.rank.engine.version, *counts, now.kv_usage)
+
+
+class _DispatcherMembers:
+    @property
+    def completed(self: Any) -> dict[int, int]:
+        """The number of samples that each cell has finished."""
+        with self._lock:
+            return dict.fromkeys(self.cells, 0) | self._completed
+
+
+def adapt_dispatcher(module: Any) -> None:
+    @wrap(module.Dispatcher, "__init__")
+    def init(original: Any, self: Any, cells: Any, router: Any, **options: Any) -> None:
+        counts: dict[int, int] = {}
+        complete = router.complete
+
+        def counting(request_id: str, cell: int) -> bool:
+            if accepted := complete(request_id, cell):
+                counts[cell] = counts.get(cell, 0) + 1
+            return accepted
+
+        self._completed, router.complete = counts, counting
+        original(self, cells, router, **options)
+
+    add_members(module.Dispatcher, _DispatcherMembers)
 
 
 def adapt_cell(module: Any) -> None:

@@ -11,13 +11,16 @@ import httpx
 import pytest
 import torch
 from dist_utils import RankPool, wait_for
+from fake_cells import FakeCell
 from frontend_support import FakeEngine, served
 from generation_support import WAIT_S, model_with_tokenizer
 from starlette.applications import Starlette
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
+from megatron_rollout import GenerationRequest, SamplingParams
 from megatron_rollout.construction import build_rollout_config
+from megatron_rollout.dispatch import Dispatcher, Router
 from megatron_rollout.frontend import control
 from megatron_rollout.frontend.context import Frontend
 from megatron_rollout.frontend.settings import FrontendSettings
@@ -68,6 +71,15 @@ def test_a_cross_cell_group_takes_its_old_arguments():
 def test_a_configuration_is_built_from_a_mapping_with_old_fields():
     config = build_rollout_config({"engine": {"async_sched_mode": "legacy"}, "rollout_num_gpus": 2}, cluster=object())
     assert (config.engine.async_scheduling, config.num_cells) == (False, 2)
+
+
+def test_the_dispatcher_counts_the_samples_of_each_cell():
+    with closing(Dispatcher([FakeCell(0), FakeCell(1)], Router([0], max_in_flight=2))) as dispatcher:
+        outputs = dispatcher.submit([GenerationRequest(name, (1,), SamplingParams()) for name in "abc"])
+        assert [output.result(WAIT_S).cell for output in outputs] == [0, 0, 0]
+        assert dispatcher.completed == {0: 3, 1: 0}
+    for cell in dispatcher.cells.values():
+        cell.dead.set()
 
 
 def test_frontend_ranks_take_a_world_size():
