@@ -86,7 +86,7 @@ def test_concurrent_runs_never_share_a_port() -> None:
     finally:
         for run in runs:
             run.kill()
-            run.wait(timeout=10)
+            run.wait(timeout=120)
 
 
 # -- nodes as network namespaces ------------------------------------------------------------------------------

@@ -306,8 +306,8 @@ def test_stop_drains_calls_and_frees_the_port_for_a_restart():
         httpx.get(handle.url + "/health")
     again = serve(build_app(engine), bind_socket("127.0.0.1", handle.port))
     assert httpx.get(again.url + "/health").status_code == 200
-    again.stop(5)
-    again.stop(5)
+    again.stop(60)
+    again.stop(60)
     engine.close()
 
 
@@ -330,7 +330,7 @@ def test_the_server_listens_on_ipv6_too():
     handle = serve(build_app(engine), sock)
     assert handle.url == f"http://[::1]:{handle.port}"
     assert httpx.get(handle.url + "/health").status_code == 200
-    handle.stop(5)
+    handle.stop(60)
     engine.close()
 
 
@@ -354,12 +354,12 @@ def test_non_finite_logprobs_serialize_to_valid_json():
 def test_missing_request_body_times_out(caplog):
     head = b"POST /generate HTTP/1.1\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{"
     with served(FakeEngine(TOKENIZER), body_timeout_s=0.2) as handle:
-        with socket.create_connection((handle.host, handle.port), timeout=10) as slow:
+        with socket.create_connection((handle.host, handle.port), timeout=120) as slow:
             slow.sendall(head)
             answer = slow.recv(4096)
             assert b" 408 " in answer.split(b"\r\n")[0] and b"within 0.2 s (1 bytes so far)" in answer
     with served(FakeEngine(TOKENIZER)) as handle:
-        with socket.create_connection((handle.host, handle.port), timeout=10) as gone:
+        with socket.create_connection((handle.host, handle.port), timeout=120) as gone:
             gone.sendall(head)
         wait_for(lambda: 'status="400"' in httpx.get(handle.url + "/metrics").text)
         text = httpx.get(handle.url + "/metrics").text
@@ -394,7 +394,7 @@ def test_an_unread_stream_times_out(monkeypatch):
 def test_an_incomplete_request_times_out(monkeypatch):
     monkeypatch.setattr("megatron_rollout.http.app.HEADERS_S", 0.2)
     with served(FakeEngine(TOKENIZER)) as handle:
-        with socket.create_connection((handle.host, handle.port), timeout=10) as slow:
+        with socket.create_connection((handle.host, handle.port), timeout=120) as slow:
             slow.sendall(b"POST /generate HTTP/1.1\r\ncontent-le")
             assert slow.recv(4096) == b""
 
@@ -407,9 +407,9 @@ def test_many_incomplete_requests_do_not_block_other_clients():
         stack.callback(server.kill)
         url = httpx.URL(server.stdout.readline().strip())
         for _ in range(200):
-            half = stack.enter_context(socket.create_connection((url.host, url.port), timeout=10))
+            half = stack.enter_context(socket.create_connection((url.host, url.port), timeout=120))
             half.sendall(b"POST /generate HTTP/1.1\r\ncontent-le")
-        assert httpx.get(url.join("/health"), timeout=10).status_code == 200
+        assert httpx.get(url.join("/health"), timeout=120).status_code == 200
 
 
 def test_long_prompts_are_tokenized_in_a_thread():

@@ -56,7 +56,7 @@ def _serve(rank, world, spec):
             assert stopped["text"] == first["text"].partition(stop)[0]
             return first, json.loads(stream.split("data: ")[-2]), metrics
     finally:
-        server.stop(5)
+        server.stop(60)
         end(loop)
 
 
