@@ -14,6 +14,7 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch, patched
 from trainer_hooks.hosts.launch import Host, launch
+from trainer_hooks.hosts.miles_auth import authorize_workers
 from trainer_hooks.hosts.miles_options import check_trainer_cells, engine_command, is_typed, problems, read
 from trainer_hooks.hosts.miles_version import has_rollout_manager, is_package
 from trainer_hooks.hosts.server import server_command
@@ -32,6 +33,7 @@ def use_servers(args: Any) -> None:
         importlib.import_module("trainer_hooks.hosts.miles_engine").use_command(server_command(args))
     else:
         _use_servers_as_workers(server_command(args))
+        authorize_workers(args)
         if args.use_fault_tolerance:
             importlib.import_module("trainer_hooks.hosts.miles_spares").use_spares(args)
 

@@ -39,7 +39,7 @@ _REFUSED = {
     "rollout_external": "--rollout-external-engine-addrs: these addresses would replace the cells",
     "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
     "use --deterministic for samples that repeat",
-    "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs kernels of SGLang's; leave it out",
+    "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs SGLang's kernels; leave it out",
     "rollout_top_logprobs_num": "--rollout-top-logprobs-num: untested with Megatron servers; leave it out",
     "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: the servers compare exact checksums; "
     "leave it out, and --check-weight-update-equal with it",
@@ -51,7 +51,7 @@ _REFUSED_OF_LORA = {
     "multi_lora": "--multi-lora: a cell serves one adapter; train one at a time",
     "lora_adapter_path": "--lora-adapter-path: servers load adapters only from the trainer; merge this one into "
     "--hf-checkpoint",
-    "check_lora_weight_equal": "--check-lora-weight-equal: cells have no checksums of adapters; leave it out",
+    "check_lora_weight_equal": "--check-lora-weight-equal: the servers compute no adapter checksums; leave it out",
 }
 #: Options of Miles that trainer cells restrict, with the supported values.
 _SUPPORTED_IN_CELLS: dict[str, tuple[Any, ...]] = {
@@ -117,7 +117,7 @@ def _refuse_cells_that_die(args: Any) -> None:
     components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
     found = []
     if args.num_trainer_cells is not None:
-        found.append("--num-trainer-cells: its trainer is not the one that cells are tested with; see docs/miles.md")
+        found.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
     if wants_megatron(args) and components - {"train"}:
         found.append(
             "--use-fault-tolerance: it replaces only engines that take weights by p2p, which rollout cells do not; "
@@ -131,8 +131,8 @@ def _refuse_cells_that_die(args: Any) -> None:
 def problems(args: Any) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
-    if token_of(args) and not has_rollout_manager():
-        found.append("--rollout-http-token: this version of Miles cannot send it; use Miles v0.1.0 or leave it out")
+    if token_of(args) and not has_rollout_manager() and is_typed():
+        found.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
     if args.update_weight_transfer_mode not in ("broadcast", "broadcast_packed") and not args.colocate:
         found.append(f"--update-weight-transfer-mode {args.update_weight_transfer_mode}: use broadcast")
     for name in ("cluster_backend", "worker_comm_backend"):
@@ -152,7 +152,7 @@ def problems(args: Any) -> list[str]:
     if getattr(args, "sglang_pp_size", 1) > 1 and not _counts_stages():
         found.append("--sglang-pp-size: this Miles gives an engine GPUs for one stage; leave it out")
     derived = setting_problems(getattr(args, "derived_sglang_options", {}))
-    found += [f"one of the options lets Miles set --sglang-{line}" for line in derived]
+    found += [f"another option lets Miles set --sglang-{line}" for line in derived]
     if getattr(args, "sglang_config", None) or getattr(args, "eval_num_gpus", 0):
         found += _group_problems(args)
     return list(dict.fromkeys(found))
@@ -161,7 +161,7 @@ def problems(args: Any) -> list[str]:
 def check_trainer_cells(args: Any) -> None:
     """Raise ConfigError listing the options that Miles' trainer does not support in cells."""
     problems = [
-        f"--{name.replace('_', '-')} {value}: Miles' trainer does not do this in cells yet"
+        f"--{name.replace('_', '-')} {value}: trainer cells do not support this in Miles; leave it out"
         for name, fine in _SUPPORTED_IN_CELLS.items()
         if (value := getattr(args, name, None)) not in (None, *fine)
     ]
