@@ -133,7 +133,7 @@ class RunHealth:
             self._next.disturbed = True
 
     def _on_cell_restarted(self, event: Event) -> None:
-        if self._in_framework and event["side"] == "rollout":  # Not every framework's refits are logged.
+        if self._in_framework and event["side"] == "rollout":  # An update through the disk logs no refit.
             self._down.discard(("rollout", event["cell"]))
 
     def _on_heal(self, event: Event) -> None:

@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from statistics import fmean
 from typing import Any
@@ -75,18 +75,14 @@ class RunTracker:
         with suppress(FileNotFoundError), open(self._path, "rb+") as file:  # A crash may have left a partial line.
             file.truncate(file.read().rfind(b"\n") + 1)
 
-    def add_servers(self, numbers: Iterable[int]) -> None:
-        """Count these rollout cells, whose deaths are in the event log but whose refits are not."""
-        with self._lock:
-            self._health.servers.update(numbers)
-
     def compare_servers(self, live: Mapping[Any, Any]) -> None:
-        """Count rollout cells that are not in the event log at all. `live` maps each live one to its incarnation."""
+        """Count rollout cells whose deaths are not in the event log. `live` maps each live one to its incarnation."""
         changes = [("cell_dead", cell) for cell, known in self._servers.items() if live.get(cell) != known]
         for kind, cell in changes + [("cell_restarted", cell) for cell in live]:
             self._see(Event(-1, time.time(), kind, {"side": "rollout", "cell": cell}))
         self._servers = dict(live)
-        self.add_servers(live)
+        with self._lock:
+            self._health.servers.update(live)
 
     def report(self, group: TrainGroup, rollout_id: int) -> None:
         """Collect the metrics of a group that has trained a rollout. After the last group, publish them."""
