@@ -1,13 +1,13 @@
 """Estimate the rollout memory of example scripts, and render docs/scripts_FRAMEWORK.md."""
 
-import math
 from dataclasses import dataclass
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache_size import kv_bytes_per_token
+from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.model.weights import hf_shapes
 from megatron_rollout.serve.args import layout
+from megatron_rollout.serve.memory import weight_bytes
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
@@ -49,10 +49,10 @@ def estimate_memory(args):
     model, gpus = read_architecture(args.hf_checkpoint), args.rollout_num_gpus_per_engine
     stages = getattr(args, "sglang_pp_size", None) or 1
     tp, pp = layout(model, max(1, gpus // stages), stages)
-    layers = max(model.stages(pp), key=len)
+    model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
     return Memory(
         gpus=gpus,
-        weights=2 * sum(map(math.prod, hf_shapes(model).values())) * len(layers) / model.num_layers / tp,
+        weights=weight_bytes(model, tp, pp),
         kv_per_token=kv_bytes_per_token(model, tp=tp, pp=pp),
         kv_share=0.5
         if model.delta
@@ -83,7 +83,7 @@ Memory is calculated, not measured. A server fits if the script's `--sglang-mem-
 KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
 batch size. Activations, the trainer's memory and per-group settings in `--sglang-config` are not included.
 
-[Quantized checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
+[INT4 checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
 """
