@@ -2,15 +2,21 @@
 
 import pytest
 import torch
-from fp8_support import check_experts, check_matmul, check_quantizers, errors, generate, make_checkpoints, send
+from fp8_support import (
+    check_experts,
+    check_matmul,
+    check_quantizers,
+    errors,
+    generate,
+    make_checkpoints,
+    reference_logprobs,
+    send,
+)
 from lora_support import load_adapter, random_adapter
 from megatron_ranks import build_rank, drain
 
 from megatron_rollout.kernels.fp8_tilings import DENSE
 from megatron_rollout.types import GenerationRequest, SamplingParams
-
-#: Quantizing the activations changes these models' logprobs by about half of this on average.
-ACTIVATION_ERROR = 0.15
 
 
 def test_fused_and_separate_quantization_agree():
@@ -47,8 +53,12 @@ def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
     def check(current, other):
         outputs = generate(rank, 24)
         near, far = (float(errors(outputs, directory / "plain").mean()) for directory in (current, other))
-        print(f"{family}: mean logprob difference {near:.3f}, and {far:.3f} from other weights")
-        assert near < ACTIVATION_ERROR < far / 3
+        # Quantized activations amplify bfloat16's rounding, so the bound is their own effect in transformers.
+        exact, quantized = (reference_logprobs(outputs, current / "plain", quantize) for quantize in (False, True))
+        noise = float((exact - quantized).abs().mean())
+        print(f"{family}: logprobs differ by {near:.3f}; quantization {noise:.3f}, other weights {far:.3f}")
+        assert near < 2 * noise < far / 2
+        return noise
 
     check(first, second)
     rank.do_release_memory()
@@ -58,7 +68,7 @@ def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
     send(rank, second / "fp8")
     check(second, first)
     send(rank, first / "original")
-    check(first, second)
+    noise = check(first, second)
     assert graphs and rank.engine.runner.graphs is graphs
 
     load_adapter(rank, random_adapter(rank, 0, std=0.08))
@@ -69,4 +79,4 @@ def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
     scored = drain(rank.engine)
     expected = torch.tensor([scored[o.request_id].prompt_logprobs[-24:] for o in outputs])
     near = (torch.tensor([o.logprobs for o in outputs]) - expected).abs().mean()
-    assert near < ACTIVATION_ERROR < errors(outputs, first / "plain").mean() / 2
+    assert near < 2 * noise < errors(outputs, first / "plain").mean() / 2

@@ -78,11 +78,18 @@ def generate(rank, tokens=6):
     return outputs
 
 
-def errors(outputs, checkpoint):
-    """Return the absolute differences between the outputs' logprobs and those of transformers."""
+def reference_logprobs(outputs, checkpoint, quantize=False):
+    """Score the outputs with transformers. `quantize` rounds the inputs of the dense FP8 layers as the kernels do."""
     model = load_reference(checkpoint)
-    expected = [logprobs(model, output.prompt_ids, output.output_ids) for output in outputs]
-    return (torch.tensor([output.logprobs for output in outputs]) - torch.tensor(expected)).abs()
+    for name, module in model.named_modules():
+        if quantize and _QUANTIZED.search(f"{name}.weight") and not name.endswith("kv_b_proj"):
+            module.register_forward_pre_hook(lambda _, inputs: _rounded(*inputs))
+    return torch.tensor([logprobs(model, output.prompt_ids, output.output_ids) for output in outputs])
+
+
+def errors(outputs, checkpoint, quantize=False):
+    """Return the absolute differences between the outputs' logprobs and those of transformers."""
+    return (torch.tensor([o.logprobs for o in outputs]) - reference_logprobs(outputs, checkpoint, quantize)).abs()
 
 
 def _uneven(*shape, device):
@@ -197,6 +204,6 @@ if __name__ == "__main__":
             str(directory / "fp8"), attention_backend="triton", fp8_weights="keep", max_requests=2
         ).engine
         engine.add(GenerationRequest("0", (5, 6, 7), SamplingParams(max_new_tokens=4, seed=0)))
-        error = errors(drain(engine).values(), directory / "plain").mean()
+        error = errors(drain(engine).values(), directory / "plain", quantize=True).max()
         print(directory.name, error)
-        assert 1e-3 < error < 0.12, error  # Quantizing the activations causes this difference.
+        assert error < 1e-4, error
