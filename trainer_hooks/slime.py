@@ -39,10 +39,16 @@ def use_servers(args: Any) -> None:
         derive_actor("slime.ray.serving", "ServingCluster", _prepared)
     else:
         derive_actor("slime.ray.rollout", "RolloutManager", _prepared)
+    if getattr(args, "use_fault_tolerance", False) and _watches_engines():
+        importlib.import_module("trainer_hooks.hosts.slime_engine_retry").use_update_retries(args)
+
+
+def _watches_engines() -> bool:
+    return not keeps_engines() and importlib.util.find_spec("slime.backends.sglang_utils.server_control") is not None
 
 
 def _prepared(owner: Any) -> Any:
-    if not keeps_engines() and importlib.util.find_spec("slime.backends.sglang_utils.server_control"):
+    if _watches_engines():
         from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
 
         owner = with_engine_watch(owner)

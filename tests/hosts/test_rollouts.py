@@ -88,7 +88,7 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
 
 @pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(LIMIT_S + 60)
-@pytest.mark.parametrize("moment", {"slime": ["rollout"], "miles": ["rollout", "update"]}[HOST])
+@pytest.mark.parametrize("moment", ["rollout", "update"])
 def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
     own = {
         "slime": "--check-weight-update-equal",
