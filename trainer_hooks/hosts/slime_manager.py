@@ -85,8 +85,11 @@ def _with_own_engines(manager: Any) -> Any:
         def _split_train_data_by_dp(self, data: Any) -> Any:
             return _unsplit(self.args, data)
 
-        def _get_rollout_data(self, rollout_id: int) -> Any:
+        def generate(self, rollout_id: int) -> Any:
             self._restarts.begin_generation()
+            return super().generate(rollout_id)
+
+        def _get_rollout_data(self, rollout_id: int) -> Any:
             try:
                 return super()._get_rollout_data(rollout_id)
             except Exception as error:
