@@ -118,7 +118,9 @@ class WireUpdates:
     def do_begin_weight_update(self, selector: str = "all") -> None:
         """Open an update, abandoning any open one, whose trainer may have died."""
         if selector not in ("all", "target"):
-            raise ValueError(f"selector must be 'all' or 'target' (there is no draft model here), got {selector!r}")
+            raise ValueError(
+                f"selector must be 'all' or 'target' (the MTP head is updated with the target), got {selector!r}"
+            )
         self.updates.begin()
         self.updates.start()
         self._incomplete, self._matrices, self._bad_format = [], [], ""
