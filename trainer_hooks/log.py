@@ -167,7 +167,14 @@ class LogInUse(RuntimeError):
 
 @dataclass(frozen=True)
 class Event:
-    """A logged event. `seq` is its position in the log, from 0, and `time` is in seconds since the epoch."""
+    """A logged event. `event[name]` reads one of its fields.
+
+    Attributes:
+        seq: The event's position in the log, starting at 0.
+        time: Seconds since the epoch.
+        kind: A key of `KINDS`, which describes the fields of each kind.
+        fields: The event's data, as JSON values.
+    """
 
     seq: int
     time: float
@@ -178,6 +185,7 @@ class Event:
         return self.fields[name]
 
     def get(self, name: str, default: Any = None) -> Any:
+        """Return the field `name`, or `default` if the event does not have it."""
         return self.fields.get(name, default)
 
     def __str__(self) -> str:

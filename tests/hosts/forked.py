@@ -114,7 +114,7 @@ def _serve(driver: Any, address: str, make: bytes, log: str) -> None:
     ray.get, ray.wait, ray.put = _get, _wait, lambda value, **_: value
     ray.get_gpu_ids = lambda: [0]
     ray.util.get_node_ip_address = lambda: "127.0.0.1"
-    gc.freeze()  # the frameworks collect garbage whenever they sleep: not what all processes have imported
+    gc.freeze()  # The frameworks collect garbage at every offload, which should skip the imported modules.
     kind, arguments = cloudpickle.loads(make)
     served = kind(*arguments)
     sending = threading.Lock()

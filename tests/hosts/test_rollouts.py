@@ -80,7 +80,8 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
         for version in map(_version, set(servers(run)) - set(first)):
             if version is not None:
                 newest = max(newest, version)
-                if "NotApplicable" not in log.read_text().rpartition("phase=poll")[2]:  # Miles knows it, too
+                # Miles has noticed the replacement too.
+                if "NotApplicable" not in log.read_text().rpartition("phase=poll")[2]:
                     _waiting(saved).unlink(missing_ok=True)
         time.sleep(0.2)
     assert newest, "no new server has got the run's weights"
@@ -117,7 +118,7 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 @pytest.mark.parametrize("way", ["--colocate", "--update-weight-transport disk --update-weight-disk-dir {}"])
-def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_weight_transports(way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With --colocate, the trainer and the server share a GPU and pass weights by CUDA IPC.
 
     Without a GPU they use shared memory, and the trainer keeps its weights.
@@ -125,7 +126,7 @@ def test_other_ways_for_weights(way: str, tmp_path: Path, monkeypatch: pytest.Mo
     saved, log, memory = tmp_path / "trained", tmp_path / "log", tmp_path / "memory"
     options = f"""{way.format(tmp_path / "weights")} --num-rollout 2 --rollout-python {PYTHON} --check-weight-update-equal
         --save-debug-train-data {saved}/{{rollout_id}}.pt --distributed-backend nccl"""
-    if on_gpu():  # the second rollout's weights have moved logprobs by far more than bfloat16 does
+    if on_gpu():  # The second rollout's weights change the logprobs far more than bfloat16 rounding does.
         monkeypatch.setenv("GPU_MEMORY_LOG", str(memory))
         shape, small = dict(layers=4, hidden=1024, heads=16, kv_heads=8, head_dim=64, ffn=4096), 0.05
         options += " --lr 3e-4 --rollout-kv-cache-gb 4 --rollout-attention-backend triton"
@@ -192,8 +193,10 @@ async def reward_of_experts(args: Any, sample: Any) -> int:
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_cells_train_while_the_next_rollout_is_generated(tmp_path: Path) -> None:
-    """slime's `train_async.py` with an MoE model, whose routing is replayed. A cell dies while the third rollout is
-    generated, and is replaced before that ends; then an engine dies in a weight update."""
+    """Run slime's `train_async.py` with an MoE model and routing replay.
+
+    A cell dies and is replaced while the third rollout is generated. An engine then dies in a weight update.
+    """
     make_job(tmp_path / "job", experts=8, rollouts=0)
     output, log = tmp_path / "run", tmp_path / "log"
     options = f"""--script train_async.py --num-rollout {ROLLOUTS} --rollout-python {PYTHON} --output-dir {output}

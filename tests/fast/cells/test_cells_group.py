@@ -1,4 +1,4 @@
-"""Collectives over cells that die: real processes, real gloo, SIGKILL and SIGSTOP in the middle of an all-reduce."""
+"""Cross-cell collectives over gloo between real processes, which are killed or stopped during an all-reduce."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.timeout(600)
 
 # These timeouts are far longer than `failures` waits, so a member that waits for one of them fails its test.
 TIMES = CellTimeouts(collective_s=500, configure_s=500, transfer_stall_s=500)
-LARGE = 1 << 20  # float32 elements: 4 MiB, 16 pieces
+LARGE = 1 << 20  # This many float32 elements take 4 MiB, or 16 pieces.
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def failures(members: list[Member], timeout: float = 60.0) -> list[MemberError]:
     return found
 
 
-def test_sums_over_many_pieces(members: Members) -> None:
+def test_all_reduce_of_a_tensor_in_many_pieces(members: Members) -> None:
     assert each(members.live, "reduce", elements=LARGE) == [10.0] * 4
 
 
@@ -80,7 +80,7 @@ def test_a_slow_cell_does_not_fail_the_all_reduce(members: Members) -> None:
     assert [member.result()[0] for member in members.live] == [10.0] * 4
 
 
-def test_disagreement_leaves_the_group_usable(members: Members) -> None:
+def test_a_tensor_mismatch_leaves_the_group_usable(members: Members) -> None:
     for member in members.live:
         member.start("reduce_shape", shape=[2, 3] if member.index == 1 else [3, 2])
     for error in failures(members.live):
@@ -91,8 +91,7 @@ def test_disagreement_leaves_the_group_usable(members: Members) -> None:
 @pytest.mark.parametrize("how", ["SIGKILL", "SIGSTOP"])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_an_abort_frees_survivors_during_an_all_reduce(members: Members, how: str, victim: int) -> None:
-    """The driver aborts the survivors from a side thread; a stopped member is not even fenced yet. Then the survivors
-    form the next quorum and reduce."""
+    """The survivors are aborted from another thread, even before a stopped member is killed, and form a new quorum."""
     lost = members.live[victim]
     survivors = [member for member in members.live if member is not lost]
     for member in members.live:
@@ -166,7 +165,7 @@ def test_a_resumed_member_cannot_reach_the_new_quorum(members: Members) -> None:
 
 
 def test_an_abort_interrupts_the_rendezvous(members: Members) -> None:
-    """Aborted by the driver, long before the deadline of forming a group."""
+    """The driver aborts it long before its deadline."""
     members.quorum_id += 1
     present = members.live[:3]
     for rank, member in enumerate(present):

@@ -31,7 +31,7 @@ STEP = Step("actor", 0, 0)
 NOBODY_OBJECTS = {0: "", 1: "", 2: ""}
 
 
-def test_attempts_travel_as_dicts() -> None:
+def test_attempts_serialize_to_dicts() -> None:
     attempt = Attempt(Step("actor", 4, 0), 3, 1)
     assert Attempt.from_dict(json.loads(json.dumps(attempt.to_dict()))) == attempt
 
@@ -114,7 +114,7 @@ def test_a_step_is_committed_once(court: Court) -> None:
     court.arbiter.begin(Step("critic", 0, 0), *QUORUM)
 
 
-def test_the_decision_is_on_disk_before_anybody_hears_it(court: Court, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_decision_is_on_disk_before_any_rank_receives_it(court: Court, monkeypatch: pytest.MonkeyPatch) -> None:
     attempt = court.arbiter.begin(STEP, *QUORUM)
     synced: list[str] = []
     real = os.fsync

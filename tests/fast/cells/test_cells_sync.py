@@ -30,7 +30,7 @@ from trainer_hooks.log import EventLog
 
 
 class Cell:
-    """Answers at once, unless it is dead."""
+    """A fake rollout cell that responds immediately unless it is dead."""
 
     def __init__(self, index: int, actors: Sequence[Any] = ()) -> None:
         self.index = index
@@ -54,7 +54,7 @@ class Cell:
 
 
 class Generation:
-    """What the fleet needs of `MegatronGeneration`."""
+    """The part of `MegatronGeneration` that the fleet uses."""
 
     fleet: RolloutFleet
     spec, seed = SimpleNamespace(), 1
@@ -117,7 +117,7 @@ def make(tmp_path: Path) -> Iterator[Make]:
 
 
 def refit(generation: Generation, version: int, cells: list[int]) -> None:
-    """A refit that brings `version` into `cells`."""
+    """Simulate a refit of `cells` to `version`."""
     generation.newest_version = version
     for index in cells:
         generation.cells[index].version = version
@@ -172,7 +172,7 @@ def test_a_colocated_cell_comes_back_as_often_as_its_trainer_cell(make: Make) ->
         refit(generation, version, [0, 1])
         generation.cells[0].dead.set()
         wait_for(lambda: 0 not in generation.cells)
-        generation.fleet.tried([0])  # in the refit in which it died
+        generation.fleet.tried([0])  # This is the refit during which it died.
         assert generation.fleet.cells[0].retry_at == math.inf, "its trainer cell brings it back"
         generation.fleet.replaced(TrainerCell(0))
         assert generation.fleet.behind() == [0]
@@ -298,7 +298,7 @@ def test_a_refit_group_is_built_again_iff_its_processes_changed_or_it_failed() -
     weights = WeightSync(group, generation)
 
     def joined() -> list[int]:
-        """How many groups each rollout cell has joined."""
+        """Return how many groups each rollout cell has joined."""
         return [len(cell.leader.joined) for cell in generation.cells.values()]
 
     def refit() -> dict[int, tuple[int, str]]:
@@ -320,7 +320,7 @@ def test_a_refit_group_is_built_again_iff_its_processes_changed_or_it_failed() -
 
 
 @given(trainers=st.integers(1, 5), rollouts=st.sets(st.integers(0, 9), min_size=1), dead=st.sets(st.integers(0, 4)))
-def test_every_rollout_cell_has_one_live_owner_and_its_own_while_that_lives(
+def test_each_rollout_cell_is_paired_with_its_own_trainer_cell_or_the_next_live_one(
     trainers: int, rollouts: set[int], dead: set[int]
 ) -> None:
     live = set(range(trainers)) - dead
@@ -332,10 +332,10 @@ def test_every_rollout_cell_has_one_live_owner_and_its_own_while_that_lives(
         for cell in cells:
             home = cell % trainers
             between = range(home, owner) if owner >= home else [*range(home, trainers), *range(owner)]
-            assert not live & set(between)  # the next live index, counted from home
+            assert not live & set(between)  # No live cell lies between the default and the chosen one.
 
 
-def test_pairing_by_hand() -> None:
+def test_pairing_examples() -> None:
     assert pairing(range(5), [0, 1], 2) == {0: [0, 2, 4], 1: [1, 3]}
     assert pairing(range(4), [0, 3], 4) == {0: [0], 3: [1, 2, 3]}
     assert pairing([3], [0], 4) == {0: [3]}

@@ -145,7 +145,7 @@ def test_losing_all_cells_after_a_commit_raises(tmp_path: Path) -> None:
             train(group, log, 0, data)
 
 
-def test_a_replacement_that_dies_before_it_is_a_member_harms_nobody(tmp_path: Path) -> None:
+def test_a_replacement_that_dies_before_joining_does_not_affect_the_quorum(tmp_path: Path) -> None:
     """The replacement starts and dies while the last live cell is training."""
     with group_of(2, tmp_path / "log") as (group, log):
         data = batches(2, 5)

@@ -1,4 +1,4 @@
-"""Moving a rank's state to another cell: bitwise, and when a side dies midway."""
+"""State transfers between cells are bitwise exact, and survive the death of either side."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_state_arrives_bitwise(members: Members, chunk_bytes: int) -> None:
     nbytes, _ = members.live[1].result()
     got, _ = members.live[2].result()
     assert got["digest"] == EXPECTED
-    # The flat buffer once, although three tensors view it; the rest is small.
+    # The flat buffer is sent once, although three tensors are views of it. The rest is small.
     assert 4 << 20 <= got["nbytes"] == nbytes < (4 << 20) + 20_000
 
 
@@ -102,7 +102,7 @@ def test_a_source_that_dies_midway_is_replaced_by_another(members: Members, how:
     assert healing.result()[0]["digest"] == EXPECTED
 
 
-def test_a_healing_cell_that_dies_midway_leaves_its_source_alone(members: Members) -> None:
+def test_the_source_survives_the_death_of_the_healing_cell(members: Members) -> None:
     source, other, healing = members.live
     start_failing_transfer(members, healing, signal.SIGKILL)
     healing.wait_until_down()

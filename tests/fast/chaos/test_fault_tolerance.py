@@ -42,7 +42,7 @@ def run(directory: Path, setup: Setup, breaks: list[tuple[Fault, ...]]) -> list[
     return read_events(newest / "events.jsonl")
 
 
-def test_a_cell_dies_before_the_first_step_and_the_weights_are_those_without_failure(tmp_path: Path) -> None:
+def test_a_death_before_the_first_step_gives_the_baseline_weights(tmp_path: Path) -> None:
     """Afterwards, the only rollout cell also dies during generation."""
     first, second = Fault("before_vote", "SIGKILL", "trainer", 0), Fault("generate", "SIGKILL", "rollout", 0)
     events = run(tmp_path, Setup(2), [(first,), (second,)])
@@ -68,7 +68,7 @@ def test_the_eight_quick_trials(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_all_cells_dead_is_a_restart_from_the_newest_checkpoint(tmp_path: Path) -> None:
+def test_losing_all_cells_restores_the_newest_checkpoint(tmp_path: Path) -> None:
     """The cells die between the commit decision and the optimizer step, so that step is redone."""
     chaos = Chaos(tmp_path, seed=1, extra=PATIENT, deadline_s=SESSION_S)
     faults = [f"before_step:SIGKILL:trainer:{cell}@2" for cell in (0, 1)]
@@ -109,7 +109,7 @@ def test_the_same_command_resumes_after_the_driver_dies(tmp_path: Path) -> None:
 
 
 def _weights(events: list[Event]) -> list[str]:
-    """Checksums of the versions, in their order."""
+    """Return the checksum of each weight version, in order."""
     return list({e["version"]: e["checksum"] for e in events if e.kind == "weights"}.values())
 
 
@@ -144,7 +144,7 @@ def _parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
 
 
-def test_what_a_dead_actor_started_is_gone_when_it_is_fenced() -> None:
+def test_killing_a_dead_actor_also_kills_its_children() -> None:
     """After a process group's leader is killed, its orphaned child is found and killed too."""
     child = "import subprocess, sys; subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(600)'])"
     code = f"import os, time; os.setpgid(0, 0); {child}; print('up', flush=True); time.sleep(600)"
@@ -165,7 +165,7 @@ def test_what_a_dead_actor_started_is_gone_when_it_is_fenced() -> None:
         worker.wait(30)
 
 
-def test_a_process_is_gone_when_its_last_thread_is() -> None:
+def test_a_process_counts_as_exited_only_after_its_last_thread() -> None:
     """While a process ends it has no command line, and its first thread may have ended before the others."""
     threads = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(600,)).start()"
     ending = subprocess.Popen([sys.executable, "-c", f"{threads}; ctypes.CDLL(None).pthread_exit(None)"])

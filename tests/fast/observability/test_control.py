@@ -147,7 +147,7 @@ def test_status_and_prometheus_metrics(bench: Bench) -> None:
     assert 'trainer_hooks_cell_incarnation{cell="1",side="trainer"} 2.0' in metrics
 
 
-def test_loopback_unless_told_otherwise(bench: Bench) -> None:
+def test_the_control_api_listens_on_loopback_by_default(bench: Bench) -> None:
     assert bench.server.url.startswith("http://127.0.0.1:")
 
 

@@ -47,7 +47,7 @@ def write_run(output: Path, *, cells: int = 2, rollouts: int = 4, samples: int =
             for cell in every:
                 say("refit", version=rollout + 1, trainer_cell=cell, rollout_cell=cell, ok=True, seconds=0.2)
             metrics.begin(rollout, live_cells=(cells, cells))
-            next(itertools.islice(clock, 12, 12), None)  # it generates for 3 s
+            next(itertools.islice(clock, 12, 12), None)  # Generation takes 3 s.
             ids = range(rollout * samples, (rollout + 1) * samples)
             made = {cell: list(ids[cell::cells]) for cell in every}
             for cell, mine in made.items():
@@ -143,7 +143,7 @@ def test_the_last_rollouts_samples_are_kept(tmp_path: Path) -> None:
     for rollout in range(12):
         metrics.samples(rollout, *_samples(range(3), rng))
     assert kept() == list(range(2, 12))
-    metrics.samples(8, *_samples(range(3), rng))  # it went back to a checkpoint
+    metrics.samples(8, *_samples(range(3), rng))  # The run rolled back to a checkpoint.
     assert kept() == list(range(2, 9))
     lines = [json.loads(line) for line in (tmp_path / "samples" / "8.jsonl").read_text().splitlines()]
     assert [line["cell"] for line in lines] == [0, None, None]
@@ -151,7 +151,7 @@ def test_the_last_rollouts_samples_are_kept(tmp_path: Path) -> None:
     assert all(isinstance(line["advantage"], float) for line in lines)
 
 
-def test_long_answers_lose_their_middle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_responses_are_shortened_in_the_middle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report, "_CHARACTERS", 80)
     samples, data = _samples(range(1), random.Random(1))
     samples[0].response = "begin" + 1000 * "." + "end"
@@ -187,7 +187,7 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     quiet = ["background-networking", "component-update", "sync", "gpu", "quic"]
     browser = ["chromium", "--headless", "--no-first-run", *(f"--disable-{what}" for what in quiet)]
     browser += [f"--user-data-dir={tmp_path}", "--virtual-time-budget=4000", "--dump-dom", clicked]
-    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # it rejects to start as root without
+    browser += ["--no-sandbox"] * (os.geteuid() == 0)  # The browser does not start as root without this.
     page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
     text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
     assert "Run demo finished" in text and "cells ready 4 of 4" in text

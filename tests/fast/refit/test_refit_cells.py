@@ -1,9 +1,8 @@
-"""Refits in the cells of the built-in trainer: every transport, a trainer that drives both sides, and ranks that are
-killed or stopped in each phase.
+"""Refits in the built-in trainer's cells, over every transport and with ranks killed or stopped in each phase.
 
     pytest -m slow tests/fast/refit/test_refit_cells.py
 
-REFIT_KILL_SEED in the environment chooses other cells and ranks.
+Set REFIT_KILL_SEED to choose other cells and ranks.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ RECOVERY_S = 400.0
 # Each entry is (side, injection point, fault), in refit order. A stopped process closes no connection, so only the
 # timeout detects it.
 PHASES = [
-    ("trainer", "refit", "SIGKILL"),  # before the plan
+    ("trainer", "refit", "SIGKILL"),  # This fires before the transfer is planned.
     ("rollout", "refit_planned", "SIGKILL"),
     ("trainer", "refit_first_window", "SIGKILL"),
     ("rollout", "refit_first_window", "SIGKILL"),
@@ -85,7 +84,7 @@ def _train(run: Any, step: int) -> None:
 
 
 def _assert_one_version(run: Any, cells: list[int]) -> None:
-    """The cells serve the run's version, with the weights that the trainer cells have."""
+    """Assert that the cells serve the run's version, with the trainer cells' weights."""
     from megatron_rollout.ray_utils import get
     from megatron_rollout.refit.checksums import combined
 
@@ -103,7 +102,9 @@ def _assert_one_version(run: Any, cells: list[int]) -> None:
 
 
 @pytest.mark.parametrize("phase", PHASES, ids=lambda phase: "-".join(phase))
-def test_the_others_serve_and_the_next_refit_works(runtime: Any, phase: tuple[str, str, str]) -> None:
+def test_after_a_failed_refit_the_other_cells_serve_and_the_next_refit_works(
+    runtime: Any, phase: tuple[str, str, str]
+) -> None:
     """Requests in flight must also finish, on any cell."""
     from megatron_rollout.ray_utils import get
     from megatron_rollout.types import GenerationRequest, SamplingParams

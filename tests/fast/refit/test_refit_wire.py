@@ -61,7 +61,7 @@ def _foreign_trainer(rank: int, world: int, port: int, checkpoint: str) -> Any:
             else:
                 dist.broadcast(torch.cat([weights[n].reshape(-1).view(torch.uint8) for n in bucket]), 0, group=group)
         found.append(_checksums(weights))
-    for factor in (4.0, 5.0):  # the first one is rejected
+    for factor in (4.0, 5.0):  # The first update is rejected.
         dist.broadcast(weights[NORM] * factor, 0, group=group)
     dist.destroy_process_group(group)
     return found
@@ -94,7 +94,7 @@ def _cell_on_the_wire(rank: int, world: int, port: int, checkpoint: str) -> Any:
 
 
 @pytest.mark.parametrize("family", ["qwen2", "qwen3-tied", "qwen3_moe"])
-def test_a_trainer_that_knows_only_torch_refits_over_a_group(
+def test_a_plain_torch_trainer_refits_over_a_process_group(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], family: str
 ) -> None:
     [sent], received = on_both(
@@ -112,7 +112,7 @@ def test_a_trainer_that_knows_only_torch_refits_over_a_group(
         )
 
 
-def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
+def test_running_out_of_memory_for_a_bucket_aborts_the_group() -> None:
     from concurrent.futures import Future
 
     from megatron_rollout.refit.wire import WireUpdates
@@ -130,7 +130,7 @@ def test_a_bucket_without_memory_for_it_ends_the_group() -> None:
         receive()
     assert len(reasons) == 1 and reasons[0].startswith("receiving weights failed")
     assert not rank._joined, "it was left"
-    rank.do_destroy_weights_update_group("group")  # slime 0.4.0 ends an engine that rejects this
+    rank.do_destroy_weights_update_group("group")  # slime 0.4.0 kills an engine that rejects this.
 
 
 def _flat(weights: dict[str, Any]) -> bytes:
@@ -156,13 +156,13 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     def state() -> tuple[bool, int, bool]:
         return rollout.has_weights, rollout.engine.version, rollout.engine.suspended
 
-    # transposed views as sources: neither contiguous nor in the order of their storage
+    # The sources are transposed views, which are not contiguous.
     views = [(n, t.t().contiguous().t() if t.ndim == 2 else t) for n, t in weights.items()]
     assert not all(t.is_contiguous() for _, t in views)
     update([_payload(views)], weight_version=1)
     result["views"] = checksums(rollout) == _checksums(weights), state()
 
-    # an empty bucket for one rank, tensors for the other: norms are replicated, so the ranks differ afterwards
+    # One rank gets an empty bucket and the other gets a replicated norm, so the ranks differ afterwards.
     norm = "model.norm.weight"
     update([_payload([]), _payload([(norm, weights[norm] * 2)])])
     result["uneven"] = (
@@ -176,7 +176,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     update([_flat(weights)], load_format="flattened_bucket", weight_version=2)
     result["flat"] = checksums(rollout) == _checksums(weights), state()
 
-    # what does not fit is rejected whole, with every name
+    # A bucket with mismatched tensors is rejected as a whole, and the error names all of them.
     before = checksums(rollout)
     wrong = [("model.foo", weights[norm]), ("model.bar", weights[norm]), (norm, weights[norm][:3])]
     result["refused"] = _said(update, [_payload(wrong)], weight_version=3), state(), checksums(rollout) == before
@@ -200,7 +200,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     rollout.do_end_weight_update()
     result["complete"] = state()
 
-    # memory comes back in parts; the engine continues with the last one, whichever it is
+    # Memory is resumed tag by tag, and the engine wakes with the last one.
     rollout.do_release_memory()
     seen = []
     for tag in ("weights", "kv_cache"):
@@ -212,7 +212,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["memory"] = [*seen, rollout.engine.suspended]
     result["backwards"] = _said(rollout.do_set_weight_version, 3), state()
 
-    # from a directory: every weight is written
+    # An update from a directory writes every weight.
     rollout.do_check_weights("snapshot")
     rollout.do_check_weights("reset_tensors")
     result["differs"] = _said(rollout.do_check_weights, "compare"), state()
@@ -220,7 +220,7 @@ def _payloads(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     result["disk"] = checksums(rollout) == _checksums(_weights(checkpoint, 1.0, "float32")), state()
     result["no directory"] = _said(rollout.do_update_weights_from_disk, f"{checkpoint}-none", weight_version=6), state()
 
-    # a pusher dies in the middle; the next one pauses and sends everything again with the same version
+    # A sender dies midway. The next one pauses and sends everything again under the same version.
     first, *rest = list(weights.items())
     result["pushed again"] = []
     for pauses, bucket in ((True, rest), (True, [first]), (False, rest)):
@@ -244,7 +244,9 @@ class _Evil:
         return os.system, ("touch /tmp/never",)
 
 
-def test_payloads_are_taken_whole_or_rejected_with_the_names(two_ranks: RankPool, checkpoints: dict[str, Path]) -> None:
+def test_payloads_are_applied_whole_or_rejected_with_the_tensor_names(
+    two_ranks: RankPool, checkpoints: dict[str, Path]
+) -> None:
     serving = lambda version: (True, version, False)  # noqa: E731
     for rank, found in enumerate(two_ranks.run(_payloads, str(checkpoints["qwen3"]))):
         assert found["views"] == (True, serving(1))
@@ -274,7 +276,9 @@ def test_payloads_are_taken_whole_or_rejected_with_the_names(two_ranks: RankPool
         assert f"{NORM} has the unsupported dtype torch.int8" in found["no scale"]
 
 
-def test_handles_of_a_newer_torch_are_taken_where_only_their_version_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ipc_handles_of_a_newer_torch_are_accepted_if_only_their_version_differs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     import inspect
 
     from torch.multiprocessing import reductions
@@ -307,7 +311,7 @@ def test_payload_memory_is_freed_without_garbage_collection() -> None:
         kept = weakref.ref(within(60.0, "reading", lambda: torch.ones(1)))
         until = time.monotonic() + 60.0
         while kept() is not None and time.monotonic() < until:
-            time.sleep(0.01)  # the threads end
+            time.sleep(0.01)  # Wait for the threads to exit.
         assert kept() is None
     finally:
         gc.enable()
@@ -329,7 +333,7 @@ def _without_memory(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     rollout.do_resume_memory()
     rollout.do_begin_weight_update()
     rollout.do_release_memory()
-    rollout.do_resume()  # generation is to continue, but there is nothing to generate with
+    rollout.do_resume()  # Generation is resumed while the weights are still released.
     waits = rollout.engine.suspended
     rollout.do_resume_memory()
     return {"said": said, "waits": waits, "serves": not rollout.engine.suspended, "same": greedy(rollout) == before}

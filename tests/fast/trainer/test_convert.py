@@ -31,15 +31,15 @@ def sample(index: int, group: int, response: int, reward: float, **fields: Any) 
     return made
 
 
-def test_odd_groups_and_responses_are_defined_and_counted() -> None:
+def test_degenerate_groups_and_empty_responses_are_handled_and_counted() -> None:
     data = convert_samples_to_train_data(
         ARGS,
         [
             sample(0, 0, 2, 1.0),
-            sample(1, 0, 2, 1.0),  # a group of equal rewards
-            sample(2, 1, 3, 1.0),  # a group of one
-            sample(3, 2, 0, 0.0),  # EOS was not even sampled
-            sample(4, 2, 1, 1.0),  # EOS as the first token
+            sample(1, 0, 2, 1.0),  # This group has equal rewards.
+            sample(2, 1, 3, 1.0),  # This group has one sample.
+            sample(3, 2, 0, 0.0),  # This response is empty.
+            sample(4, 2, 1, 1.0),  # This response is only EOS.
             sample(5, 2, 4, 0.0, status=Sample.Status.TRUNCATED),
         ],
     )
