@@ -356,7 +356,7 @@ def plan_steps(args: Any, data: Mapping[str, Any]) -> list[list[int]]:
     rest = len(rollouts) % size
     if not rollouts or (len(rollouts) < size and not keep):
         raise ValueError(
-            f"the batch makes no step: it has {len(rollouts)} rollouts ({num_samples} samples), "
+            f"the batch is too small for one step: it has {len(rollouts)} rollouts ({num_samples} samples), "
             f"global_batch_size needs {size}; {size - len(rollouts)} are missing"
         )
     if rest and not keep:

@@ -338,7 +338,7 @@ def check_version(version: object, newest: int) -> None:
     if isinstance(version, bool) or not isinstance(version, int) or version < 0:
         raise ValueError(f"a weight version must be an integer >= 0, got {version!r}")
     if version < newest:
-        raise ValueError(f"weight version {version} is below the newest one, {newest}: versions only grow")
+        raise ValueError(f"weight version {version} is below the newest one, {newest}: versions cannot decrease")
 
 
 # A message from a cell to its driver.

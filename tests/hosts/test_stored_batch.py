@@ -38,7 +38,7 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
     batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitting, [4] * len(steps)
-    expected = schedule.cut(
+    expected = schedule.schedule_unstored(
         module, lambda: slime_manager.split(args, config, with_filler(batch)[0]), steps, sizes, count
     )
     stored = slime_manager.store(args, batch)

@@ -44,6 +44,9 @@ NAMES = {
         "random_kills": "trainer_hooks.chaos.cli",
         "show": "trainer_hooks.chaos.cli",
     },
+    "trainer_hooks.hosts.schedule": {
+        "cut": "trainer_hooks.hosts.schedule:schedule_unstored",
+    },
     "trainer_hooks.hosts.slime_cells": {
         "EngineLost": "trainer_hooks.hosts.slime_weights",
         "SlimeRank": "trainer_hooks.hosts.slime_actor",
@@ -74,3 +77,5 @@ NAMES = {
         "shown": "trainer_hooks.control",
     },
 }
+
+ADAPTERS = {"trainer_hooks.hosts.group": "trainer_hooks.compat.host_cells"}

@@ -197,7 +197,7 @@ class HostCells:
         return batch
 
     def store(self, batch: dict[str, Any]) -> dict[str, Any]:
-        """Return the batch in the form that `cut` reads. The frameworks' subclasses use `stored_batch.store_batch`."""
+        """Return the batch as `build_micro_batches` reads it. The subclasses use `stored_batch.store_batch`."""
         return batch
 
     def _give_gpus_back(self) -> None:
@@ -239,7 +239,7 @@ class HostCells:
         parts = []
         for mine in steps:
             full = [rows + [filler] * (ranks - len(rows)) for rows in mine]
-            parts.append(self.cut(batch, full, shards[0]["global_batch_sizes"], filler))
+            parts.append(self.build_micro_batches(batch, full, shards[0]["global_batch_sizes"], filler))
         totals = [sum(part.counts[step] for part in parts) for step in range(len(steps[0]))]
         weighed = [
             replace(part, parts=[count * cells / total for count, total in zip(part.counts, totals, strict=True)])
@@ -251,7 +251,7 @@ class HostCells:
             for part, mine, count in zip(weighed, steps, tokens, strict=True)
         ]
 
-    def cut(
+    def build_micro_batches(
         self,
         batch: dict[str, Any],
         steps: Sequence[Sequence[int]],

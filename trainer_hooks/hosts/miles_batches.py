@@ -22,7 +22,7 @@ class ObjectStoreCells(HostCells):
     def store(self, batch: dict[str, Any]) -> dict[str, Any]:
         return miles_store.store(self.args, batch)
 
-    def cut(
+    def build_micro_batches(
         self,
         batch: dict[str, Any],
         steps: Sequence[Sequence[int]],

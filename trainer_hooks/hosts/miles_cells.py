@@ -87,7 +87,7 @@ class MilesCells(ManagedCells):
     def store(self, batch: dict[str, Any]) -> dict[str, Any]:
         return store_batch(batch, _package)
 
-    def cut(
+    def build_micro_batches(
         self,
         batch: dict[str, Any],
         steps: Sequence[Sequence[int]],
@@ -100,10 +100,10 @@ class MilesCells(ManagedCells):
         micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
         counts, fillers = [], []
         for step in steps:
-            cut = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
-            counts.append(len(cut[0]))
-            fillers.append([sum(filler in (one or [filler]) for one in own) for own in cut])
-            for mine, own, batches in zip(rows, cut, micro_batches, strict=True):
+            by_rank = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
+            counts.append(len(by_rank[0]))
+            fillers.append([sum(filler in (one or [filler]) for one in own) for own in by_rank])
+            for mine, own, batches in zip(rows, by_rank, micro_batches, strict=True):
                 for one in own:
                     start = len(mine)
                     mine.extend(one or [filler])

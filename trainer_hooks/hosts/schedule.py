@@ -44,7 +44,7 @@ def schedule_cell(
     return CellData(shards, found.counts, found.fillers)
 
 
-def cut(
+def schedule_unstored(
     module: Any,
     split: Callable[[], Sequence[Any]],
     steps: Sequence[Sequence[int]],

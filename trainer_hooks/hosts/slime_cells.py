@@ -92,7 +92,7 @@ class SlimeCells(HostCells):
     def store(self, batch: dict[str, Any]) -> dict[str, Any]:
         return slime_manager.store(self.args, batch)
 
-    def cut(
+    def build_micro_batches(
         self,
         batch: dict[str, Any],
         steps: Sequence[Sequence[int]],

@@ -137,7 +137,7 @@ SPLIT_MODULES = {
         "megatron_rollout.model.weights",
     ],
     "megatron_rollout.weight_sync.checksum": ["megatron_rollout.refit.checksums"],
-    "megatron_rollout.weight_sync.commands": ["megatron_rollout.refit.wire"],
+    "megatron_rollout.weight_sync.commands": ["megatron_rollout.refit.sglang_updates"],
     "megatron_rollout.weight_sync.disk": ["megatron_rollout.compat.transports", "megatron_rollout.refit.transports"],
     "megatron_rollout.weight_sync.group": [
         "megatron_rollout.distributed.cross_world",

@@ -21,6 +21,7 @@ MODULES = {
     "megatron_rollout.http.ports": "megatron_rollout.distributed.ports",
     "megatron_rollout.http.wire": "megatron_rollout.http.protocol",
     "megatron_rollout.nemo_rl_setup": "megatron_rollout.driver.nemo_rl_setup",
+    "megatron_rollout.refit.wire": "megatron_rollout.refit.sglang_updates",
     "megatron_rollout.rollout_rank": "megatron_rollout.rank.rollout_rank",
     "megatron_rollout.step_loop": "megatron_rollout.rank.step_loop",
     "megatron_rollout.worker": "megatron_rollout.rank.worker",
@@ -141,6 +142,9 @@ NAMES = {
         "fault_point": "megatron_rollout.fault_injection",
         "span": "megatron_rollout.tracing",
         "take_spans": "megatron_rollout.tracing",
+    },
+    "megatron_rollout.refit.sglang_updates": {
+        "WireUpdates": "megatron_rollout.refit.sglang_updates:SGLangUpdates",
     },
     "megatron_rollout.refit.tensors": {
         "Adapter": "megatron_rollout.refit.lora",

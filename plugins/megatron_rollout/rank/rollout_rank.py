@@ -26,16 +26,16 @@ from megatron_rollout.model.weights import WeightMap, load_hf
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
 from megatron_rollout.refit.peer_copy import PeerCopy
+from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
-from megatron_rollout.refit.wire import WireUpdates
 from megatron_rollout.types import RolloutSpec
 
 #: SGLang's memory tags that can be released separately.
 _PARTS = frozenset({"weights", "kv_cache"})
 
 
-class RolloutRank(WireUpdates, PeerCopy):
+class RolloutRank(SGLangUpdates, PeerCopy):
     """The model and engine of one rank. The cell's process groups must already exist.
 
     Args:

@@ -29,3 +29,17 @@ def _router_mismatch(rank, world):
 
 def test_router_overruled_is_an_alias_of_routing_mismatch(one_rank):
     assert one_rank.run(_router_mismatch) == [[True, False]]
+
+
+def test_host_cells_cut_can_still_be_called_and_overridden():
+    from trainer_hooks.hosts.group import HostCells
+
+    class Current(HostCells):
+        def build_micro_batches(self):
+            return ["current"]
+
+    class Released(Current):
+        def cut(self):
+            return [*super().cut(), "released"]
+
+    assert Released.__new__(Released).build_micro_batches() == ["current", "released"]

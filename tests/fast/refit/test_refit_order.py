@@ -301,7 +301,7 @@ def test_a_failed_refit_leaves_all_ranks_consistent_and_the_next_one_works(
     for states, checksums, spans in received:
         assert [state[:3] for state in states] == wanted
         assert [bool(state[3]) for state in states] == [False, True, True, True, False, True, False]
-        assert "versions only grow" in states[5][3]
+        assert "versions cannot decrease" in states[5][3]
         assert [v for _, v in spans] == [1, 4, 5]
         assert checksums == one_rank.run(_expected, checkpoint, 1.5)[0]
     assert "InjectedFault" in received[1][0][2][3] and "TransferFailed" in received[0][0][2][3]

@@ -52,7 +52,7 @@ def plan_steps(rollout_ids: Sequence[Hashable], global_batch_size: int, *, keep_
     full = len(members) // size
     if not members or (full == 0 and not keep_partial):
         raise ValueError(
-            f"the batch makes no step: it has {len(members)} rollouts ({len(rollout_ids)} samples), "
+            f"the batch is too small for one step: it has {len(members)} rollouts ({len(rollout_ids)} samples), "
             f"global_batch_size needs {size}; {size - len(members)} are missing"
         )
     chunks = [members[at : at + size] for at in range(0, full * size, size)]

@@ -47,7 +47,7 @@ PAYLOAD_TIMEOUT_S = 30.0
 Receive = Callable[[], list[Named]]
 
 
-class WireUpdates:
+class SGLangUpdates:
     """A mixin of `RolloutRank`. An update's `load_format` is None or "flattened_bucket"."""
 
     model: torch.nn.Module

@@ -106,7 +106,7 @@ def test_a_plain_torch_trainer_refits_over_a_process_group(
         assert states[buckets - 1] == (True, 1) and states[-1] == (True, 2)
         assert not any(landed for landed, _ in states[: buckets - 1]), "nothing is served before all tensors are there"
         assert states[buckets + 1] == (False, 1), "half of an update is of no version"
-        assert "versions only grow" in older
+        assert "versions cannot decrease" in older
         assert grown == pytest.approx(5.0, rel=0.02), (
             "the refused bucket was received, and the next one is the next one"
         )
@@ -115,13 +115,13 @@ def test_a_plain_torch_trainer_refits_over_a_process_group(
 def test_running_out_of_memory_for_a_bucket_aborts_the_group() -> None:
     from concurrent.futures import Future
 
-    from megatron_rollout.refit.wire import WireUpdates
+    from megatron_rollout.refit.sglang_updates import SGLangUpdates
 
     reasons: list[str] = []
     link = SimpleNamespace(within=lambda seconds: None, abort=reasons.append, close=lambda: None)
     joined: Future[None] = Future()
     joined.set_result(None)
-    rank: Any = WireUpdates()
+    rank: Any = SGLangUpdates()
     rank.cell_rank, rank.cell_group = 0, SimpleNamespace(size=lambda: 1)
     rank._start_wire()
     rank._joined = {"group": (link, joined)}
@@ -258,13 +258,13 @@ def test_payloads_are_applied_whole_or_rejected_with_the_tensor_names(
         assert "model.norm.weight has shape [3], the model's is [64]" in message
         assert state == serving(2) and untouched
         assert "system" in found["evil"][0] and "refused" in found["evil"][0] and found["evil"][1] == serving(2)
-        assert "versions only grow" in found["older"][0] and found["older"][1] == serving(2)
+        assert "versions cannot decrease" in found["older"][0] and found["older"][1] == serving(2)
         message, state, name = found["missing"]
         assert f"without 1 of 25 tensors: {name}" in message and state == (False, 2, True)
         assert name in found["resumed too early"]
         assert found["complete"] == serving(4)
         assert found["memory"] == [True, False, True, False]
-        assert "versions only grow" in found["backwards"][0] and found["backwards"][1] == serving(4)
+        assert "versions cannot decrease" in found["backwards"][0] and found["backwards"][1] == serving(4)
         assert "differ from the snapshot" in found["differs"][0] and found["differs"][1] == (False, 4, True)
         assert found["disk"] == (True, serving(5))
         assert found["no directory"] == (
@@ -304,7 +304,7 @@ def test_payload_memory_is_freed_without_garbage_collection() -> None:
 
     import torch
 
-    from megatron_rollout.refit.wire import within
+    from megatron_rollout.refit.sglang_updates import within
 
     gc.disable()
     try:
@@ -368,7 +368,7 @@ def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     from refit_ranks import rollout_of
     from torch.multiprocessing.reductions import rebuild_storage_fd
 
-    from megatron_rollout.refit import wire
+    from megatron_rollout.refit import sglang_updates
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     silent = socket.create_server(("127.0.0.1", 0))
@@ -380,7 +380,7 @@ def _silent_peers(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
             descriptor._id = ((host, port), 1)
             return rebuild_storage_fd, (torch.UntypedStorage, descriptor, 16)
 
-    wire.PAYLOAD_TIMEOUT_S = 0.5
+    sglang_updates.PAYLOAD_TIMEOUT_S = 0.5
     loop = start_loop(rollout_of(checkpoint, Layout(), load=True))
     group = dict(master_address=host, master_port=port, rank_offset=1, world_size=2, backend="gloo")
     waiting = loop.call("init_weights_update_group", group_name="long", timeout_s=3600.0, **group)
