@@ -141,7 +141,7 @@ class HostCells:
         args.actor_num_nodes, args.actor_num_gpus_per_node = 1, self.size
         args.world_size = self.size
         args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
-        if getattr(args, "save_debug_train_data", None):  # each cell writes what it has trained
+        if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
             path = Path(args.save_debug_train_data)
             args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
         self.run.may_start.wait()

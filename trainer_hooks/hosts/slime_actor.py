@@ -76,7 +76,7 @@ class SlimeRank(HostRank):
     _holds: tuple[str, ...] = ()
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
-        vars(args).setdefault("keep_old_actor", False)  # see `compute_log_prob`
+        vars(args).setdefault("keep_old_actor", False)  # `compute_log_prob` explains this default.
         start = super().init(args, role, **options)
         if role == "critic":  # slime backs up only the actor's weights.
             from slime.backends.megatron_utils.update_weight.common import named_params_and_buffers

@@ -179,7 +179,7 @@ class CellGrid:
 
     def slot(self, cell: int, local_rank: int) -> int:
         """Return the slot of a cell's local rank. Each cell occupies consecutive slots."""
-        self.rollout_rank(cell, local_rank)  # range checks
+        self.rollout_rank(cell, local_rank)  # This call checks the ranges.
         return cell * self.ranks_per_cell + local_rank
 
     def slot_of_rank(self, rollout_rank: int) -> int:

@@ -77,7 +77,7 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
 
 @contextlib.contextmanager
 def _generating() -> Iterator[None]:
-    """Layers choose their generation kernels by megatron-core's global flag, which a colocated trainer must not see."""
+    """Set megatron-core's global flag that selects the generation kernels. A colocated trainer must not see it."""
     InferenceMode.set_active()
     try:
         with torch.inference_mode():
@@ -145,7 +145,7 @@ class ModelRunner:
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
         self._multiple = self._shards * (
             16 if on_gpu() else 1
-        )  # Triton compiles again for sizes that 16 does not divide
+        )  # Triton compiles a second variant for sizes that 16 does not divide.
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
@@ -182,7 +182,8 @@ class ModelRunner:
             if self.forward.captures_prefill:
                 self._sizes[True] = sizes(self._max_tokens, prefill=True)
         logits = self._logits(self._decoder(self._dummy(prefill=True), self._max_tokens), self._dummy(prefill=True))
-        for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):  # MoE kernels differ
+        # Larger steps use other MoE kernels.
+        for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):
             self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
         if (
             self.cache.recurrent
@@ -228,7 +229,7 @@ class ModelRunner:
         self._sample(step, hidden)
         if self.forward.routing is not None:
             experts = self.forward.routing[: len(batch.tokens)].clone()
-            if self.groups.pp.size() > 1:  # each stage has written its own layers
+            if self.groups.pp.size() > 1:  # Each pipeline stage has recorded only its own layers.
                 dist.all_reduce(experts, group=self.groups.pp)
             step.routing = to_host(self.forward.inputs["places"][: len(batch.tokens)].clone()), to_host(experts)
         step.done.record()
