@@ -100,7 +100,7 @@ def convert_layer(layer: Any, architecture: Architecture, number: int) -> None:
 
 def _new_weight(name: str, old: torch.Tensor, weight_map: WeightMap) -> Fp8Weight:
     weight = Fp8Weight(torch.empty(old.shape, dtype=torch.float8_e4m3fn, device=device()), requires_grad=False)
-    vars(weight).update(vars(old))  # megatron-core's attributes say how the parameter is sharded.
+    weight.__dict__.update(vars(old))  # megatron-core's attributes say how the parameter is sharded.
     name, inputs = f"decoder.layers.0.{name}", old.shape[-1]
     boundaries = list(weight_map.mapping(name).groups)
     for piece in weight_map.slices(name, weight):
