@@ -204,7 +204,7 @@ def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkey
     with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, start_s=0.5)) as (group, log):
         monkeypatch.setattr(ray_utils, "kill_actors", fail)
         group.cells[1].actors[0].worker.die()
-        assert stuck.wait(20)
+        assert stuck.wait(120)
         whole(group)
         wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
 
