@@ -23,7 +23,7 @@ def authorize_workers(args: Any) -> None:
             return spec
         return spec.model_copy(update={"ctor_kwargs": functools.partial(_start_worker, token, spec.ctor_kwargs)})
 
-    compute_specs = patch(
+    compute_specs: Any = patch(
         "miles.ray.wiring",
         "compute_specs",
         lambda args: [authorized(spec) for spec in compute_specs(args)],
