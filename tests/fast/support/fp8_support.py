@@ -201,9 +201,10 @@ if __name__ == "__main__":
     init_world(torch.distributed.HashStore(), rank=0, world_size=1)
     for directory in map(Path, sys.argv[1:]):
         engine = build_rank(
-            str(directory / "fp8"), attention_backend="triton", fp8_weights="keep", max_requests=2
+            str(directory / "fp8"), attention_backend="triton", fp8_weights="keep", max_requests=6
         ).engine
-        engine.add(GenerationRequest("0", (5, 6, 7), SamplingParams(max_new_tokens=4, seed=0)))
-        error = errors(drain(engine).values(), directory / "plain", quantize=True).max()
-        print(directory.name, error)
-        assert error < 1e-4, error
+        for seed in range(6):
+            engine.add(GenerationRequest(str(seed), (5 + seed, 6), SamplingParams(max_new_tokens=2, seed=seed)))
+        error = errors(drain(engine).values(), directory / "plain", quantize=True).amax(1)
+        # A float32 rounding error can move an activation to the next FP8 value, so the sequences are short.
+        assert error.max() < 1e-4, error
