@@ -4,7 +4,7 @@
     python benchmarks/bench_rollouts.py --quick      # our server alone with a tiny model, on a CPU
 
 Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
-are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
+are warmed up, and the weights are random. Ours keeps an FP8 model in FP8; for that, run compile_deep_gemm.py first.
 
 The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
 is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
@@ -82,7 +82,7 @@ async def run_server(
         port = probe.getsockname()[1]
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
-    flags += plan.sglang_flags.split() if label == "sglang" else []
+    flags += plan.sglang_flags.split() if label == "sglang" else ["--rollout-fp8-weights", "keep"]
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     options: dict[str, Any] = dict(vocab=vocab, scale=scale, routing=plan.routing, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []

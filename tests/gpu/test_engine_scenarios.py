@@ -62,7 +62,7 @@ def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     from megatron_rollout.engine.attention_plan import plan_chunked
     from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
 
-    assert has_chunked_kernels(), "install the gpu extra"
+    assert has_chunked_kernels(), "install the fla extra"
     rank = make_rank("delta", cuda_graph_impl="none", std=0.5)
     layer, cache = rank.model.decoder.layers[0].self_attention, rank.engine.runner.cache.recurrent[0]
     layer.A_log.data.fill_(-5)

@@ -50,7 +50,7 @@ class FusedForward(_KernelForward):
     def _has_chunked_kernels(self) -> bool:
         wanted = bool(self.cache.recurrent) and on_gpu() and self.config.dtype == "bfloat16"
         wanted = wanted and not self.config.deterministic  # The library chooses its tiles by timing them.
-        return wanted and self.config.attention_backend != "triton" and has_chunked_kernels()
+        return wanted and self.config.attention_backend == "flash" and has_chunked_kernels()
 
     @functools.cached_property
     def attention(self) -> PlannedAttention | None:

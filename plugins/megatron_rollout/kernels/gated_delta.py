@@ -3,7 +3,7 @@
 The kernels read the step's requests from device memory, so CUDA graphs can hold steps that mix prefill and decode. A
 state is read once and written once per step, and a snapshot for the prefix cache can be saved at any token.
 
-Long prefills, which run outside the graphs, go through the chunked kernels of flash-linear-attention instead.
+Long prefills, which run outside the graphs, can go through the chunked kernels of flash-linear-attention instead.
 
 A row of REQUESTS holds: first token, token count, source slot (-1 for an empty state), target slot, snapshot slot, and
 the token count after which the snapshot is taken (0 for none). With a target of -1, nothing is written, which is how
@@ -170,7 +170,7 @@ def _gated_norm(
 
 
 def has_chunked_kernels() -> bool:
-    """Return whether a tested flash-linear-attention is installed. Release 0.4 silently ignores `state_v_first`."""
+    """Return whether a supported flash-linear-attention is installed. Release 0.4 silently ignores `state_v_first`."""
     try:
         return Version("0.6.2") <= Version(importlib.metadata.version("fla-core")) < Version("0.7")
     except importlib.metadata.PackageNotFoundError:
