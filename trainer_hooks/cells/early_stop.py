@@ -106,6 +106,9 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
             traceback.clear_frames(error.__traceback__)
             raise
 
+    single_stage: Callable[..., Any]
+    pipelined: Callable[..., Any]
+    interleaved: Callable[..., Any]
     with (
         patched(
             schedules,
