@@ -49,15 +49,16 @@ def with_early_position(manager: Any) -> Any:
                 self._early_saver = self._early_saver or _EarlySaver(self.data_source)
                 self._early_saver.save_once(rollout_id)
 
+    # Ray may pickle these methods with a copy of their local class, for which `super()` would fail.
     class SyncManager(Saving):
         def _get_rollout_data(self, rollout_id: int) -> Any:
-            data = super()._get_rollout_data(rollout_id)
+            data = manager._get_rollout_data(self, rollout_id)
             self._save_position(rollout_id)
             return data
 
     class AsyncManager(Saving):
         async def _get_rollout_data(self, rollout_id: int, **options: Any) -> Any:
-            data = await super()._get_rollout_data(rollout_id, **options)
+            data = await manager._get_rollout_data(self, rollout_id, **options)
             self._save_position(rollout_id)
             return data
 
