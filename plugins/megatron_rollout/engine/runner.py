@@ -185,10 +185,8 @@ class ModelRunner:
         # Larger steps use other MoE kernels.
         for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):
             self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
-        if (
-            self.cache.recurrent
-            and min(self._max_tokens, self.forward.table_width * config.block_size_tokens) > MIN_CHUNKED
-        ):
+        longest = min(self._max_tokens, self.forward.table_width * config.block_size_tokens)
+        if self.cache.recurrent and config.attention_backend == "flash" and longest > MIN_CHUNKED:
             self._decoder(self._dummy(prefill=True, tokens=MIN_CHUNKED), self._max_tokens)
         for top_p in (1.0, 0.5):
             self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
