@@ -41,13 +41,17 @@ def sizes(args: Any) -> list[Size]:
     # These options give each group of engines a fixed number of GPUs.
     fixed = any(getattr(args, name, None) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))
     engine_gpus = args.rollout_num_gpus_per_engine if has_engines and not fixed else all_rollout
+    on_one_node = min(args.rollout_num_gpus_per_engine, getattr(args, "num_gpus_per_node", 8))
     found: dict[int, Size] = {}
     cells, rollout = all_cells, all_rollout
     while cells:
         generating = rollout + (getattr(args, "eval_num_gpus", 0) or 0) if has_engines else 0
         gpus = max(cells * cell_gpus, generating) if args.colocate else cells * cell_gpus + generating
-        # Colocated engines leave together with the cell whose GPUs they share.
-        if not args.colocate or gpus == cells * cell_gpus or all_rollout > all_cells * cell_gpus or not found:
+        if args.colocate:  # Engines leave together with the cell whose GPUs they share.
+            works = gpus == cells * cell_gpus or all_rollout > all_cells * cell_gpus
+        else:  # The engines' GPUs follow the trainer's, and must not straddle two nodes.
+            works = not has_engines or cells * cell_gpus % on_one_node == 0
+        if works or not found:
             found.setdefault(gpus, Size(cells, rollout, gpus))
         if args.colocate:
             drops_engine = rollout > (cells - 1) * cell_gpus

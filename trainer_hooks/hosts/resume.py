@@ -79,13 +79,12 @@ class History:
         loaded = None if getattr(args, "finetune", False) else _latest(getattr(args, "load", None))
         if loaded is None:
             return set()
+        loaded = getattr(args, "ckpt_step", None) or loaded
         if not self.accepted:
             return {loaded}
-        if not {loaded, loaded + 1} & self.accepted:
-            return set()
-        if self.saved(args.load):  # The run has since moved the tracker.
-            return {min(self.accepted) - 1} & _complete(args.load).keys()
-        return {loaded}
+        # A run that saves in place has since moved the tracker.
+        in_place = _same_directory(args.load, getattr(args, "save", None)) and self.saved(args.load)
+        return {min(self.accepted) - 1} & (set(_complete(args.load)) if in_place else {loaded})
 
     def resume_point(self, args: Any) -> int | None:
         """Return the latest rollout after which every role can be restored, or None if there is none.
@@ -127,7 +126,7 @@ def prepare_resume(args: Any) -> bool:
         Whether the run resumes from a checkpoint.
 
     Raises:
-        ConfigError: That run is still active, its log is damaged, or it has trained but has no checkpoint.
+        ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use.
     """
     path, roles = Path(args.output_dir) / "events.jsonl", _roles(args)
     if not path.exists():
@@ -144,7 +143,11 @@ def prepare_resume(args: Any) -> bool:
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     if (rollout := history.resume_point(args)) is None:
         if history.trained:
-            raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+            if any(_latest(getattr(own, "save", None)) is not None for own in roles.values()):
+                raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+            # A job that is requeued before its first checkpoint starts over, as it would without cells.
+            set_aside(path)
+            logger.warning("%s, so the run starts over in a new event log. %s", prefix, history.explain_loss(args))
         return False
     for role, own in roles.items():
         _select_checkpoint(own, history, rollout)

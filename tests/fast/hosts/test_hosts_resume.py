@@ -173,6 +173,35 @@ def test_another_runs_checkpoint_is_not_loaded(args, rollout, mtime):
     assert path.read_bytes() == before
 
 
+@pytest.mark.parametrize(
+    ("parent", "ckpt_step", "rollouts", "own", "expected"),
+    [
+        ({5: 0}, None, range(7), (1, 3), 3),  # --start-rollout-id 0
+        ({3: 0, 9: 0}, 3, range(4, 10), (5, 7), 7),
+        ({3: 0, 9: 0}, 3, range(4, 6), (), 3),
+        ({3: 0}, None, range(4, 6), (), 3),
+        ({3: 0, 5: 4e9}, None, range(4, 7), (), None),  # Megatron would load what the parent has saved since.
+    ],
+)
+def test_a_run_that_branches_off_another_resumes_from_its_own_history(
+    args, tmp_path, parent, ckpt_step, rollouts, own, expected
+):
+    (tmp_path / "parent").mkdir()
+    args.load, args.ckpt_step, args.finetune = str(tmp_path / "parent"), ckpt_step, False
+    for rollout, mtime in parent.items():
+        save(SimpleNamespace(save=args.load), rollout, mtime)
+    for rollout in own:
+        save(args, rollout)
+    assert resume.History(read_events(drive(args, rollouts))).resume_point(args) == expected
+
+
+def test_a_job_that_is_requeued_before_its_first_checkpoint_starts_over(args, tmp_path, caplog):
+    before = (path := drive(args, (0, 1))).read_bytes()
+    assert not prepare_resume(args) and not path.exists()
+    assert [old.read_bytes() for old in tmp_path.glob("events*")] == [before]
+    assert "rollouts 0 to 1 is lost. Lower --save-interval" in caplog.text
+
+
 def test_an_active_run_is_not_resumed(args):
     with EventLog(drive(args, (0,))), pytest.raises(ConfigError, match="another process"):
         prepare_resume(args)
