@@ -172,6 +172,10 @@ class SlotTable(Hardware):
             nodes = live_nodes()
             for address in {slot.address for slot in self._slots if slot.node and slot.node not in nodes}:
                 logger.warning("Node %s is lost. The run continues without it until Ray has another node.", address)
+            for cell, old in list(self._excluded.items()):
+                # Ray has moved the excluded bundles off a drained node, so they now hold other GPUs.
+                if any(slot.node not in nodes for slot in old) and all(s.node in nodes for s in _locate(old, nodes)):
+                    self.readmit(cell)
             vacant = defaultdict(list)
             for index, slot in enumerate(self._slots):
                 if slot.node not in nodes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -20,6 +21,8 @@ logger = logging.getLogger(__name__)
 
 #: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
+#: After such an error, a process cannot use its GPU any more.
+_GPU_FAULT = re.compile(r"CUDA error(?!: out of memory)", re.IGNORECASE)
 
 
 class Membership(Fleet):
@@ -256,13 +259,17 @@ class Membership(Fleet):
     def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]:
         """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
-        An error that is not a death is raised, because it would recur on every cell.
+        An error that is not a death is raised, because it would recur on every cell. A GPU fault counts as a death while
+        another cell works.
         """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
             if cell.index not in failed:
                 continue
             error = failed[cell.index]
+            if _GPU_FAULT.search(first_line(error)) and any(other.index not in failed for other in self.live):
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error)))
+                continue
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
                 raise error  # The cell was killed because its other ranks waited for this one.
             # The error may be the consequence of another rank dying after it had replied.

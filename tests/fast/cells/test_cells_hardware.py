@@ -37,6 +37,21 @@ def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node():
             wait_for(lambda: not available(), 120)
 
 
+@pytest.mark.slow
+def test_an_excluded_cell_returns_when_its_node_is_replaced():
+    node = {"num_cpus": 2, "num_gpus": 2}
+    with ray_nodes([{"num_cpus": 0}]) as cluster:
+        faulty, group = add_node(cluster, **node), ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2)
+        assert group.wait(60)
+        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 1)
+        table.exclude(0)
+        cluster.remove_node(faulty, allow_graceful=False)
+        wait_for(lambda: table.refresh(force=True) or not table.available(1), 120)
+        new = add_node(cluster, **node)
+        wait_for(lambda: table.refresh(force=True) or table.get(0, 2), 120)
+        assert [(slot.node, slot.gpu) for slot in table.slots] == [(new.node_id, 0), (new.node_id, 1)]
+
+
 def test_gpus_that_the_critic_excludes_are_excluded_for_the_actor(monkeypatch):
     placed = {"first": {0: "a"}, "spare": {}}
     first, spare = (SimpleNamespace(id=name, bundle_specs=[{"GPU": 1}]) for name in placed)

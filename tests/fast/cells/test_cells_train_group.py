@@ -254,3 +254,18 @@ def test_a_deterministic_failure_is_not_retried_forever(tmp_path: Path) -> None:
             train(group, log, 0, data)
         assert [c.index for c in group.live] == [0, 1]
     assert sum(e.kind == "attempt" for e in read_events(tmp_path / "log")) <= 6
+
+
+def test_a_gpu_fault_outside_a_step_moves_the_work_to_another_cell(tmp_path):
+    def save(message):
+        raise RuntimeError(message)
+
+    with group_of(2, tmp_path / "log") as (group, _):
+        first, second = group.live
+        first.actors[0].worker.save, second.actors[0].worker.save = save, lambda _: "saved"
+        with pytest.raises(Exception, match="No space left"):
+            group.on_one(lambda actor: actor.save.remote("No space left on device"), 60)
+        assert first.alive
+        fault = "CUDA error: uncorrectable ECC error encountered"
+        assert group.on_one(lambda actor: actor.save.remote(fault), 60) == (second, ["saved"])
+        assert not first.alive
