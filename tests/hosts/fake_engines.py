@@ -10,9 +10,10 @@ from worlds import TrainActor
 
 
 class RecordingEngine(Engine):
-    """With `dies_in`, every call fails from the first call of that method on."""
+    """With `dies_in`, every call fails from the first call of that method on. The methods in `rejects` always fail."""
 
     dies_in = None
+    rejects = ()
 
     def calls(self):
         return self.path.read_text().split() if self.path.exists() else []
@@ -27,6 +28,8 @@ class RecordingEngine(Engine):
             result = Future()
             if self.dies_in in self.calls():
                 result.set_exception(ray.exceptions.ActorDiedError())
+            elif name in self.rejects:
+                result.set_exception(ray.exceptions.RayError("out of memory"))
             else:
                 result.set_result(None)
             return result
@@ -35,13 +38,24 @@ class RecordingEngine(Engine):
 
 
 class ManagerWithoutSpares(Manager):
-    """Reports dead engines and fails to restart them."""
+    """Reports dead engines and fails to restart them. `probes` counts the checks that would ask engines to generate."""
+
+    probes = 0
+
+    def _find(self, paused):
+        self.probes += not paused
+        return self._dead()
+
+    def _drop(self, number, cause):
+        self.engines[number] = (None, *self.engines[number][1:])
 
     def _dead(self, *_):
         self.engines = [(e if e and e.dies_in not in e.calls() else None, *place) for e, *place in self.engines]
         return {number: "it died" for number, (engine, *_) in enumerate(self.engines) if engine is None}
 
-    find_dead_engines = replace_dead_engines = property(lambda self: SimpleNamespace(remote=self._dead))
+    find_dead_engines = property(lambda self: SimpleNamespace(remote=self._find))
+    drop_engine = property(lambda self: SimpleNamespace(remote=self._drop))
+    replace_dead_engines = property(lambda self: SimpleNamespace(remote=self._dead))
 
 
 class BroadcastingActor(TrainActor):

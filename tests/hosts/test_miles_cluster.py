@@ -45,3 +45,8 @@ def test_a_colocated_run_continues_without_a_node_and_takes_a_new_one(tmp_path):
 @pytest.mark.parametrize("scenario", ["manager-killed", "restart-shrinks"])
 def test_a_restart_keeps_the_dataset_position_and_leaves_no_process(scenario, tmp_path):
     survive(tmp_path, scenario, f"--save {tmp_path}/saved --save-interval 2")
+
+
+@pytest.mark.only("miles-0.1")
+def test_a_run_restarts_when_all_servers_die_during_generation(tmp_path):
+    survive(tmp_path, "all-servers-lost", f"--save {tmp_path}/saved --save-interval 2")

@@ -16,6 +16,8 @@ from unittest.mock import MagicMock
 import httpx
 import pytest
 
+from trainer_hooks.hosts.restart import NoLiveEngines
+
 pytestmark = pytest.mark.only("miles")
 
 
@@ -59,9 +61,6 @@ class Servers:
         async def end(_: Any, ready: dict[str, str]) -> None:
             self.happened += [f"{cell} ready" for cell in ready]
 
-        async def wait(_: Any) -> None:
-            self.happened.append("waited")
-
         async def offload(_: Any, tags: list[str] | None) -> None:
             self.happened += [f"{cell} offloaded" for cell in self.cells]
 
@@ -72,7 +71,6 @@ class Servers:
             abort_update_weights=abort,
             start_update_weights=start,
             end_update_weights=end,
-            wait_expected_num_cells=wait,
             offload=offload,
         )
         for name, function in replaced.items():
@@ -105,9 +103,12 @@ def lives(server: Any) -> str:
 def test_an_update_skips_dead_servers(lives: str, monkeypatch: pytest.MonkeyPatch) -> None:
     servers = Servers(monkeypatch, [DEAD, lives])
     assert (servers.start(), servers.happened) == ([lives], ["0 stopped"])
-    servers = Servers(monkeypatch, [DEAD, DEAD], "rollout")
-    assert (servers.start(), servers.happened) == ([], ["0 stopped", "1 stopped", "waited"])
-    with pytest.raises(RuntimeError, match="all rollout servers have died; with --use-fault-tolerance"):
+    for dead in ([DEAD, DEAD], []):  # Miles itself may have removed all servers already.
+        replacement = Servers(monkeypatch, [lives]).cells["0"]
+        servers = Servers(monkeypatch, dead, "rollout")
+        threading.Timer(0.5, servers.cells.update, [{"new": replacement}]).start()
+        assert (servers.start(), servers.happened) == ([lives], [f"{i} stopped" for i in range(len(dead))])
+    with pytest.raises(NoLiveEngines, match="all rollout servers have died; with --use-fault-tolerance"):
         Servers(monkeypatch, [DEAD]).start()
 
 

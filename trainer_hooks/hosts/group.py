@@ -81,7 +81,7 @@ class HostCells:
         args = self.args
         self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
         load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
-        self.run.may_start.set()
+        self.run.may_start[self.role].set()
         replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
         self._spares = WarmSpares(enabled=replaceable and not getattr(args, "no_warm_spares", False))
         self.cells = TrainGroup(
@@ -144,7 +144,7 @@ class HostCells:
         if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
             path = Path(args.save_debug_train_data)
             args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
-        self.run.may_start.wait()
+        self.run.may_start[self.role].wait()
         part = slice(index * self.size, (index + 1) * self.size)
         pg, bundles, gpus = self._pg
         places = pg, bundles[part], gpus[part]
@@ -167,7 +167,7 @@ class HostCells:
 
     def async_train(self, rollout_id: int, rollout_data_ref: Any, external_data: Any = None) -> list[Any]:
         """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
-        self.run.may_start.set()
+        self.run.may_start[self.role].set()
         self.run.begin(rollout_id)
         self.run.faults.point("idle")
         for cell in self.cells.live:
@@ -201,15 +201,14 @@ class HostCells:
         return batch
 
     def _give_gpus_back(self) -> None:
-        """Finish starting replacements before colocated engines take over the GPU memory. Do not wait for lost
-        nodes.
-        """
-        while getattr(self.args, "colocate", False) and self.run.may_start.is_set():
-            for group in self.run.groups.values():
-                group.gather(wait=True, soon=True)
+        """Finish starting replacements before colocated engines or the other role take over the GPU memory."""
+        args = self.args
+        shared = getattr(args, "colocate", False) or (getattr(args, "use_critic", False) and args.offload_train)
+        while shared and self.run.may_start[self.role].is_set():
+            self.cells.gather(wait=True, soon=True)
             with self.cells.changed:
                 if not self.cells.coming(soon=True):
-                    self.run.may_start.clear()
+                    self.run.may_start[self.role].clear()
 
     def _accept(self, rollout_id: int, rows: Sequence[int], batch: Mapping[str, Any]) -> None:
         roles = ["actor"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -10,7 +11,11 @@ import httpx
 from miles.ray import placement_group
 from miles.ray.rollout.inference_controller import InferenceController
 
+from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.server import check_backend, listens, one_ends
+
+#: Seconds that Miles itself waits for its servers.
+_RESTART_S = 3600.0
 
 
 class CheckingController(InferenceController):
@@ -99,7 +104,15 @@ class Controller(CheckingController):
             await self._engine_provider.stop_cells(cell_ids=list(dead), expected_workers_hashes=incarnations)
             for cell_id in dead:
                 await self._reconcile(cell_id, None)
-        if dead and not others:
-            if "rollout" not in self.args.ft_components:
-                raise RuntimeError("all rollout servers have died; with --use-fault-tolerance Miles starts new ones")
-            await super().wait_expected_num_cells()
+        if "rollout" in self.args.ft_components:
+            await self._await_any_server()
+        elif dead and not others:
+            raise NoLiveEngines("all rollout servers have died; with --use-fault-tolerance Miles starts new ones")
+
+    async def _await_any_server(self) -> None:
+        """Wait until Miles has begun to restart a server. Others may never return, because their node is lost."""
+        deadline = time.monotonic() + _RESTART_S
+        while self.servers and not any(server.server_cells for server in self.servers.values()):
+            if time.monotonic() > deadline:
+                raise NoLiveEngines(f"all rollout servers have died, and none restarted within {_RESTART_S:g} s")
+            await asyncio.sleep(1.0)

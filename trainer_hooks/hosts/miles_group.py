@@ -18,6 +18,7 @@ from trainer_hooks.hosts.group import HostCells
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_engine_pool import Engine, MilesEnginePool
 from trainer_hooks.hosts.miles_manager import with_replaceable_engines
+from trainer_hooks.hosts.restart import NoLiveEngines
 
 #: A server needs up to 130 s to leave a broadcast whose sender has died.
 _LEAVE_S = 150.0
@@ -70,7 +71,7 @@ class ManagedCells(HostCells):
             return
         while not self._push(self._pool.repair(self.next_rollout)):  # The restart budgets bound the number of deaths.
             if not wants_megatron(args):
-                raise RuntimeError("a cell or an engine died during a weight update, and SGLang may hang in it")
+                raise NoLiveEngines("a cell or an engine died during a weight update, and SGLang may hang in it")
         self._version = self.cells.version = self._version + 1
         self.run.begin(self.next_rollout)
 
@@ -113,7 +114,7 @@ class ManagedCells(HostCells):
         calls += [engine.destroy_weights_update_group.remote(name) for engine in engines for name in names]
         limit = self.args.cross_cell_timeout + _LEAVE_S
         if hanging := ray.wait(calls, num_returns=len(calls), timeout=limit)[1]:
-            raise TimeoutError(
+            raise NoLiveEngines(
                 f"{len(hanging)} ranks or engines did not leave their broadcast group within {limit:g} s"
             )
 

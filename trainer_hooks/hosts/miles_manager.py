@@ -5,6 +5,7 @@ Miles' own manager waits until every engine is back on the GPUs that it started 
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
 import threading
@@ -21,8 +22,9 @@ from trainer_hooks.cells.hardware import Slot, describe_gpus, live_nodes
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.miles_servers import stop_dead_engines
 from trainer_hooks.hosts.miles_version import is_package
+from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.slime_engine_start import _consecutive
-from trainer_hooks.hosts.slime_engine_watch import _refuses, _unregister
+from trainer_hooks.hosts.slime_engine_watch import _refuses, _unregister, failures
 
 logger = logging.getLogger(__name__)
 
@@ -209,11 +211,12 @@ def with_replaceable_engines(manager: Any) -> Any:
         def _on_colocated_engines(self, method: str, tags: list[str] | None) -> None:
             engines = [engine for engine in self._all_engines if engine.group.needs_offload]
             calls = {one: getattr(actor, method).remote(tags=tags) for one in engines for actor in one.actors[:1]}
-            for engine, call in calls.items():
-                try:
-                    ray.get(call, timeout=self.args.cell_progress_timeout)
-                except ray.exceptions.RayError as error:
-                    engine.stop(f"{method} failed: {first_line(error)}")
+            for engine, error in failures(calls, self.args.cell_progress_timeout):
+                engine.stop(f"{method} failed: {first_line(error)}")
+
+        def _require_an_engine(self, rollout_id: int) -> None:
+            if self._updated and not any(engine.actors for engine in self._updated):
+                raise NoLiveEngines(f"all rollout engines died in rollout {rollout_id}")
 
         def list_engines(self, check: bool = False) -> tuple[list[Any], list[int], list[int]]:
             """Return the handles, GPU counts and GPU offsets of the engines that receive weights. A dead one is None."""
@@ -238,4 +241,20 @@ def with_replaceable_engines(manager: Any) -> Any:
                 }
             return {number: start.result() for number, start in starts.items()}
 
-    return CellManager
+    class SyncManager(CellManager):
+        def _get_rollout_data(self, rollout_id: int) -> Any:
+            try:
+                return manager._get_rollout_data(self, rollout_id)
+            except Exception:
+                self._require_an_engine(rollout_id)
+                raise
+
+    class AsyncManager(CellManager):
+        async def _get_rollout_data(self, rollout_id: int) -> Any:
+            """Give up once no engine is left. Miles would draw new prompts for its failed requests forever."""
+            task = asyncio.ensure_future(manager._get_rollout_data(self, rollout_id))
+            while not (await asyncio.wait([task], timeout=_WATCH_INTERVAL_S))[0]:
+                self._require_an_engine(rollout_id)
+            return task.result()
+
+    return SyncManager if is_package() else AsyncManager

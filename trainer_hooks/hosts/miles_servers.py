@@ -14,6 +14,7 @@ from trainer_hooks.hosts.auth import authorize_engine_actor, authorize_rollout_f
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_version import is_package
 from trainer_hooks.hosts.server import Server, ServerActor, start_server
+from trainer_hooks.hosts.slime_engine_watch import probe_generation
 
 
 class _Options(sglang_engine.ServerArgs):
@@ -65,10 +66,7 @@ def prepare_manager(args: Any) -> None:
 def stop_dead_engines(manager: Any) -> None:
     """Run the health checks now, so that a server that died during training is replaced before the weight update."""
     manager.health_monitoring_pause()
-    for monitor in manager._health_monitors:
-        group = monitor._server_group
-        for number, engine in enumerate([] if group.needs_offload else group.engines):
-            monitor._check_engine_health(number, engine)
+    probe_generation(manager._health_monitors)
 
 
 def _with_megatron_servers(base: Any) -> Any:

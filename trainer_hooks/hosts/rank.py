@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import random
+import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -113,6 +114,14 @@ class HostRank(CellRank):
     def preload() -> None:
         """Import what the optimizer and the tokenizer would import during `init`. Warm spares call this."""
         preload("torch._dynamo", "transformers.models.auto.tokenization_auto")
+
+    def _get_current_node_ip_and_free_port(self, start_port: int = 0) -> tuple[str, int]:
+        """Reserve the cell's rendezvous port. The framework only looks for a free one, so cells could pick the same."""
+        address, _ = super()._get_current_node_ip_and_free_port(start_port)  # type: ignore[misc]
+        self._reserved_port = socket.socket()
+        self._reserved_port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # torch's store can still bind it.
+        self._reserved_port.bind(("", 0))
+        return address, self._reserved_port.getsockname()[1]
 
     def init(self, args: Any, role: str, **options: Any) -> Any:
         """Initialize the framework's actor and prepare it for cross-cell training."""

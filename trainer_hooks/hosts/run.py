@@ -6,6 +6,7 @@ import contextlib
 import functools
 import threading
 import uuid
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -48,9 +49,8 @@ class Run:
         self.groups: dict[str, TrainGroup] = {}
         self.engines: Callable[[], Sequence[Any]] = lambda: []
         self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
-        # Cleared while colocated engines hold the GPU memory that a starting cell would need.
-        self.may_start = threading.Event()
-        self.may_start.set()
+        # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
+        self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
         self.steering: Any = None
         self._rollout_id = 0
         self._growth: GpuRequest | None = None
@@ -118,8 +118,8 @@ class Run:
         self._rollout_id = rollout_id
         if not self.faults.faults:
             return
-        for group in self.groups.values():
-            group.gather(wait=self.may_start.is_set(), soon=True)
+        for role, group in self.groups.items():
+            group.gather(wait=self.may_start[role].is_set(), soon=True)
         self.faults.rollout = rollout_id
         self.faults.arm()
 

@@ -88,7 +88,7 @@ class SlimeRank(HostRank):
             # Without offloading, slime leaves the reference weights in the model. A heal would send them as the policy.
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
-            self._guard = EngineGuard(self.weight_updater)
+            self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
             self._engine_lock = CellLock()
             if not keeps_engines():
                 self._guard.install()

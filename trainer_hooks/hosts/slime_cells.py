@@ -6,6 +6,7 @@ import copy
 import functools
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import ray
@@ -31,7 +32,7 @@ _WITHHELD = (
     "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
     "max_run_restarts",
 )  # fmt: skip
-#: Failed weight updates without any death after which the failing cells are replaced, or else the run ends.
+#: Failed weight updates without any death after which the faulty engines or cells are replaced.
 _UPDATE_TRIES = 3
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
 _BROADCAST_EXIT_S = 150.0
@@ -110,8 +111,8 @@ class SlimeCells(HostCells):
     def update_weights(self) -> None:
         """Send the weights to all live engines, and retry if a cell or an engine dies meanwhile.
 
-        A retry involves only the cells that failed or whose engines have changed. If a minority of the cells keeps
-        failing, they are replaced, once per update.
+        A retry involves only the cells that failed or whose engines have changed. If it keeps failing, the engines
+        that reject the weights are replaced, or else a minority of failing cells, once per update.
 
         Raises:
             NoLiveCells: No trainer cell is left.
@@ -121,17 +122,20 @@ class SlimeCells(HostCells):
         if self.args.debug_train_only:
             return
         send = self._through_disk if self.args.update_weight_transport == "disk" else self._push
-        unexplained, replaced = 0, False
+        unexplained, replaced, retry = 0, False, False
         self._pushed.clear()
         while True:  # The restart budgets bound the number of deaths.
-            self._pool.repair(self.next_rollout)
+            self._pool.repair(self.next_rollout, paused=retry)
             self.cells.gather(wait=False)
             cells = self.cells.live
             if not cells:
                 continue
             if (error := send(cells)) is None:
                 break
+            retry = True
             unexplained += all(cell.alive for cell in cells) and not self._pool.await_death()
+            if unexplained >= _UPDATE_TRIES and self._drop_rejecting_engines(cells):
+                unexplained = 0
             if unexplained >= _UPDATE_TRIES and not replaced and 0 < 2 * len(self._failing) <= len(cells):
                 unexplained, replaced = 0, True
                 for cell in self._failing:
@@ -140,21 +144,35 @@ class SlimeCells(HostCells):
                 raise RuntimeError(
                     f"the engines did not accept weight version {self._version + 1}: {first_line(error)}"
                 ) from error
+        if not keeps_engines():
+            ray.get(self._manager.end_update.remote())
         self._version = self.cells.version = self._version + 1
         self.run.begin(self.next_rollout)
 
     def _push(self, cells: Sequence[Cell]) -> Exception | None:
         """Let every cell send the weights to its own engines in parallel. Return the first error, if any."""
-        engines, limit_s = self._pool.engines(), self.timeouts.progress_s
+        engines = self._pool.engines()
         assigned, self._failing = self._assign(cells, engines), []
         if error := self._disconnect_changed(assigned):
             return error
-        cells = [cell for cell in cells if cell not in self._pushed]
+        due = {cell: own for cell, own in assigned.items() if cell not in self._pushed}
+        failed = self._send(due)
+        self._connections.update(dict.fromkeys(failed))
+        self._pushed.update(cell for cell in due if cell.index not in failed)
+        self._failing = [cell for cell in due if cell.index in failed]
+        if failed:
+            return next(iter(failed.values()))
+        ray.get(self._manager.clear_updatable_num_new_engines.remote())
+        return self._pool.call(engines, lambda engine: engine.continue_generation.remote(), self.timeouts.progress_s)
+
+    def _send(self, assigned: dict[Cell, list[Engine]]) -> dict[int, Exception]:
+        """Update each cell's engines and leave them paused. Return the errors by cell."""
+        cells, limit_s = list(assigned), self.timeouts.progress_s
         if self.args.colocate:  # slime pauses only the engines on the sender's own GPUs.
             adopted = [engine for cell in cells for engine in assigned[cell] if self._is_remote(cell, engine)]
             error = self._pool.call(adopted, lambda engine: engine.pause_generation.remote(), limit_s)
             if error := error or self._pool.call(adopted, lambda engine: engine.flush_cache.remote(), limit_s):
-                return error
+                return {cell.index: error for cell in cells}
 
         def push(cell: Cell, actor: Any) -> Any:
             own = assigned[cell]
@@ -170,14 +188,36 @@ class SlimeCells(HostCells):
         results, failed = self.cells.by_cell(cells, push, self.timeouts.checkpoint_s)
         for cell in cells:
             self._log_update(cell.index, assigned[cell], results.get(cell.index), failed.get(cell.index))
-        for index in failed:
-            self._connections[index] = None
-        self._pushed.update(cell for cell in cells if cell.index in results)
-        self._failing = [cell for cell in cells if cell.index in failed]
-        if failed:
-            return next(iter(failed.values()))
-        ray.get(self._manager.clear_updatable_num_new_engines.remote())
-        return self._pool.call(engines, lambda engine: engine.continue_generation.remote(), limit_s)
+        return failed
+
+    def _drop_rejecting_engines(self, cells: Sequence[Cell]) -> bool:
+        """Update the failing cells' engines one at a time, from a working cell if there is one, and stop those that fail.
+
+        Returns:
+            Whether an engine was stopped or a cell died. None is stopped if no engine accepts the weights.
+        """
+        engines = self._pool.engines()
+        assigned, live = self._assign(cells, engines), [one for one in engines if one.handle is not None]
+        working = [cell for cell in cells if cell not in self._failing]
+        suspects = [(cell, engine) for cell in self._failing for engine in assigned[cell] if engine.handle is not None]
+        errors = {}
+        for cell, engine in suspects:
+            sender = working[0] if working else cell
+            places = [one for one in assigned[sender] if not self._is_remote(sender, one)]
+            alone = [one if one is engine else replace(one, handle=None) for one in places]
+            self._pushed.clear()
+            self._connections = dict.fromkeys(self._connections)
+            if self._disconnect(cells, live):
+                return True
+            if failed := self._send({sender: alone + [engine] * self._is_remote(sender, engine)}):
+                errors[engine.number] = failed[sender.index]
+            if not sender.alive:
+                return True
+        if len(errors) in (0, len(live)):
+            return False
+        for number, error in errors.items():
+            self._pool.drop(number, error)
+        return True
 
     def _is_remote(self, cell: Cell, engine: Engine) -> bool:
         return self._offset(cell.index, engine.gpu_count, engine.gpu_offset) == self.size
@@ -190,7 +230,7 @@ class SlimeCells(HostCells):
         return {cell: [kept[i] for i in pairs[cell.index]] for cell in cells}
 
     def _disconnect_changed(self, assigned: dict[Cell, list[Engine]]) -> Exception | None:
-        """Destroy both ends of the process groups whose members have changed. slime reuses the groups' names."""
+        """Disconnect the cells whose engines have changed. slime reuses the process groups' names."""
         current = {
             cell.index: (cell.incarnation, [one.handle._actor_id.hex() for one in engines if one.handle is not None])
             for cell, engines in assigned.items()
@@ -202,9 +242,12 @@ class SlimeCells(HostCells):
         self._pushed.difference_update(changed)
         if fresh or not changed:
             return None
+        return self._disconnect(changed, [engine for cell in changed for engine in assigned[cell]])
+
+    def _disconnect(self, cells: Sequence[Cell], engines: Sequence[Engine]) -> Exception | None:
+        """Destroy both ends of their process groups at once, and stop the engines that do not answer."""
         limit_s = self.args.cross_cell_timeout + _BROADCAST_EXIT_S
-        ranks = [actor.leave_engines.remote() for cell in changed for actor in cell.actors]
-        engines = [engine for cell in changed for engine in assigned[cell]]
+        ranks = [actor.leave_engines.remote() for cell in cells for actor in cell.actors]
         stages = range(self.args.pipeline_model_parallel_size)
         names = ["slime"] if self.args.colocate else [f"slime-pp_{stage}" for stage in stages]
         error = self._pool.call(engines, lambda one: list(map(one.destroy_weights_update_group.remote, names)), limit_s)
@@ -237,6 +280,9 @@ class SlimeCells(HostCells):
             group.update_weights()
         except (ray.exceptions.RayActorError, ray.exceptions.RayTaskError) as error:
             self.cells.died(cells[0])
+            return error
+        except ray.exceptions.GetTimeoutError as error:  # An engine that hangs in the update answers no other call.
+            self._pool.call(self._pool.engines(), lambda engine: engine.get_url.remote(), self.args.cross_cell_timeout)
             return error
         return None
 

@@ -16,6 +16,7 @@ from trainer_hooks.cells.hardware import Slot, SlotTable, describe_gpus
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.slime_engine_start import STARTING
+from trainer_hooks.hosts.slime_engine_watch import failures
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -64,29 +65,30 @@ class EnginePool:
         The failure of an external engine is raised, because it cannot be restarted.
         """
         calls = {engine.number: start(engine.handle) for engine in engines if engine.handle is not None}
-        deadline, first = time.monotonic() + timeout_s, None
-        for number, call in calls.items():
-            try:
-                ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
-            except ray.exceptions.RayError as error:
-                if self._args.rollout_external:
-                    raise RuntimeError(f"external engine {number} failed; restart it: {first_line(error)}") from error
-                ray.get(self._manager.drop_engine.remote(number, first_line(error)))
-                first = first or error
+        first = None
+        for number, error in failures(calls, timeout_s):
+            self.drop(number, error)
+            first = first or error
         return first
+
+    def drop(self, number: int, error: Exception) -> None:
+        """Stop an engine, so that it is restarted. Raises RuntimeError for an external one."""
+        if self._args.rollout_external:
+            raise RuntimeError(f"external engine {number} failed; restart it: {first_line(error)}") from error
+        ray.get(self._manager.drop_engine.remote(number, first_line(error)))
 
     def await_death(self) -> bool:
         """After a failed update, wait briefly for an engine to exit, and return whether one did."""
         deadline = time.monotonic() + _EXIT_S
-        while not (died := self._report_deaths()) and time.monotonic() < deadline:
+        while not (died := self._report_deaths(paused=True)) and time.monotonic() < deadline:
             time.sleep(0.25)
         return died
 
-    def repair(self, rollout_id: int) -> None:
+    def repair(self, rollout_id: int, paused: bool = False) -> None:
         """Put finished replacements into service, and restart the dead engines that have hardware and restart budget.
 
         Call this before each weight update. It waits for replacements only if no engine is alive or the options ask
-        for it.
+        for it. `paused` says that a failed try may have left engines paused.
 
         Raises:
             NoLiveEngines: No engine is alive, and none came back within --cell-start-timeout.
@@ -95,7 +97,7 @@ class EnginePool:
         while not self._args.rollout_external:
             engines = self.engines()
             self._follow_hardware(engines)
-            self._report_deaths()
+            self._report_deaths(paused)
             self._restart(rollout_id)
             if not engines or len(self._dead) < len(engines):
                 places = {n: place for n, place in self._places.items() if place and self._has_budget(n, rollout_id)}
@@ -120,8 +122,8 @@ class EnginePool:
             self._starting.discard(number)
             ray.get(self._manager.drop_engine.remote(number, "its GPUs were lost or excluded"))
 
-    def _report_deaths(self) -> bool:
-        causes = ray.get(self._manager.find_dead_engines.remote())
+    def _report_deaths(self, paused: bool) -> bool:
+        causes = ray.get(self._manager.find_dead_engines.remote(paused))
         new = sorted(causes.keys() - self._dead)
         for number in new:
             logger.warning("rollout engine %d is dead: %s", number, causes[number])

@@ -37,6 +37,7 @@ class EngineRestarts:
         self._timeout_s = timeout_s
         self._allowed: dict[int, Sequence[Slot]] = {}
         self._replacements: dict[int, Replacement] = {}
+        self._unregistered: dict[int, Replacement] = {}
         self._ports: dict[str, Ports] = {}
         self._offloaded = self._may_copy = False
         self._lock = threading.RLock()
@@ -83,6 +84,13 @@ class EngineRestarts:
         self.allow({})
         self._stop_copies()
 
+    def end_update(self) -> None:
+        """Add the engines that got their first weights in this update to the router."""
+        while self._unregistered:
+            number, replacement = self._unregistered.popitem()
+            if self.handle(number) is not None:
+                replacement.register()
+
     def offload(self) -> None:
         """Free the GPUs for a colocated trainer. A replacement that is starting on them has to finish first."""
         with self._lock:
@@ -119,6 +127,7 @@ class EngineRestarts:
             if replacement.ready:
                 replacement.prepare_for_update()
                 replacement.enter_service()
+                self._unregistered[number] = replacement
             if self.handle(number) is None:
                 missing[number] = replacement.failure or "its replacement died too"
             with self._lock:
@@ -156,6 +165,7 @@ class EngineRestarts:
             except ray.exceptions.RayError as error:
                 logger.warning("A new rollout engine waits for the next weight update: %s", first_line(error))
                 return
+            replacement.register()
             replacement.enter_service()
             if replacement.serving:
                 logger.warning("A new rollout engine is serving after %.1f s", time.monotonic() - replacement.began)

@@ -31,7 +31,7 @@ class Ports:
 
 
 class Replacement:
-    """A new engine on `slots` for position `index` of a server group. It gets no requests until `enter_service`.
+    """A new engine on `slots` for position `index` of a server group. It gets no requests until `register`.
 
     Attributes:
         finished: Set when the engine has started or failed.
@@ -124,9 +124,12 @@ class Replacement:
             self.offload()
             self._complete(self._leader.resume_memory_occupation.remote(tags=["weights"]))
 
-    def enter_service(self) -> None:
-        """Register the engine with the router and put it into its server group, unless it has failed."""
+    def register(self) -> None:
+        """Let the router send requests to the engine, which must have the current weights."""
         self._complete(self._leader.__ray_call__.remote(_register, self.group.router_ip))
+
+    def enter_service(self) -> None:
+        """Put the engine into its server group, where it receives weight updates, unless it has failed."""
         if not self.failure:
             self.group.all_engines[self._span] = self._actors[self._span]
             self.serving = True

@@ -10,7 +10,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
@@ -122,6 +122,29 @@ class EngineWatch:
         ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=grace_s)
         for one in handles:
             ray.kill(one)
+
+
+def probe_generation(monitors: Sequence[Any]) -> None:
+    """Run the framework's health checks on all engines at once. They kill a paused SGLang, which cannot generate."""
+    with ThreadPoolExecutor(256) as pool:
+        checks = [
+            pool.submit(monitor._check_engine_health, index, engine)
+            for monitor in monitors
+            if not monitor._server_group.needs_offload
+            for index, engine in enumerate(monitor._server_group.engines)
+        ]
+    for check in checks:
+        check.result()
+
+
+def failures[K](calls: Mapping[K, Any], timeout_s: float) -> Iterator[tuple[K, Exception]]:
+    """Wait for remote calls with one deadline, and yield the key and error of each that fails or is late."""
+    deadline = time.monotonic() + timeout_s
+    for key, call in calls.items():
+        try:
+            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
+        except ray.exceptions.RayError as error:
+            yield key, error
 
 
 def _refuses(url: str) -> bool:

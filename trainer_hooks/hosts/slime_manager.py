@@ -15,7 +15,7 @@ from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.slime_engine_restarts import EngineRestarts
-from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
+from trainer_hooks.hosts.slime_engine_watch import failures, probe_generation, with_engine_watch
 from trainer_hooks.hosts.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.slime import keeps_engines
 
@@ -115,11 +115,8 @@ def _with_own_engines(manager: Any) -> Any:
         def _on_colocated_engines(self, method: str, **kwargs: Any) -> None:
             engines = [one for group in self.engine_watch.groups if group.needs_offload for one in group.engines]
             calls = {engine: getattr(engine, method).remote(**kwargs) for engine in filter(None, engines)}
-            for engine, call in calls.items():
-                try:
-                    ray.get(call, timeout=self.args.cell_progress_timeout)
-                except ray.exceptions.RayError as error:
-                    self.engine_watch.drop(engine, f"{method} failed: {first_line(error)}")
+            for engine, error in failures(calls, self.args.cell_progress_timeout):
+                self.engine_watch.drop(engine, f"{method} failed: {first_line(error)}")
 
         def get_updatable_engines_and_lock(self, with_dead: bool = False) -> Any:
             """Hide dead engines, which are None, from slime's own callers."""
@@ -130,16 +127,14 @@ def _with_own_engines(manager: Any) -> Any:
         def recover_updatable_engines(self) -> None:
             """Do nothing. The driver calls `replace_dead_engines` for those that have hardware."""
 
-        def find_dead_engines(self) -> dict[int, str]:
+        def find_dead_engines(self, paused: bool = False) -> dict[int, str]:
             """Check the engines that receive weights, and return the cause of each death by engine number."""
             self.health_monitoring_pause()
             self._restarts.begin_update()
             self.engine_watch.check()
-            for monitor in self._health_monitors:
-                group = monitor._server_group
-                for index, engine in enumerate([] if group.needs_offload else group.engines):
-                    monitor._check_engine_health(index, engine)
-            self.engine_watch.check()
+            if self._health_monitors and not paused:
+                probe_generation(self._health_monitors)
+                self.engine_watch.check()
             dead = self._restarts.dead()
             return {
                 number: self.engine_watch.causes.get((id(group), index), "slime found it dead")
@@ -159,6 +154,9 @@ def _with_own_engines(manager: Any) -> Any:
             missing = self._restarts.collect(places, wait_s)
             self.engine_watch.check()
             return missing
+
+        def end_update(self) -> None:
+            self._restarts.end_update()
 
         def _updatable(self) -> list[tuple[Any, int]]:
             groups = getattr(self._get_updatable_server(), "server_groups", ())
@@ -183,7 +181,7 @@ def _with_borrowed_engines(manager: Any) -> Any:
         def get_updatable_engines_and_lock(self, with_dead: bool = True) -> Any:
             return super().get_updatable_engines_and_lock()
 
-        def find_dead_engines(self) -> dict[int, str]:
+        def find_dead_engines(self, paused: bool = False) -> dict[int, str]:
             self.health_monitoring_pause()
             if not self.args.offload_rollout:  # This check would kill offloaded engines.
                 self.servers = ray.get(self.serving.finish_rollout.remote())

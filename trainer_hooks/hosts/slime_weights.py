@@ -7,6 +7,7 @@ rank records the error, stops sending and completes the update with its peers. T
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Sequence
 from concurrent.futures import wait
 from types import SimpleNamespace
@@ -85,12 +86,15 @@ class CellLock:
 class EngineGuard:
     """Defers engine failures in slime's weight updater until the end of the update.
 
+    Args:
+        timeout_s: How long an engine may take for one call. The rank's peers must be able to wait longer.
+
     Attributes:
         error: The first failure of the current update.
     """
 
-    def __init__(self, updater: Any) -> None:
-        self._updater = updater
+    def __init__(self, updater: Any, timeout_s: float = 480.0) -> None:
+        self._updater, self._timeout_s = updater, timeout_s
         self.error: Exception | None = None
 
     def install(self) -> None:
@@ -127,6 +131,13 @@ class EngineGuard:
             params=("ipc_engine", "ipc_gather_group"),
             reason="Tensors that are shared with a dead engine over CUDA IPC would never be freed.",
         )
+        self._repack = patch(
+            update_weight_from_tensor,
+            "post_process_weights",
+            self._repack_all,
+            params=("rollout_engines",),
+            reason="The INT4 engines that a cell has adopted must repack their weights too.",
+        )
 
     def abort(self) -> None:
         """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
@@ -156,17 +167,20 @@ class EngineGuard:
             return ray.get(references)
         if self.error is None:
             try:
-                return ray.get(references)
+                return ray.get(references, timeout=self._timeout_s)
             except ray.exceptions.RayError as error:
                 self._fail(error)
         return None
 
     def _connect(self, connect: Any, args: Any, name: str, engines: Sequence[Any], **kwargs: Any) -> Any:
+        deadline = time.monotonic() + self._timeout_s
         with outlives_peers():
             group = in_thread(lambda: connect(args, name, engines, **kwargs))
             while self.error is None and not wait([group], 1.0).done:
                 pings = [engine.get_url.remote() for engine in engines]
                 self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
+                if time.monotonic() > deadline:
+                    self._fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
         if not wait([group], 1.0).done:
             return None
         try:
@@ -182,6 +196,10 @@ class EngineGuard:
             except RuntimeError as error:
                 self._fail(error)
         return []
+
+    def _repack_all(self, *, rollout_engines: Sequence[Any], **kwargs: Any) -> None:
+        adopted = self._updater.distributed_rollout_engines if self._updater.use_distribute else []
+        self._repack(rollout_engines=[*rollout_engines, *adopted], **kwargs)
 
     def _send_colocated(self, tensors: Any, *, ipc_engine: Any, ipc_gather_group: Any, **kwargs: Any) -> Any:
         if ipc_engine is None:

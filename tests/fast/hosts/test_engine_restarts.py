@@ -9,7 +9,7 @@ import ray
 from dist_utils import wait_for
 
 from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.hosts import slime_engine_start
+from trainer_hooks.hosts import slime_engine_start, slime_engine_watch
 from trainer_hooks.hosts.slime_engine_restarts import EngineRestarts
 from trainer_hooks.hosts.slime_engine_start import STARTING
 
@@ -98,7 +98,9 @@ def test_after_a_failed_copy_the_replacement_waits_for_the_next_update(group, re
     restarts.start_allowed()
     finish_start(group)
     assert group.calls[-1] == step and group.all_engines[1] is None
-    assert restarts.collect(PLACES, 0) == {} and group.calls[-1] == "register"
+    assert restarts.collect(PLACES, 0) == {} and group.calls[-1] == step, "it still has the initial weights"
+    restarts.end_update()
+    assert group.calls[-1] == "register"
 
 
 def test_a_colocated_replacement_does_not_start_during_training(group, restarts):
@@ -109,6 +111,7 @@ def test_a_colocated_replacement_does_not_start_during_training(group, restarts)
     assert group.calls == []
     restarts.onload()
     assert restarts.collect(PLACES, 60) == {}
+    restarts.end_update()
     assert group.calls == ["start", "release_memory_occupation", "resume_memory_occupation", "register"]
 
 
@@ -119,6 +122,7 @@ def test_a_colocated_replacement_releases_its_memory_once_before_training(group,
     restarts.offload()
     assert group.calls == ["start", "release_memory_occupation"]
     restarts.collect(PLACES, 0)
+    restarts.end_update()
     assert group.calls[2:] == ["resume_memory_occupation", "register"]
 
 
@@ -137,3 +141,24 @@ def test_a_replacement_on_excluded_gpus_is_killed(group, restarts):
     restarts.start_allowed()
     finish_start(group)
     assert group.calls.count("start") == 1 and group.calls[-1] == "kill" and group.all_engines[1] is None
+
+
+def test_all_engines_are_probed_at_once():
+    together, probed = threading.Barrier(32, timeout=60), []
+    monitor = SimpleNamespace(
+        _server_group=Group([None] * 32, []), _check_engine_health=lambda *_: probed.append(together.wait())
+    )
+    slime_engine_watch.probe_generation([monitor])
+    assert len(probed) == 32
+
+
+def test_engines_that_hang_share_one_deadline(monkeypatch):
+    waited = []
+
+    def hang(call, timeout):
+        waited.append(timeout)
+        raise ray.exceptions.GetTimeoutError
+
+    monkeypatch.setattr(ray, "get", hang)
+    monkeypatch.setattr(slime_engine_watch, "time", SimpleNamespace(monotonic=lambda: sum(waited)))
+    assert len(dict(slime_engine_watch.failures(dict.fromkeys(range(8)), 1200))) == 8 and sum(waited) < 1201

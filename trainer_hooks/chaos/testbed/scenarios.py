@@ -123,6 +123,12 @@ class Scenarios:
     def all_cells_lost(self) -> None:
         self._lose_everything(lambda: [pid for cell in self._cells() for pid in cell["pids"]])
 
+    def all_servers_lost(self) -> None:
+        """This is for the frameworks that restart engines only at a weight update."""
+        processes = self._nodes.job_processes()
+        servers = [one.pid for one in processes if "megatron_rollout.serve" in one.cmdline()]
+        self._lose_everything(lambda: servers)
+
     def manager_killed(self) -> None:
         self._lose_everything(lambda: [self._manager])
 
