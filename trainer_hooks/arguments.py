@@ -111,7 +111,7 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
     add("--rollout-sampling-noise", ("uniform", "gumbel"), noise, needs=ours)
     kernels = ("auto", "flash", "triton", "torch")
     add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
-    fp8 = "Whether an FP8 checkpoint stays in FP8; auto dequantizes it"
+    fp8 = "Whether an FP8 checkpoint stays in FP8; auto keeps it on Hopper GPUs"
     add("--rollout-fp8-weights", ("auto", "keep", "dequantize"), fp8, "auto", needs=ours)
 
 

@@ -138,7 +138,7 @@ class EngineConfig:
         num_cuda_graphs: The most graphs for decode steps, and for mixed steps. Fewer start sooner and pad more.
         dtype: The type of weights, activations and KV cache.
         fp8_weights: For an FP8 checkpoint, "keep" stores and multiplies its weights in FP8, and "dequantize" converts
-            them to `dtype`. "auto" dequantizes too, because the FP8 kernels have not run on a GPU.
+            them to `dtype`. "auto" keeps them on Hopper GPUs in bfloat16, unless `true_on_policy` is set.
         attention_backend: "triton" uses Triton kernels, "flash" adds FlashAttention 4 for large prefills, and "torch" is
             the reference, without CUDA graphs. "auto" takes the fastest that is available.
         logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).

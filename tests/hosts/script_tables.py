@@ -49,7 +49,7 @@ def estimate_memory(args):
     model, gpus = read_architecture(args.hf_checkpoint), args.rollout_num_gpus_per_engine
     stages = getattr(args, "sglang_pp_size", None) or 1
     tp, pp = layout(model, max(1, gpus // stages), stages)
-    model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))
+    model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
     return Memory(
         gpus=gpus,
         weights=weight_bytes(model, tp, pp),
@@ -82,7 +82,6 @@ launcher and the framework's parser, with a `config.json` reconstructed from tho
 Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
 KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
 batch size. Activations, the trainer's memory and per-group settings in `--sglang-config` are not included.
-FP8 checkpoints are counted with `--rollout-fp8-weights keep`.
 
 [INT4 checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.

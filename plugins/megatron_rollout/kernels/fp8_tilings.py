@@ -1,4 +1,4 @@
-"""The choice of kernel and tile sizes for FP8 matrix products. `benchmarks/tune_fp8.py --write` rewrites the tables."""
+"""The choice of kernel and tile sizes for FP8 matrix products, measured on an H200 by `benchmarks/tune_fp8.py --write`."""
 
 from __future__ import annotations
 
@@ -27,21 +27,31 @@ class Tiling(NamedTuple):
 WIDTHS = (4096, 8192)
 #: Dense layers, by the largest number of tokens. None selects cuBLAS.
 DENSE: dict[int, tuple[tuple[int, ...] | None, ...]] = {
-    16: ((16, 64, 4, 6, 0, 264), (16, 64, 4, 6, 0, 0), (16, 64, 4, 6, 0, 0)),
-    32: ((32, 64, 4, 6, 0, 264), (32, 64, 4, 6, 0, 0), (32, 64, 4, 4, 0, 0)),
-    128: ((64, 64, 4, 4, 0, 264), (64, 64, 4, 4, 0, 0), (64, 128, 4, 3, 0, 0)),
-    256: ((64, 128, 4, 4, 0, 264), None, None),
+    16: ((16, 128, 4, 5, 0, 132), (16, 64, 4, 4, 0, 396), (16, 64, 4, 4, 0, 0)),
+    32: ((16, 128, 4, 5, 1, 264), (16, 64, 4, 4, 1, 396), (16, 64, 4, 4, 1, 0)),
+    64: ((64, 64, 4, 6, 1, 264), (64, 64, 4, 6, 1, 0), (64, 128, 4, 4, 1, 0)),
+    128: ((64, 128, 4, 4, 1, 264), (64, 128, 4, 4, 1, 0), (64, 128, 4, 3, 1, 0)),
+    256: ((64, 128, 4, 4, 1, 264), None, None),
+    512: (None, (64, 128, 4, 3, 1, 0), None),
+    1024: ((64, 128, 4, 3, 1, 0), None, None),
     8192: (None, None, None),
 }
 #: Where DeepGEMM is faster than that choice. It is used there if it is installed.
 DEEP_GEMM: dict[int, tuple[bool, ...]] = {
+    16: (False, False, False),
+    32: (False, True, False),
+    64: (False, True, False),
+    128: (False, True, False),
+    256: (False, True, True),
+    512: (True, False, False),
+    1024: (True, True, True),
     8192: (False, False, False),
 }
 #: MoE experts, by the largest average number of tokens per expert.
 EXPERTS: dict[int, tuple[int, ...]] = {
-    8: (16, 64, 4, 4),
-    32: (32, 64, 4, 4),
-    512: (64, 64, 4, 4),
+    8: (16, 128, 8, 3),
+    32: (32, 128, 8, 3),
+    512: (64, 128, 8, 3),
 }
 #: The tiling for matrices that cuBLAS does not support.
 WITHOUT_CUBLAS = Tiling(64, 128, 4, 4)

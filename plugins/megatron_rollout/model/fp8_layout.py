@@ -39,9 +39,11 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
     """
     config = json.loads(Path(checkpoint, "config.json").read_text())
     stated = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config") or {}
-    if (stated.get("quant_method"), stated.get("fmt", "e4m3")) != ("fp8", "e4m3") or engine.fp8_weights != "keep":
+    if (stated.get("quant_method"), stated.get("fmt", "e4m3")) != ("fp8", "e4m3") or engine.fp8_weights == "dequantize":
         return architecture
     generation = torch.cuda.get_device_capability()[0] if on_gpu() else None
+    if engine.fp8_weights == "auto" and (generation != 9 or engine.dtype != "bfloat16" or engine.true_on_policy):
+        return architecture
     if generation not in (None, 9, 10):
         raise ConfigError(
             [f"--rollout-fp8-weights keep needs compute capability 9 or 10, but this GPU has {generation}; use auto"]

@@ -82,7 +82,7 @@ def parser() -> argparse.ArgumentParser:
         "--rollout-fp8-weights",
         choices=FP8_MODES,
         default="auto",
-        help="Whether an FP8 checkpoint stays in FP8 or is dequantized to bfloat16 (default: dequantize it).",
+        help="Whether an FP8 checkpoint stays in FP8 or is dequantized to bfloat16 (default: keep it on Hopper GPUs).",
     )
     add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")

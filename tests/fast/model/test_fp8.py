@@ -143,9 +143,9 @@ def test_the_option_the_gpu_and_the_config_decide_what_stays_in_fp8(models, tmp_
         architecture = fp8_layout.with_fp8(read_architecture(tmp_path), tmp_path, EngineConfig(**options))
         return [name.split(".")[1] for name in fp8_layout.fp8_parameters(architecture, 1, layer)]
 
-    assert kept(9, fp8_weights="keep") == kept(10, fp8_weights="keep") == ["linear_fc1"]
-    assert kept(9, layer=1, fp8_weights="keep") == ["linear_qkv", "linear_proj", "linear_fc1"]
-    assert kept(None) == kept(8) == kept(9) == kept(9, fp8_weights="dequantize") == kept(9, true_on_policy=True) == []
+    assert kept(9) == kept(10, fp8_weights="keep") == ["linear_fc1"]
+    assert kept(9, layer=1) == ["linear_qkv", "linear_proj", "linear_fc1"]
+    assert kept(None) == kept(8) == kept(9, fp8_weights="dequantize") == kept(9, true_on_policy=True) == []
     with pytest.raises(ConfigError, match="this GPU has 8"):
         kept(8, fp8_weights="keep")
     with pytest.raises(ConfigError, match="true_on_policy"):
