@@ -88,7 +88,7 @@ def release_cached_memory() -> None:
 
 def holds_gpu_memory() -> bool:
     """Return whether this process has a CUDA context, which takes several hundred MB. Asking creates none."""
-    return any(torch._C._cuda_hasPrimaryContext(index) for index in range(gpu_count()))
+    return any(torch._C._cuda_hasPrimaryContext(index) for index in range(torch.cuda.device_count()))
 
 
 def preload(*modules: str) -> None:
