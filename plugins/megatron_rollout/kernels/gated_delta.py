@@ -24,7 +24,7 @@ from torch import Tensor
 #: Channels of the convolution per program.
 _CHANNELS = 1024
 #: For the recurrence: the values per program, its warps, and the most requests that run side by side.
-_RECURRENCE = 8, 1, 64
+_RECURRENCE = 4, 1, 64
 
 
 @triton.jit
