@@ -41,6 +41,7 @@ Figures = dict[str, Any]
 def generate(engine: Any, requests: list[GenerationRequest]) -> Figures:
     """Run all requests at once, and return throughput and acceptance."""
     engine.drop_prefix_cache()
+    gc.freeze()  # A server does so too.
     start, outputs = time.perf_counter(), []
     for request in requests:
         engine.check(request)
@@ -140,6 +141,7 @@ def speed(args: argparse.Namespace, directory: Path) -> Figures:
                 run(engine, WARMUPS[0], 0.01 if args.quick else 1.0)
             runs[name] = run(engine, WORKLOADS["math"], 0.005 if args.quick else scale)
         del engine
+        gc.unfreeze()
         gc.collect()
     speedup, worst = (runs[name]["tokens_per_s"] / runs["plain"]["tokens_per_s"] for name in ("simulated", "useless"))
     method = {"acceptance": "simulated", "shape": args.shape, "most_drafts": args.drafts, "scale": scale}

@@ -14,6 +14,8 @@ _STARTUP = 1
 _MIN_SHARED = 2
 #: For a shorter Gated DeltaNet prefill, launching the chunked kernels takes longer than the recurrence.
 MIN_CHUNKED = 2048
+#: The keys by which a request may grow before its decode plan is made again. More would balance the workers worse.
+PLAN_SLACK = 32
 
 
 def plan_decode(
@@ -78,6 +80,30 @@ def plan_decode(
     merges = np.zeros((count, 6), np.int64)
     merges[:, :3], merges[grouped, 3:] = parts[:count], parts[count:]
     return {"decode_items": items, "work": begins.searchsorted(cuts), "members": members, "merges": merges}
+
+
+class DecodePlanner:
+    """Reuses the result of `plan_decode` from step to step, because the host's time limits steps with drafts.
+
+    Args:
+        slack: How many more keys than a request has may be planned. The kernel must then know the true lengths.
+        sizes: The `block_size`, `workers` and `queries` of `plan_decode`.
+    """
+
+    def __init__(self, slack: int, **sizes: int) -> None:
+        self._slack, self._sizes = slack, sizes
+        self._layout: tuple[object, ...] = ()
+        self._bounds = np.zeros(0, np.int64)
+        self._plan: dict[str, np.ndarray] = {}
+
+    def plan(self, lengths: np.ndarray, table: np.ndarray, shared: np.ndarray, width: int) -> dict[str, np.ndarray]:
+        """Return a plan for these arguments of `plan_decode`. The caller must not change it."""
+        prefixes = np.where(shared >= _MIN_SHARED, table[np.arange(len(shared)), shared - 1], -1)
+        layout = width, table.shape[1], shared.tobytes(), prefixes.tobytes()
+        if layout != self._layout or not np.all((lengths <= self._bounds) & (self._bounds <= lengths + self._slack)):
+            self._layout, self._bounds = layout, lengths + self._slack
+            self._plan = plan_decode(self._bounds, table, shared, width=width, **self._sizes)
+        return self._plan
 
 
 def _prefix_groups(table: np.ndarray, shared: np.ndarray, rows: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:

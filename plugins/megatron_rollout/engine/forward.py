@@ -56,6 +56,8 @@ class Forward:
     name = "torch"
     #: Whether a CUDA graph can hold a decode step, and a step with a prefill.
     captures_decode = captures_prefill = False
+    #: Whether decode attention reads each request's length, rather than each token's number of visible keys.
+    decodes_by_length = True
     batch: Batch
 
     def __init__(
@@ -84,10 +86,10 @@ class Forward:
     def _capacities(self, tokens: int) -> dict[str, int]:
         config = self.config
         sizes = dict.fromkeys(("tokens", "positions", "places"), tokens)
+        if config.draft_tokens:
+            sizes["visible"] = tokens  # `relocate` needs it right after the other two.
         sizes |= dict.fromkeys(("slots", "lengths", "bounds"), config.max_requests + 1)
         sizes["scored"] = config.max_requests + config.max_verified_tokens
-        if config.draft_tokens:
-            sizes["visible"] = config.max_decode_tokens
         if self.cache.recurrent:
             sizes.update(state_requests=6 * config.max_requests, request_count=1, token_rows=tokens)
         return sizes
@@ -120,9 +122,9 @@ class Forward:
     def relocate(self, locations: Tensor) -> None:
         """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
         _, requests, width = locations.shape
-        for name, values in zip(("positions", "places", "visible"), locations, strict=True):
-            self.inputs[name][: requests * width].view(requests, width).copy_(values)
-        self.inputs["lengths"][:requests] = locations[2, :, -1]
+        self.inputs.stacked("positions", 3)[:, : requests * width].view_as(locations).copy_(locations)
+        if self.decodes_by_length:
+            self.inputs["lengths"][:requests] = locations[2, :, -1]
 
     def with_images(self, hidden: Tensor, images: ImageTokens) -> Tensor:
         """Run a step that has image tokens. Its RoPE tables have one row per token, because mRoPE mixes three positions."""

@@ -12,7 +12,7 @@ from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
 from megatron_rollout.device import on_gpu
-from megatron_rollout.engine.attention_plan import plan_chunked, plan_decode, plan_prefill
+from megatron_rollout.engine.attention_plan import PLAN_SLACK, DecodePlanner, plan_chunked, plan_prefill
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.forward import Forward
@@ -44,6 +44,7 @@ class FusedForward(_KernelForward):
     """Fused Triton kernels between the model's matrix products."""
 
     captures_prefill = True
+    decodes_by_length = False
     _chunked: Sequence[Sequence[int]] = ()
 
     @functools.cached_property
@@ -61,6 +62,14 @@ class FusedForward(_KernelForward):
             return PlannedAttention(heads, keys, a.latent.kv_lora_rank if a.latent else a.head_dim, self.scale)
         return None
 
+    @functools.cached_property
+    def _planner(self) -> DecodePlanner:
+        kernel, config = self.attention, self.config
+        assert kernel is not None
+        # Only the kernel for drafts accepts upper bounds. A reused plan makes the rounding depend on earlier steps.
+        slack = PLAN_SLACK if config.draft_tokens and not config.deterministic else 0
+        return DecodePlanner(slack, block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
+
     def _capacities(self, tokens: int) -> dict[str, int]:
         sizes, requests = super()._capacities(tokens), self.config.max_requests
         if self.attention:
@@ -75,10 +84,7 @@ class FusedForward(_KernelForward):
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays, n = super()._arrays(batch, size), batch.decoding
         if kernel := self.attention:
-            sizes = dict(block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
-            arrays |= plan_decode(
-                arrays["lengths"][:n] + batch.lag, batch.table, batch.shared, width=batch.width, **sizes
-            )
+            arrays |= self._planner.plan(arrays["lengths"][:n] + batch.lag, batch.table, batch.shared, batch.width)
             arrays["merges"] = padded(arrays["merges"], min(size, self.config.max_decode_tokens))
             if batch.has_prefill:
                 width, queries = batch.table.shape[1], kernel.prefill_queries

@@ -2,7 +2,7 @@
 
 megatron-core does the continuous batching, the chunked prefill and the prefix matching. This subclass adds an admission
 watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix caching of
-generated tokens. Its controller hands each step to the caller instead of running it.
+generated tokens. It hands each step to the caller instead of running it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 import torch
@@ -18,11 +17,7 @@ from megatron.core.inference.engines.dynamic_engine import DynamicInferenceEngin
 from megatron.core.inference.inference_request import DynamicInferenceRequest
 from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper import GPTInferenceWrapper
 from megatron.core.inference.sampling_params import SamplingParams
-from megatron.core.inference.text_generation_controllers.text_generation_controller import (
-    DecodeOnly,
-    DynamicBatchControllerStepResult,
-    TextGenerationController,
-)
+from megatron.core.inference.text_generation_controllers.text_generation_controller import TextGenerationController
 
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.context import PagedContext
@@ -39,17 +34,6 @@ require(DynamicInferenceEngine, "_can_schedule_chunked_prefill", reason="Admissi
 _RESERVED_SHARE, _HORIZON = 0.25, 4096
 #: The most steps by which a short request may jump the queue.
 _HEAD_START = 256
-
-
-class _Controller(TextGenerationController):
-    """Takes the scheduled batch out of the context."""
-
-    batch: Batch | None = None
-
-    async def async_generate_output_tokens_dynamic_batch(self, *_: Any, **__: Any) -> DynamicBatchControllerStepResult:
-        context = self.inference_wrapped_model.inference_context
-        self.batch = context.take_batch() if context.total_request_count else None
-        return DynamicBatchControllerStepResult(decode_only=DecodeOnly(consumed=None, launched=None))
 
 
 class Scheduler(DynamicInferenceEngine):
@@ -69,7 +53,7 @@ class Scheduler(DynamicInferenceEngine):
     context: PagedContext
 
     def __init__(self, model: torch.nn.Module, context: PagedContext, on_preempt: Callable[[Sample], None]) -> None:
-        super().__init__(_Controller(GPTInferenceWrapper(model, context), tokenizer=None), context)
+        super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self.samples: dict[int, Sample] = {}
         self.preemptions = 0
         self._count_free_blocks()
@@ -111,10 +95,12 @@ class Scheduler(DynamicInferenceEngine):
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()
-        self.step_modern()
+        self.schedule_waiting_requests()
+        context.step_count += 1
         self._count_free_blocks()
-        if (batch := self.controller.batch) is None:
+        if not context.total_request_count:
             return None
+        batch = context.take_batch()
         samples = [self.samples[request_id] for request_id in context.running]
         for sample in samples[batch.decoding :]:
             if not sample.started:

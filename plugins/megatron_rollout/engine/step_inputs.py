@@ -14,7 +14,7 @@ class StepInputs(dict[str, torch.Tensor]):
     """Flat int32 device arrays by name. Only the used part of the last array is copied, so it should be the largest."""
 
     def __init__(self, capacities: dict[str, int]) -> None:
-        *starts, total = accumulate((-(-size // 32) * 32 for size in capacities.values()), initial=0)
+        *starts, total = accumulate(map(_aligned, capacities.values()), initial=0)
         self._starts = dict(zip(capacities, starts, strict=True))
         self._capacities = capacities
         self._device = torch.zeros(total, dtype=torch.int32, device=device())
@@ -23,6 +23,11 @@ class StepInputs(dict[str, torch.Tensor]):
             (torch.zeros(total, dtype=torch.int32, pin_memory=on_gpu()), torch.cuda.Event()) for _ in range(2)
         ]
         super().__init__({name: self._device[start : start + capacities[name]] for name, start in self._starts.items()})
+
+    def stacked(self, first: str, count: int) -> torch.Tensor:
+        """Return a view [count, capacity] of `count` consecutive arrays of equal capacity, so that one copy sets them."""
+        size = self._capacities[first]
+        return self._device.as_strided((count, size), (_aligned(size), 1), self._starts[first])
 
     def upload(self, arrays: dict[str, np.ndarray]) -> None:
         """Set the beginning of the named arrays. Everything else becomes undefined."""
@@ -37,6 +42,10 @@ class StepInputs(dict[str, torch.Tensor]):
             end = max(end, start + array.size)
         self._device[:end].copy_(staging[:end], non_blocking=True)
         copied.record()
+
+
+def _aligned(size: int) -> int:
+    return -(-size // 32) * 32
 
 
 def padded(array: np.ndarray, length: int, value: int = 0) -> np.ndarray:

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from megatron_rollout.engine.attention_plan import plan_decode
+from megatron_rollout.engine.attention_plan import DecodePlanner, plan_decode
 
 
 def _plan(groups, prefixes, own, workers, queries, width=1):
@@ -57,3 +57,26 @@ def test_three_long_requests_keep_all_workers_equally_busy():
 def test_a_group_reads_its_prompt_once():
     _, _, plan = _plan(np.zeros(8, int), np.array([64]), np.full(8, 10), 49, 8)
     assert (plan["decode_items"][:, 2] - plan["decode_items"][:, 1]).sum() == 4096 + 8 * 10
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_reused_plan_covers_every_key_and_follows_new_requests_and_prefixes(seed):
+    rng, sizes = np.random.default_rng(seed), dict(block_size=64, workers=7, queries=8)
+    planner, plans = DecodePlanner(32, **sizes), []
+    groups, prefixes, own, width = rng.integers(3, size=6), np.array([0, 2, 2]), rng.integers(1, 900, size=6), 3
+    for _ in range(300):
+        own += rng.integers(1, 4, size=6)
+        match rng.integers(60):
+            case 0:  # A new request takes over a row.
+                own[rng.integers(6)] = 1
+            case 1:  # One of the same length takes it over, with another prefix.
+                groups[groups > 0] = rng.integers(1, 3, size=np.count_nonzero(groups))
+            case 2:
+                width = 4 - width
+        lengths, table, _ = _plan(groups, prefixes, own, 7, 8)
+        plans.append(plan := planner.plan(lengths, table, prefixes[groups], width))
+        items = plan["decode_items"]
+        bounds = np.array([items[items[:, 0] == 400 * row, 2].max() for row in range(6)])
+        assert (lengths <= bounds).all() and (bounds <= lengths + 32).all()
+        np.testing.assert_equal(plan, plan_decode(bounds, table, prefixes[groups], width=width, **sizes))
+    assert len(set(map(id, plans))) < 60
