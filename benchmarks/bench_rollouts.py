@@ -4,7 +4,7 @@
     python benchmarks/bench_rollouts.py --quick      # our server alone with a tiny model, on a CPU
 
 Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
-are warmed up, and the weights are random. Ours keeps an FP8 model in FP8; for that, run compile_deep_gemm.py first.
+are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
 
 The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
 is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
@@ -27,6 +27,7 @@ import tempfile
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
+from statistics import median_low
 from typing import Any
 
 import aiohttp
@@ -45,11 +46,13 @@ class Plan:
     memory: float = 0.4
     routing: bool = False
     sglang_flags: str = ""
+    #: Each workload runs so often, with new prompts, and the median counts.
+    repeats: int = 1
 
 
 PLANS = {
     "qwen3-4b": Plan(("short", *_CLIFFS, "tail3", "document", "agent", "math", "overflow")),
-    "qwen3-4b-fp8": Plan(("short",)),
+    "qwen3-4b-fp8": Plan(("short",), repeats=3),
     "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
     "moonlight": Plan(("short", "medium")),
     # SGLang picks this strategy by itself only for the multimodal architecture. It then needs five recurrent states per
@@ -58,8 +61,9 @@ PLANS = {
         ("short", "document"),
         memory=0.6,
         sglang_flags="--mamba-radix-cache-strategy extra_buffer --max-mamba-cache-size 1280",
+        repeats=3,
     ),
-    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent")),
+    "tiny-cpu": Plan(("short", *_CLIFFS, "document", "agent"), repeats=2),
 }
 
 
@@ -82,7 +86,7 @@ async def run_server(
         port = probe.getsockname()[1]
     flags = ["--model-path", str(model), "--host", "127.0.0.1", "--port", str(port)]
     flags += ["--mem-fraction-static", str(plan.memory), *["--enable-return-routed-experts"] * plan.routing]
-    flags += plan.sglang_flags.split() if label == "sglang" else ["--rollout-fp8-weights", "keep"]
+    flags += plan.sglang_flags.split() if label == "sglang" else []
     vocab = json.loads((model / "config.json").read_text())["vocab_size"]
     options: dict[str, Any] = dict(vocab=vocab, scale=scale, routing=plan.routing, limit_s=_WORKLOAD_S)
     start, kept = time.monotonic(), []
@@ -91,14 +95,18 @@ async def run_server(
         connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=2)
         async with aiohttp.ClientSession(f"http://127.0.0.1:{port}", connector=connector) as http:
             await _wait_until_healthy(http, server)
-            figures: dict[str, Any] = {"start_s": round(time.monotonic() - start), "warmup_s": []}
+            print(label, f"is ready after {time.monotonic() - start:.0f} s", flush=True)
+            figures: dict[str, Any] = {"warmup_s": []}
             for work in WARMUPS:
                 figures["warmup_s"].append((await measure(http, work, seed=str(work), **options))[0]["seconds"])
             print(label, figures, flush=True)
             for name in plan.workloads:
                 if label == "ours" or name not in _CLIFFS:
-                    figures[name], answers = await measure(http, WORKLOADS[name], seed=f"{name}0", **options)
-                    kept += answers[:_SCORED] * (name not in _CLIFFS)
+                    work = WORKLOADS[name]
+                    runs = [await measure(http, work, seed=f"{name}{i}", **options) for i in range(plan.repeats)]
+                    speeds = [run["tokens_per_s"] for run, _ in runs]
+                    figures[name] = runs[speeds.index(median_low(speeds))][0] | {"repeats": speeds}
+                    kept += runs[0][1][:_SCORED] * (name not in _CLIFFS)
                     print(label, name, figures[name], flush=True)
     finally:
         with contextlib.suppress(ProcessLookupError):
