@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from megatron_rollout.compat.transports import (
@@ -19,6 +18,7 @@ from megatron_rollout.compat.transports import (
     TransferFailed,
     Transport,
 )
+from megatron_rollout.refit.transports import leaving_on_error
 
 TRANSPORTS: dict[str, type[Transport]] = {"reshard": ReshardGroup, "broadcast": BroadcastGroup, "disk": DiskTransfer}
 
@@ -55,20 +55,11 @@ class RefitMember:
         with self._lock:
             self._groups = joined
             early = dict(self._aborted)
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             for group in joined:
                 if (name := group.name) in early:
                     raise TransferAborted(f"refit group {name}: aborted before it was joined: {early[name]}")
                 group.join()
-
-    @contextlib.contextmanager
-    def _left_by_all(self) -> Iterator[None]:
-        """Abort the transfer on any exception, so that the peers do not wait until their deadline."""
-        try:
-            yield
-        except BaseException as error:
-            self.leave(f"{type(error).__name__}: {error}")
-            raise
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -85,13 +76,13 @@ class RefitMember:
         if not self._groups:
             raise TransferFailed("this rank has joined no refit group")
         deadline = None if within_s is None else time.monotonic() + within_s
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             for group in self._groups:
                 left = None if deadline is None else deadline - time.monotonic()
                 group.prepare(source, destination, version=version, within_s=left)
 
     def move(self, progress: Progress | None = None) -> None:
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             for group in self._groups:
                 group.move(progress)
 

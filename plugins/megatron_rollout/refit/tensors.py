@@ -143,16 +143,18 @@ class HFLoader:
         self.optional: dict[str, tuple[int, ...]] = {}
         self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
         self._slices: dict[str, list[Slice]] = {}
-        for name, parameter in part.model.named_parameters():
-            for piece in part.weight_map.slices(name, parameter):
+        self._add_slices(part.model, part.weight_map)
+
+    def _add_slices(self, module: torch.nn.Module, weight_map: WeightMap) -> None:
+        for name, parameter in module.named_parameters():
+            for piece in weight_map.slices(name, parameter):
                 self._slices.setdefault(piece.name, []).append(piece)
 
     def add_optional(self, module: torch.nn.Module, weight_map: WeightMap) -> None:
         """Also load the tensors of `module` whenever an update has them."""
-        for name, parameter in module.named_parameters():
+        self._add_slices(module, weight_map)
+        for name, _ in module.named_parameters():
             self.optional |= weight_map.mapping(name).tensors
-            for piece in weight_map.slices(name, parameter):
-                self._slices.setdefault(piece.name, []).append(piece)
 
     def names_in(self, read: HFReader) -> list[str]:
         """Return the tensors of a checkpoint that this loader takes."""

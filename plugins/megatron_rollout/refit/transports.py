@@ -223,6 +223,16 @@ TRANSPORTS: dict[str, Callable[..., Transfer]] = {
 }
 
 
+@contextlib.contextmanager
+def leaving_on_error(leave: Callable[[str], None]) -> Iterator[None]:
+    """Call `leave` with the reason on any exception, so that the transfer's peers do not wait until their deadline."""
+    try:
+        yield
+    except BaseException as error:
+        leave(f"{type(error).__name__}: {error}")
+        raise
+
+
 class RefitMember:
     """The transfer that a rank has joined. One thread joins, uses and leaves it, and any thread may abort it."""
 
@@ -246,29 +256,20 @@ class RefitMember:
             reason = dict(self._aborted).get(transfer.link.name)
         if reason is not None:
             transfer.link.abort(reason)
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             transfer.link.join()
-
-    @contextlib.contextmanager
-    def _left_by_all(self) -> Iterator[None]:
-        """Abort the transfer on any exception, so that the peers do not wait until their deadline."""
-        try:
-            yield
-        except BaseException as error:
-            self.leave(f"{type(error).__name__}: {error}")
-            raise
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """Call `Transfer.prepare`, and leave the transfer if it raises."""
         if self.joined is None:
             raise TransferFailed("this rank has joined no refit group")
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             self.joined.prepare(version, within_s)
 
     def move(self) -> None:
         """Call `Transfer.move`, and leave the transfer if it raises."""
         assert self.joined is not None
-        with self._left_by_all():
+        with leaving_on_error(self.leave):
             self.joined.move()
 
     def abort(self, name: str, reason: str) -> None:
