@@ -4,7 +4,7 @@ import json
 
 import pytest
 from host_runs import LIMIT_S
-from test_launcher import PROTECTED, train
+from launched import PROTECTED, train
 
 
 @pytest.mark.timeout(LIMIT_S + 60)
