@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch.distributed import Store
@@ -18,6 +19,11 @@ from megatron_rollout.patches import patched
 _AGREE_S = 5.0
 _POLL_S = 0.01
 _NEVER = 0
+_SCHEDULES = (
+    "forward_backward_no_pipelining",
+    "forward_backward_pipelining_without_interleaving",
+    "forward_backward_pipelining_with_interleaving",
+)
 #: Megatron options with which micro-batches overlap, or differ in number between ranks.
 _IRREGULAR_SCHEDULES = ("overlap_moe_expert_parallel_comm", "hybrid_context_parallel")
 
@@ -82,7 +88,7 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
     from megatron.core.pipeline_parallel import schedules
     from megatron.core.utils import get_model_config
 
-    def run(schedule: Callable[..., Any], *, forward_step_func: Callable[..., Any], **options: Any) -> Any:
+    def run(schedule: Any, *, forward_step_func: Callable[..., Any], **options: Any) -> Any:
         chunks = options["model"] if isinstance(options["model"], list) else [options["model"]]
         config, forward_only = get_model_config(chunks[0]), options.get("forward_only", False)
         stages, stage = mpu.get_pipeline_model_parallel_world_size(), mpu.get_pipeline_model_parallel_rank()
@@ -106,32 +112,17 @@ def stop_points(reached: Callable[[bool], None]) -> Iterator[None]:
             traceback.clear_frames(error.__traceback__)
             raise
 
-    single_stage: Callable[..., Any]
-    pipelined: Callable[..., Any]
-    interleaved: Callable[..., Any]
-    with (
-        patched(
-            schedules,
-            "forward_backward_no_pipelining",
-            lambda **options: run(single_stage, **options),
-            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
-            reason="Abandon a lost step at the next micro-batch.",
-        ) as single_stage,
-        patched(
-            schedules,
-            "forward_backward_pipelining_without_interleaving",
-            lambda **options: run(pipelined, **options),
-            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
-            reason="Abandon a lost step at the next micro-batch.",
-        ) as pipelined,
-        patched(
-            schedules,
-            "forward_backward_pipelining_with_interleaving",
-            lambda **options: run(interleaved, **options),
-            params=("forward_step_func", "model", "num_microbatches", "forward_only"),
-            reason="Abandon a lost step before the next pass over its micro-batches.",
-        ) as interleaved,
-    ):
+    with ExitStack() as patches:
+        for name in _SCHEDULES:
+            patches.enter_context(
+                patched(
+                    schedules,
+                    name,
+                    functools.partial(run, getattr(schedules, name, None)),
+                    params=("forward_step_func", "model", "num_microbatches", "forward_only"),
+                    reason="Abandon a lost step at the next stop point.",
+                )
+            )
         yield
 
 
