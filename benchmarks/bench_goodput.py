@@ -176,18 +176,37 @@ class Run:
             figures["memory_mb_by_minute"] = [round(sum(one.values())) for one in memory]
             figures["lasting_memory_mb_by_minute"] = [round(sum(one[pid] for pid in lasting)) for one in memory]
             for kill in (kill for kill in kills if kill["hit"]):
-                back = trainer_back(kill, events, began) if kill["side"] == "trainer" else server_back(kill, serving)
-                kill["back_s"] = None if back is None else round(back - kill["at_s"], 2)
+                if kill["side"] == "trainer":
+                    parts = kill["parts_s"] = trainer_back(kill, events, began, self.gpus_taken())
+                    kill["back_s"] = None if parts is None else round(sum(parts.values()), 2)
+                else:
+                    back = server_back(kill, serving)
+                    kill["back_s"] = None if back is None else round(back - kill["at_s"], 2)
         return figures | {"kills": kills}
 
+    def gpus_taken(self) -> list[tuple[float, float]]:
+        """Return the (start, end) times between which the servers generated on the trainer's GPUs."""
+        lines = (self.directory / "generating").read_text().splitlines() if self.name.startswith("colocated") else []
+        return [(float(start), float(end)) for start, end in map(str.split, lines)]
 
-def trainer_back(kill: dict[str, Any], events: list[Any], began: float) -> float | None:
-    """Return when the replacement had started, plus the duration of its heal, which waits for the next step."""
+
+def trainer_back(
+    kill: dict[str, Any], events: list[Any], began: float, gpus_taken: list[tuple[float, float]]
+) -> dict[str, float] | None:
+    """Return the parts of a trainer cell's `back_s`. The idle wait for the next step, before the heal, is not one."""
     later = [e for e in events if e.kind in ("cell_restarted", "heal") and e.time > began + kill["at_s"]]
     own = [e for e in later if (e["side"], e["cell"]) == ("trainer", kill["number"])]
     for restart, heal in pairwise(own):
         if heal.kind == "heal":
-            return restart.time - began + heal["start_seconds"] + heal["seconds"]
+            started = restart.time + heal["start_seconds"]
+            wait = sum(max(0.0, min(end, started) - max(start, restart.time)) for start, end in gpus_taken)
+            parts = dict(
+                detection=restart.time - began - kill["at_s"],
+                gpu_wait=wait,
+                start=heal["start_seconds"] - wait,
+                heal=heal["seconds"],
+            )
+            return {name: round(seconds, 2) for name, seconds in parts.items()}
     return None
 
 
@@ -198,7 +217,10 @@ def server_back(kill: dict[str, Any], serving: list[tuple[float, int]]) -> float
 
 
 def summarize(runs: dict[str, Any]) -> dict[str, Any]:
-    """Compute the figures for which the runs exist. A mean `back_s` is None if a victim never came back."""
+    """Compute the figures for which the runs exist. A mean `back_s` is None if a victim never came back.
+
+    The top-level `goodput` and `back_s` are the worse of the separate and the colocated mode.
+    """
     modes: dict[str, Any] = {}
     for mode in MODES:
         baseline = runs.get(BASELINES[mode])
@@ -209,11 +231,16 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
                     kill["back_s"] for kill in runs[mode]["kills"] if kill["side"] == side and "back_s" in kill
                 ]:
                     modes[mode].setdefault("back_s", {})[side] = None if None in back else round(fmean(back), 2)
-    both = [modes.get(mode, {}).get("goodput") for mode in ("separate", "colocated")]
+            if parts := [kill["parts_s"] for kill in runs[mode]["kills"] if kill.get("parts_s")]:
+                means = {name: round(fmean(one[name] for one in parts), 2) for name in parts[0]}
+                modes[mode]["trainer_back_parts_s"] = means
+    both = [modes.get(mode, {}) for mode in ("separate", "colocated")]
+    goodputs = [mode.get("goodput") for mode in both]
+    backs = {side: [mode.get("back_s", {}).get(side) for mode in both] for side in ("trainer", "server")}
     return {
-        "goodput": None if None in both else min(both),
+        "goodput": None if None in goodputs else min(goodputs),
         "restart_goodput": modes.get("restart", {}).get("goodput"),
-        "back_s": modes.get("separate", {}).get("back_s"),
+        "back_s": {side: None if None in times else max(times) for side, times in backs.items()},
         "modes": modes,
     }
 

@@ -24,8 +24,10 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
     from slime.rollout import sglang_rollout
 
     with Path(args.output_dir, "progress").open("a") as file:
-        print(rollout_id, time.time(), file=file)
+        print(rollout_id, began := time.time(), file=file)
     output = sglang_rollout.generate_rollout(args, rollout_id, data_source, evaluation=evaluation)
+    with Path(args.output_dir, "generating").open("a") as file:
+        print(began, time.time(), file=file)
     versions = {version for group in output.samples for sample in group for version in sample.weight_versions}
     if len(versions) != 1:
         raise RuntimeError(f"rollout {rollout_id} was generated with the weight versions {versions}")
@@ -37,7 +39,10 @@ async def generate(args: Any, sample: Any, sampling_params: dict[str, Any]) -> A
     from slime.rollout import sglang_rollout
 
     fixed = {"max_new_tokens": LENGTHS[sample.index % len(LENGTHS)], "ignore_eos": True}
-    return await sglang_rollout.generate(args, sample, sampling_params | fixed)
+    sample = await sglang_rollout.generate(args, sample, sampling_params | fixed)
+    if sample.response_length != fixed["max_new_tokens"]:
+        raise RuntimeError(f"sample {sample.index} has {sample.response_length} of {fixed['max_new_tokens']} tokens")
+    return sample
 
 
 def announce_trainer(args: Any) -> None:

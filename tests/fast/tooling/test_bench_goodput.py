@@ -1,0 +1,32 @@
+"""benchmarks/bench_goodput.py reports the worse mode, and counts a colocated cell's wait for its GPUs."""
+
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[3] / "benchmarks"))
+
+import bench_goodput
+
+
+class Event(dict):
+    def __init__(self, kind, time, **fields):
+        super().__init__(side="trainer", cell=1, **fields)
+        self.kind, self.time = kind, time
+
+
+def run(samples_per_s, **back_s):
+    return {"samples_per_s": samples_per_s, "kills": [{"side": side, "back_s": s} for side, s in back_s.items()]}
+
+
+def test_each_top_level_figure_is_that_of_the_worse_mode():
+    runs = {"separate": run(9, trainer=1, server=4), "separate_fault_free": run(10)}
+    assert bench_goodput.summarize(runs)["back_s"] == {"trainer": None, "server": None}
+    runs |= {"colocated": run(8, trainer=7, server=2), "colocated_fault_free": run(10)}
+    summary = bench_goodput.summarize(runs)
+    assert (summary["goodput"], summary["back_s"]) == (0.8, {"trainer": 7, "server": 4})
+
+
+def test_the_wait_for_the_end_of_generation_is_a_part_of_its_own():
+    events = [Event("cell_restarted", 105), Event("heal", 120, start_seconds=12, seconds=0.5)]
+    parts = bench_goodput.trainer_back({"at_s": 4, "number": 1}, events, 100, [(80, 94), (100, 114), (121, 135)])
+    assert parts == {"detection": 1, "gpu_wait": 9, "start": 3, "heal": 0.5}
