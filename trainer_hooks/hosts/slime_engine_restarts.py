@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import ray
@@ -30,10 +30,14 @@ class EngineRestarts:
     Args:
         engines: The server group and the index in it, by engine number.
         timeout_s: Seconds that an engine may take to start.
+
+    Attributes:
+        on_join: Called with the URL of a replacement that has entered service between two weight updates.
     """
 
     def __init__(self, engines: Sequence[tuple[Any, int]], timeout_s: float) -> None:
         self.engines = engines
+        self.on_join: Callable[[str], None] = lambda url: None
         self._timeout_s = timeout_s
         self._allowed: dict[int, Sequence[Slot]] = {}
         self._replacements: dict[int, Replacement] = {}
@@ -167,5 +171,6 @@ class EngineRestarts:
                 return
             replacement.register()
             replacement.enter_service()
-            if replacement.serving:
-                logger.warning("A new rollout engine is serving after %.1f s", time.monotonic() - replacement.began)
+        if replacement.serving:
+            logger.warning("A new rollout engine is serving after %.1f s", time.monotonic() - replacement.began)
+            self.on_join(replacement.url)

@@ -39,13 +39,14 @@ class Replacement:
         serving: Whether it has entered service.
         offloaded: Whether it has released its GPU memory.
         copied: Whether `copy_weights` has been tried.
+        url: The address of its server, once `copy_weights` has asked for it.
     """
 
     def __init__(self, group: Any, index: int, slots: Sequence[Slot], timeout_s: float) -> None:
         self.group, self.slots, self._index, self._timeout_s = group, slots, index, timeout_s
         self.began = time.monotonic()
         self.finished = threading.Event()
-        self.failure = ""
+        self.failure = self.url = ""
         self.serving = self.offloaded = self.copied = False
         size = group.nodes_per_engine
         self._span = slice(index * size, (index + 1) * size)
@@ -102,7 +103,7 @@ class Replacement:
         """Copy the weights of the Megatron server of the engine actor `source`. Raises RayError."""
         self.copied = True
         urls = ray.get([engine.get_url.remote() for engine in (source, self._leader)], timeout=_COMMAND_S)
-        hosts = [httpx.URL(url).host for url in urls]
+        hosts, self.url = [httpx.URL(url).host for url in urls], urls[1]
         plan = {"name": f"copy-{uuid.uuid4().hex}"}
         plan |= ray.get(source.call_server.remote("offer_weights", _COMMAND_S), timeout=2 * _COMMAND_S)
         expected = self._leader.call_server.remote("expect_weights", _COMMAND_S, host=hosts[1], timeout_s=_COPY_S)

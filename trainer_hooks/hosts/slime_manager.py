@@ -13,9 +13,11 @@ from slime.utils.misc import Box
 from megatron_rollout.patches import patch, patched, require
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
+from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.restart import NoLiveEngines
 from trainer_hooks.hosts.slime_engine_restarts import EngineRestarts
 from trainer_hooks.hosts.slime_engine_watch import failures, probe_generation, with_engine_watch
+from trainer_hooks.hosts.slime_request_migration import RequestMigration
 from trainer_hooks.hosts.stored_batch import Put, redirected_puts, store_batch
 from trainer_hooks.slime import keeps_engines
 
@@ -77,9 +79,13 @@ def _with_own_engines(manager: Any) -> Any:
     require(rollout.SGLangEngine, "_register_to_router", reason="A new engine gets requests only with current weights.")
 
     class CellManager(manager):
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
-            super().__init__(*args, **kwargs)
+        def __init__(self, args: Any, *more: Any, **kwargs: Any) -> None:
+            migration = RequestMigration(args)
+            if wants_megatron(args) and replaces_engines(args):
+                migration.install()
+            super().__init__(args, *more, **kwargs)
             self._restarts = EngineRestarts(self._updatable(), self.args.cell_start_timeout)
+            self._restarts.on_join = migration.rebalance
             self.engine_watch.after_check = self._restarts.start_allowed
 
         def _split_train_data_by_dp(self, data: Any) -> Any:

@@ -82,6 +82,15 @@ def test_a_replacement_serves_during_generation_and_its_death_is_still_reported(
     assert restarts.collect(PLACES, 0) == {} and restarts.dead() == []
 
 
+@pytest.mark.parametrize(("rejected", "expected"), [(None, [("http://127.0.0.1:1", "register")]), ("send_weights", [])])
+def test_a_join_is_announced_only_after_the_replacement_has_registered(group, restarts, rejected, expected):
+    joins, group.all_engines[0].rejects = [], rejected
+    restarts.on_join = lambda url: joins.append((url, group.calls[-1]))
+    restarts.start_allowed()
+    finish_start(group)
+    assert joins == expected
+
+
 def test_an_update_does_not_wait_and_no_engine_joins_until_it_is_over(group, restarts):
     restarts.begin_update()
     assert restarts.collect(PLACES, 0) == {1: STARTING}
