@@ -50,3 +50,25 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     for shard, box in zip(found.boxes, expected.boxes, strict=True):
         header, columns = shard.load(1.0)
         torch.testing.assert_close(header | columns, ray.get([box.inner])[0], rtol=0, atol=0)
+
+
+@pytest.mark.only("slime")
+def test_flat_lists_reach_torch_as_arrays_and_other_rows_keep_their_values(monkeypatch):
+    from trainer_hooks.hosts import slime_manager
+    from trainer_hooks.hosts.stored_batch import STORED
+
+    converted, as_tensor = [], torch.as_tensor
+    monkeypatch.setattr(torch, "as_tensor", lambda row, **named: converted.append(row) or as_tensor(row, **named))
+    monkeypatch.setattr(ray, "put", lambda value: value)
+    monkeypatch.setattr(ray, "get", lambda values, **_: values)
+    batch = dict(
+        tokens=[[2**40, 1], [3, 4], torch.tensor([5, 6])],
+        loss_masks=[[True, False], [1.0, 0.0], []],
+        rollout_log_probs=[[-0.1, 0], [float("-inf"), -1e-50], []],
+        rollout_ids=[0, 1, 2],
+    )
+    stored = slime_manager.store(SimpleNamespace(global_batch_size=3), batch)[STORED]
+    assert [row for row in converted if isinstance(row, list)] == [[1.0, 0.0]]
+    _, columns = stored.shard(range(3)).load(1.0)
+    for name, dtype in dict(tokens=torch.long, loss_masks=torch.int, rollout_log_probs=torch.float32).items():
+        torch.testing.assert_close(columns[name], [as_tensor(row, dtype=dtype) for row in batch[name]], rtol=0, atol=0)
