@@ -216,6 +216,13 @@ def server_back(kill: dict[str, Any], serving: list[tuple[float, int]]) -> float
     return next((at for at, count in serving if at > removed and count == SERVERS), None)
 
 
+def goodput_within_run(run: dict[str, Any]) -> float | None:
+    """Compare a run with its own rollouts that neither have nor follow a kill. They saw a similar load of the machine."""
+    hit = {kill["rollout"] + later for kill in run["kills"] for later in (0, 1)}
+    quiet = [seconds for number, seconds in enumerate(run["rollout_s"], FIRST_ROLLOUT) if number not in hit]
+    return round(fmean(quiet) / fmean(run["rollout_s"]), 3) if quiet else None
+
+
 def summarize(runs: dict[str, Any]) -> dict[str, Any]:
     """Compute the figures for which the runs exist. A mean `back_s` is None if a victim never came back.
 
@@ -226,6 +233,8 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
         baseline = runs.get(BASELINES[mode])
         if mode in runs and baseline:
             modes[mode] = {"goodput": round(runs[mode]["samples_per_s"] / baseline["samples_per_s"], 3)}
+            if mode != "restart":  # That run repeats rollouts.
+                modes[mode]["goodput_within_run"] = goodput_within_run(runs[mode])
             for side in ("trainer", "server"):
                 if back := [
                     kill["back_s"] for kill in runs[mode]["kills"] if kill["side"] == side and "back_s" in kill

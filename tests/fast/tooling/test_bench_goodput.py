@@ -15,7 +15,8 @@ class Event(dict):
 
 
 def run(samples_per_s, **back_s):
-    return {"samples_per_s": samples_per_s, "kills": [{"side": side, "back_s": s} for side, s in back_s.items()]}
+    kills = [dict(side=side, back_s=seconds, rollout=3) for side, seconds in back_s.items()]
+    return dict(samples_per_s=samples_per_s, kills=kills, rollout_s=[18, 22, 22, 18])
 
 
 def test_each_top_level_figure_is_that_of_the_worse_mode():
@@ -24,6 +25,7 @@ def test_each_top_level_figure_is_that_of_the_worse_mode():
     runs |= {"colocated": run(8, trainer=7, server=2), "colocated_fault_free": run(10)}
     summary = bench_goodput.summarize(runs)
     assert (summary["goodput"], summary["back_s"]) == (0.8, {"trainer": 7, "server": 4})
+    assert summary["modes"]["colocated"]["goodput_within_run"] == 0.9
 
 
 def test_the_wait_for_the_end_of_generation_is_a_part_of_its_own():
