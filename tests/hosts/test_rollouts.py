@@ -169,6 +169,7 @@ def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by
     options = f"""--num-rollout 3 --rollout-python {PYTHON} --num-trainer-cells 1 --output-dir {tmp_path}/run
         --use-fault-tolerance --update-weight-transport disk --update-weight-disk-dir {tmp_path}/weights
         --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
+    options += " --on-cell-failure wait"  # Otherwise so short a run may end before the replacement has started.
     with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
         wait_until((tmp_path / "0.pt").exists, run, log, time.monotonic() + LIMIT_S)
         servers(run)[0].kill()
