@@ -98,6 +98,8 @@ class DecodePlanner:
 
     def plan(self, lengths: np.ndarray, table: np.ndarray, shared: np.ndarray, width: int) -> dict[str, np.ndarray]:
         """Return a plan for these arguments of `plan_decode`. The caller must not change it."""
+        if not self._slack:  # Exact lengths change in every step.
+            return plan_decode(lengths, table, shared, width=width, **self._sizes)
         prefixes = np.where(shared >= _MIN_SHARED, table[np.arange(len(shared)), shared - 1], -1)
         layout = width, table.shape[1], shared.tobytes(), prefixes.tobytes()
         if layout != self._layout or not np.all((lengths <= self._bounds) & (self._bounds <= lengths + self._slack)):

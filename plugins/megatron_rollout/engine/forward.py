@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
+from megatron.core.tensor_parallel import gather_from_sequence_parallel_region, gather_from_tensor_model_parallel_region
 from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
@@ -21,20 +21,18 @@ from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.layers.lora import adapter_of, add_product
+from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
 
 
 def output_logits(model: Any, hidden: Tensor) -> Tensor:
     """Apply the output layer to `hidden` [tokens, 1, hidden], which all TP ranks have. Return [tokens, vocabulary]."""
-    weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else None
     head = model.output_layer
-    sharded, head.sequence_parallel = head.sequence_parallel, False
-    try:
-        return head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
-    finally:
-        head.sequence_parallel = sharded
+    weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else head.weight
+    # Calling the module would add three autograd functions to the host's time per step.
+    logits = lora_linear(hidden[:, 0], weight, adapter_of(head))
+    return gather_from_tensor_model_parallel_region(logits, group=head.tp_group) if head.tp_group.size() > 1 else logits
 
 
 class Forward:
@@ -78,6 +76,8 @@ class Forward:
         angles = model.rotary_pos_emb.get_freqs_non_repeated(self.table_width * config.block_size_tokens)
         self.rope = angles.cos().to(model.config.params_dtype), angles.sin().to(model.config.params_dtype)
         self.inputs = StepInputs(self._capacities(max_tokens) | {"table": config.max_requests * self.table_width})
+        if config.draft_tokens:
+            self._locations = self.inputs.stacked("positions", "places", "visible")
         self.routing: Tensor | None = None
         if config.return_routed_experts and architecture.experts:
             shape = max_tokens, architecture.num_layers, architecture.experts.top_k
@@ -87,7 +87,7 @@ class Forward:
         config = self.config
         sizes = dict.fromkeys(("tokens", "positions", "places"), tokens)
         if config.draft_tokens:
-            sizes["visible"] = tokens  # `relocate` needs it right after the other two.
+            sizes["visible"] = tokens
         sizes |= dict.fromkeys(("slots", "lengths", "bounds"), config.max_requests + 1)
         sizes["scored"] = config.max_requests + config.max_verified_tokens
         if self.cache.recurrent:
@@ -122,7 +122,7 @@ class Forward:
     def relocate(self, locations: Tensor) -> None:
         """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
         _, requests, width = locations.shape
-        self.inputs.stacked("positions", 3)[:, : requests * width].view_as(locations).copy_(locations)
+        self._locations[:, : requests * width].view_as(locations).copy_(locations)
         if self.decodes_by_length:
             self.inputs["lengths"][:requests] = locations[2, :, -1]
 

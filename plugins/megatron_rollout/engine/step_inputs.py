@@ -24,10 +24,17 @@ class StepInputs(dict[str, torch.Tensor]):
         ]
         super().__init__({name: self._device[start : start + capacities[name]] for name, start in self._starts.items()})
 
-    def stacked(self, first: str, count: int) -> torch.Tensor:
-        """Return a view [count, capacity] of `count` consecutive arrays of equal capacity, so that one copy sets them."""
-        size = self._capacities[first]
-        return self._device.as_strided((count, size), (_aligned(size), 1), self._starts[first])
+    def stacked(self, *names: str) -> torch.Tensor:
+        """Return a view [names, capacity] of several arrays, so that one copy sets them.
+
+        Raises:
+            ValueError: The arrays are not consecutive, or differ in capacity.
+        """
+        start, size = self._starts[names[0]], self._capacities[names[0]]
+        for index, name in enumerate(names):
+            if (self._starts[name], self._capacities[name]) != (start + index * _aligned(size), size):
+                raise ValueError(f"the step inputs {names} must be consecutive and of equal capacity")
+        return self._device.as_strided((len(names), size), (_aligned(size), 1), start)
 
     def upload(self, arrays: dict[str, np.ndarray]) -> None:
         """Set the beginning of the named arrays. Everything else becomes undefined."""
