@@ -7,7 +7,7 @@ import itertools
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -74,6 +74,20 @@ class EarlyStop:
         store.add("stopped", 1)
         _poll(lambda: store.add("stopped", 0) == self._world, self._timeout_s)
         return True
+
+
+def count_stop_points(args: Any, micro_batches: Sequence[int]) -> int:
+    """Return about how many evenly spaced stop points a rollout has, or 0 if its passes cannot be interrupted.
+
+    Args:
+        args: Megatron's options.
+        micro_batches: The number of micro-batches per rank in each step.
+    """
+    irregular = ("virtual_pipeline_model_parallel_size", *_IRREGULAR_SCHEDULES)
+    if any(getattr(args, name, None) for name in irregular):
+        return 0
+    # A pipeline that is filling or draining cannot stop.
+    return sum(micro_batches) // getattr(args, "pipeline_model_parallel_size", 1)
 
 
 @contextmanager

@@ -7,25 +7,30 @@ One attempt of `TrainGroup.train` works as follows:
     3. If no rank objects or dies, the driver commits the step. It logs the decision before sending it.
     4. The next vote reports what each rank has applied. A cell that missed a committed step is killed and healed.
     5. After a discarded step, a new attempt starts from that step.
+
+If a replacement comes up early in the first step, the driver may discard that step to share it among more cells.
 """
 
 from __future__ import annotations
 
 import logging
 import re
+import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 from trainer_hooks.cells.calls import Call as Call
 from trainer_hooks.cells.calls import Failed as Failed
 from trainer_hooks.cells.calls import Requests, collect
-from trainer_hooks.cells.fleet import Cell
+from trainer_hooks.cells.fleet import Cell, State
 from trainer_hooks.cells.health import DeathCause, DeathKind
 from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
+from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
 
 logger = logging.getLogger(__name__)
@@ -49,11 +54,13 @@ class Share:
         data: What the cell's ranks receive.
         samples: The IDs of the samples that it trains, one list per step.
         tokens: The total number of tokens, for straggler detection. 0 if unknown.
+        stop_points: How often the cell can abandon its share while it trains on it (see `early_stop`). 0 if unknown.
     """
 
     data: Any
     samples: Sequence[Sequence[Any]]
     tokens: int = 0
+    stop_points: int = 0
 
 
 #: Starts the training call, given (actor, reference to the cell's data, attempt number).
@@ -66,7 +73,8 @@ class TrainGroup(Membership):
     Args:
         make_actors: Creates the `CellRank` actors of a cell.
         split: `split(data, cells)` returns one `Share` per cell.
-        rebalance: Give stragglers smaller shares. `split` then gets the relative sizes as a third argument.
+        rebalance: Let measured speeds change the shares. Stragglers get smaller ones, whose relative sizes `split` gets
+            as a third argument, and a batch starts over with a replacement if it then ends sooner.
         **fleet: See `Membership`, which also describes the other arguments, and `Fleet`.
 
     Attributes:
@@ -92,6 +100,10 @@ class TrainGroup(Membership):
         self._split = split
         self._rebalance = rebalance
         self._stragglers: Stragglers[Cell] = Stragglers()
+        self._rejoin = Rejoin()
+        #: The start time and the shares of an attempt that may still start over with more cells.
+        self._may_start_over: tuple[float, list[Share]] | None = None
+        self._started_over = False
         self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
         self._rotation = 0
         self._attempts = 0
@@ -136,7 +148,7 @@ class TrainGroup(Membership):
         """
         left = list(steps)
         seen: Counter[tuple[int, str]] = Counter()
-        cause = ""
+        cause, self._started_over = "", False
         for _ in range(_ATTEMPTS + len(steps)):
             self.form_quorum()
             shares = self.split(data)
@@ -165,7 +177,9 @@ class TrainGroup(Membership):
         quorum = self.quorum_id, [cell.index for cell in members]
         running = {a: work(a, shares[cell.index][1], self._attempts) for cell in members for a in cell.actors}
         attempt = self.arbiter.begin(steps[0], *quorum)
-        votes, causes = self._ask(members, None, steps[0])
+        whole_batch = steps[0].step_index == first
+        with self._open_to_replacements([share for share, _ in shares.values()]) if whole_batch else nullcontext():
+            votes, causes = self._ask(members, None, steps[0])
         self.results = {cell.index: [vote.result for vote in found] for cell, found in votes.items()}
         finished = members
         seconds = dict.fromkeys(members, 0.0)
@@ -191,9 +205,44 @@ class TrainGroup(Membership):
         answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s)
         if not answers:
             raise NoLiveCells(f"{attempt} was committed, and then every cell died")
-        if steps[0].step_index == first:  # Otherwise the times cover only part of the shares.
-            self._report_stragglers({cell: shares[cell.index][0].tokens for cell in members}, seconds)
+        if whole_batch:  # Otherwise the times cover only part of the shares.
+            tokens = {cell: shares[cell.index][0].tokens for cell in members}
+            self._rejoin.observe(sum(tokens.values()), sum(seconds.values()))
+            self._report_stragglers(tokens, seconds)
         return len(steps), answers, ""
+
+    @contextmanager
+    def _open_to_replacements(self, shares: list[Share]) -> Iterator[None]:
+        """Let a replacement make the running attempt start over. Once per batch bounds the cost of one that keeps dying."""
+        if self._rebalance and not self._started_over:
+            self._may_start_over = time.monotonic(), shares
+        try:
+            self._start_over_if_faster()  # One may have come up since the quorum was formed.
+            yield
+        finally:
+            with self.changed:
+                self._may_start_over = None
+
+    def up(self, cell: Cell) -> None:
+        self._start_over_if_faster()
+
+    def _start_over_if_faster(self) -> None:
+        with self.changed:
+            if self._may_start_over is None or not self._linked or not (joining := self.those(State.EMPTY)):
+                return
+            began, shares = self._may_start_over
+            gain_s = self._rejoin.gain_s(
+                tokens=sum(share.tokens for share in shares),
+                cells=len(shares),
+                joining=len(joining),
+                elapsed_s=time.monotonic() - began,
+                stop_points=min(share.stop_points for share in shares),
+            )
+            if gain_s:
+                self._may_start_over, self._started_over = None, True
+                reason = f"starting over with cell {joining[0].index}, which has come up, saves about {gain_s:.0f} s"
+                logger.warning("%s: %s", self.role, reason)
+                self._abort(reason)
 
     def _check_integrity(self, step: Step, votes: Mapping[Cell, list[Vote]], causes: dict[int, str]) -> dict[int, str]:
         """Kill cells with diverged weights or faulty GPUs, and return `causes` with the resulting objections."""

@@ -22,6 +22,7 @@ import ray
 
 from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
+from trainer_hooks.cells.early_stop import count_stop_points
 from trainer_hooks.cells.fleet import Cell, RestartPolicy
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
@@ -246,7 +247,7 @@ class HostCells:
         ]
         tokens = [sum(len(batch["tokens"][row]) for row in shard[PARTITION]) for shard in shards]
         return [
-            Share(part, [_ids(rollout_id, rows) for rows in mine], count)
+            Share(part, [_ids(rollout_id, rows) for rows in mine], count, count_stop_points(self.args, part.counts))
             for part, mine, count in zip(weighed, steps, tokens, strict=True)
         ]
 

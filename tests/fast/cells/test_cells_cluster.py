@@ -17,11 +17,13 @@ from megatron_rollout import ray_utils
 from megatron_rollout.sharding import split_train_data_by_dp
 from trainer_hooks.audit import audit
 from trainer_hooks.cells import calls, train_group
+from trainer_hooks.cells.early_stop import count_stop_points
 from trainer_hooks.cells.fleet import RestartPolicy, State
 from trainer_hooks.cells.hardware import Hardware
 from trainer_hooks.cells.health import CellTimeouts, DeathKind, Pulse
 from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.hosts.group import HostCells
 from trainer_hooks.log import read_events
@@ -103,6 +105,69 @@ def test_a_straggler_is_named_and_gets_a_smaller_share(rebalance, tmp_path):
             train(group, log, rollout, [samples])
         assert logged(log, "straggler", "cell", "speed") == [(1, 0.25)]
     assert requested == [None, None, [1.0, 0.25, 1.0] if rebalance else None]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "stop_points", "rebalance", "at_step", "starts_over"),
+    [
+        (500.0, 10, True, 0, True),
+        (500.0, 10, True, 1, False),
+        (500.0, 10, False, 0, False),
+        (500.0, 2, True, 0, False),
+        (500.0, 0, True, 0, False),
+        (0.1, 10, True, 0, False),
+    ],
+)
+def test_a_batch_starts_over_with_a_replacement_only_if_it_ends_sooner(
+    seconds, stop_points, rebalance, at_step, starts_over, tmp_path
+):
+    def sized_split(data, cells):
+        return [replace(share, tokens=120 // cells, stop_points=stop_points) for share in split(data, cells)]
+
+    with group_of(2, tmp_path / "log", split=sized_split, rebalance=rebalance) as (group, log):
+        data, may_start, is_up = batches(4, 6), threading.Event(), threading.Event()
+        survivor, victim = (cell.actors[0].worker for cell in group.live)
+        for worker in (survivor, victim):
+            amend_votes(worker, lambda _: {"compute_s": seconds})
+        train(group, log, 0, data[:2])
+        step, next_vote, up, asked = survivor._step, survivor.next_vote, group.up, threading.Event()
+
+        def step_after_the_start(at, samples):
+            if at.step_index == at_step:
+                assert asked.wait(60.0)  # A real step lasts until the driver waits for its vote.
+                may_start.set()
+                assert is_up.wait(60.0)
+                wait_for(lambda: group._linked or survivor.cells.aborted >= survivor.cells.number)
+            step(at, samples)
+
+        survivor._step, survivor.next_vote = step_after_the_start, lambda *args: asked.set() or next_vote(*args)
+        group.build, group.up = lambda cell: may_start.wait(60.0), lambda cell: (up(cell), is_up.set())
+        victim.die()
+        wait_for(lambda: group.cells[1].state is State.STARTING)
+        train(group, log, 1, data[2:])
+        attempts = [cells for rollout, cells in logged(log, "attempt", "rollout_id", "cells") if rollout == 1]
+        assert attempts == ([[0], [0, 1], [0, 1]] if starts_over else [[0], [0]])
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        log.append("run_finished", rollouts=2)
+    assert audit(read_events(tmp_path / "log")).problems == []
+
+
+def test_the_gain_of_starting_over_counts_lost_work_and_ignores_a_slow_first_batch():
+    rejoin, batch = Rejoin(), dict(tokens=1000, cells=2, joining=1, stop_points=30)
+    assert rejoin.gain_s(elapsed_s=0.0, **batch) == 0
+    rejoin.observe(1000, 900.0)
+    rejoin.observe(2000, 360.0)
+    # Two cells need 90 s and three need 60 s. Stopping takes up to 3 s.
+    assert [rejoin.gain_s(elapsed_s=t, **batch) for t in (0.0, 20.0, 26.5, 40.0)] == pytest.approx([27, 7, 0, 0])
+
+
+def test_schedules_that_cannot_be_interrupted_have_no_stop_points():
+    def count(**options):
+        return count_stop_points(SimpleNamespace(**{"pipeline_model_parallel_size": 1} | options), [8, 8])
+
+    assert (count(), count(pipeline_model_parallel_size=4)) == (16, 4)
+    assert count(virtual_pipeline_model_parallel_size=2) == count(overlap_moe_expert_parallel_comm=True) == 0
 
 
 def test_shares_follow_a_stragglers_speed_until_it_recovers():
