@@ -278,7 +278,7 @@ class CellRank(CellProcess):
         """Call `abort_cross_cell` on all ranks of this cell. This needs an earlier call of `cell_votes`."""
         self._relay.abort(reason, number)
 
-    @ray.method(concurrency_group="health")
+    @ray.method(concurrency_group="health", enable_task_events=False)  # Ray would keep 4 KB for each heartbeat.
     def beat(self) -> tuple[int, str, str]:
         """Return the progress counter, the activity ("idle", "working" or "waiting") and the phase. This never blocks."""
         phases = [] if self.cells is None else self._phases[-1:]

@@ -164,7 +164,8 @@ class HostRank(CellRank):
                 self._unfinished = False
 
         try:
-            self.attempt(number, work)
+            with contextlib.suppress(GroupError):  # The vote has reported it. Ray would print a traceback per rank.
+                self.attempt(number, work)
         finally:
             self.data = None  # Its references would keep the samples in the object store.
 

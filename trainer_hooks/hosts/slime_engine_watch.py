@@ -96,7 +96,8 @@ class EngineWatch:
         if handle not in actor.group.all_engines:
             return "it failed slime's health check"
         if ray.wait([actor.ping], timeout=0.2)[0]:
-            ping, actor.ping = actor.ping, handle.get_url.remote()
+            # Ray would keep 4 KB of task events for each ping.
+            ping, actor.ping = actor.ping, handle.get_url.options(enable_task_events=False).remote()
             try:
                 actor.url = ray.get(ping)
                 self.dead_urls.discard(str(actor.url))

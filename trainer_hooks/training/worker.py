@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.tracing import span
 from megatron_rollout.types import RolloutSpec
+from trainer_hooks.cells.group import GroupError
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Step
@@ -94,7 +95,7 @@ class TrainerWorker(CellRank, RolloutWorker):
         self._offloaded: WeightMemory | None = None
         self._snapshot: Snapshot | None = None
 
-    @ray.method(concurrency_group="health")
+    @ray.method(concurrency_group="health", enable_task_events=False)  # Ray would keep 4 KB for each heartbeat.
     def beat(self) -> tuple[int, str, str]:
         """Report the trainer's activity if it is busy, and otherwise the engine's. Both count as progress."""
         progress, activity, phase = CellRank.beat(self)
@@ -190,8 +191,10 @@ class TrainerWorker(CellRank, RolloutWorker):
     @at_work("train")
     def train(self, number: int, step: Step, shard: Shard, objective: str = "policy") -> dict[str, float] | None:
         """Take one optimizer step as attempt `number`. Return its metrics, or None if it was discarded."""
-        with _as_training():
+        # The vote has reported a GroupError, for which Ray would print a traceback per rank.
+        with _as_training(), suppress(GroupError):
             return self.attempt(number, lambda: self._step(step, shard, objective))
+        return None
 
     def _step(self, step: Step, shard: Shard, objective: str) -> dict[str, float]:
         trainer, data = self.trainer, self._fetch(shard)
