@@ -96,18 +96,18 @@ def split_train_data_by_dp(
 
     partitions: list[list[int]] = [[] for _ in range(num_shards)]
     step_rows: list[list[list[int]]] = [[] for _ in range(num_shards)]
-    dealt = 0
+    assigned = 0
     for step in steps:
         if weights is None:
             parts = _split_step(args, step, lengths, num_shards)
         else:
-            parts, dealt = _split_by_weight(step, lengths or [1] * num_samples, weights), 0
+            parts, assigned = _split_by_weight(step, lengths or [1] * num_samples, weights), 0
         for number, samples in enumerate(parts):
-            shard = (dealt + number) % num_shards  # Continue the round-robin from the previous step.
+            shard = (assigned + number) % num_shards  # Continue the round-robin from the previous step.
             start = len(partitions[shard])
             step_rows[shard].append(list(range(start, start + len(samples))))
             partitions[shard] += samples
-        dealt += len(step)
+        assigned += len(step)
     return [
         {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide
         for partition, rows in zip(partitions, step_rows, strict=True)

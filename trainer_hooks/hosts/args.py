@@ -108,7 +108,7 @@ def trainer_cell_problems(args: Any) -> list[str]:
         problems.append(
             f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
         )
-    for name, refused, hint in (
+    for name, unsupported, hint in (
         ("release_train", True, "trainer cells keep their processes; leave it out"),
         ("update_weight_mode", "delta", "any cell must be able to send the complete weights; use full"),
         ("rollout_data_transport", "nixl", "the driver splits batches; use object-store"),
@@ -120,8 +120,8 @@ def trainer_cell_problems(args: Any) -> list[str]:
             "a step cannot be retried while a parameter all-gather is pending; leave it out",
         ),
     ):
-        if getattr(args, name, None) == refused:
-            value = "" if refused is True else f" {refused}"
+        if getattr(args, name, None) == unsupported:
+            value = "" if unsupported is True else f" {unsupported}"
             problems.append(f"{_flag(name)}{value}: {hint}")
     if getattr(args, "keep_old_actor", False) and getattr(args, "update_weight_transport", None) == "disk":
         problems.append(

@@ -15,6 +15,8 @@ from trainer_hooks.hosts.stored_batch import STORED
 
 
 class ObjectStoreCells(HostCells):
+    """Trainer cells whose batches come from Miles' object store."""
+
     def fetch(self, rollout_data: Any) -> dict[str, Any]:
         reference = rollout_data["data_ref"] if isinstance(rollout_data, dict) else rollout_data.data_ref
         return object_store.get_instance().get(reference).value

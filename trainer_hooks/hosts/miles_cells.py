@@ -54,6 +54,8 @@ def install(rank: HostRank) -> None:
 
 
 class MilesRank(PushingRank):
+    """The mixin that makes miles-rl's train actor a rank of a trainer cell."""
+
     install = install
 
     def push(self, version: int, engines: Engines, rollout_manager: Any) -> None:
@@ -67,6 +69,8 @@ class MilesRank(PushingRank):
 
 
 class MilesCells(ManagedCells):
+    """Replaces miles-rl's `RayTrainGroup`."""
+
     def __init__(self, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
         from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 

@@ -9,6 +9,8 @@ from trainer_hooks.hosts.miles_store import store_samples_separately
 
 
 class RolloutExecutor(with_early_position(rollout_executor.RolloutExecutor)):  # type: ignore[misc]
+    """Miles' executor, which here stores each sample separately and leaves the split to the driver."""
+
     def __init__(self, *, args: Any, **providers: Any) -> None:
         store_samples_separately(args)
         super().__init__(args=args, **providers)

@@ -70,6 +70,8 @@ def _pair(value: Any, cells: int) -> tuple[float, float]:
 
 
 class MilesRank(PushingRank):
+    """The mixin that makes Miles' train actor a rank of a trainer cell."""
+
     install = install
     passed = ({}, float("nan"), TrainStepOutcome.NORMAL)
     #: Miles backs up the weights only if it switches models, but a retried step needs the rollout's initial policy.

@@ -17,6 +17,8 @@ from trainer_hooks.hosts.miles_store import with_stored_samples
 
 
 class CellActor(MilesRank, MegatronTrainRayActor):
+    """The train actor of a trainer cell."""
+
     def push(self, version: int, info: Any, rollout_manager: Any = None) -> int:
         self.rollout_manager = rollout_manager
         super().push(version, info)
@@ -24,6 +26,8 @@ class CellActor(MilesRank, MegatronTrainRayActor):
 
 
 class MilesCells(ManagedCells, ObjectStoreCells):
+    """Replaces Miles' `RayTrainGroup`."""
+
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.

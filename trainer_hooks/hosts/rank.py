@@ -458,6 +458,7 @@ def gradients(model: Sequence[Any]) -> list[torch.Tensor]:
 
 
 def tensors(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the entries of `state` that are tensors."""
     return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
 
 

@@ -89,6 +89,7 @@ def shards(args: argparse.Namespace) -> str:
 
 
 def model_dimensions(args: argparse.Namespace) -> dict[str, int]:
+    """Return the options that determine the shapes of the model's weights."""
     return {name: value for name, value in vars(args).items() if name in _DIMENSIONS}
 
 

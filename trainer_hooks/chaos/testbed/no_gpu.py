@@ -42,6 +42,7 @@ def host_module(name: str) -> Any:
 
 @functools.cache  # Cached before `do_without_its_kernels` hides CUDA.
 def on_gpu() -> bool:
+    """Return whether torch can use a GPU."""
     import torch
 
     return torch.cuda.is_available()
@@ -55,6 +56,7 @@ def compile_nothing(torch: Any) -> None:
 
 @wrapt.when_imported("megatron.core")
 def stand_in_for_cuda(_: Any) -> None:
+    """Install the CPU runtime if this machine has no GPU."""
     from megatron_rollout import device
 
     device.setup_process(threads=1)
@@ -62,6 +64,7 @@ def stand_in_for_cuda(_: Any) -> None:
 
 @wrapt.when_imported(f"{HOST}.utils.misc")
 def stay_on_this_machine(misc: Any) -> None:
+    """Make the framework advertise the loopback address."""
     _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
 
 
@@ -172,6 +175,7 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
 
 @wrapt.when_imported("torch_memory_saver")
 def stand_in_for_memory_saver(module: Any) -> None:
+    """Replace torch_memory_saver, unless its library is preloaded."""
     if "torch_memory_saver" not in os.environ.get("LD_PRELOAD", ""):  # The real package requires this too.
         _stand_in(module, "torch_memory_saver", Memory())
 

@@ -68,6 +68,7 @@ def main() -> None:
 
 
 def live_options(job: Path, gpus: int = ROLLOUT_CELLS) -> list[str]:
+    """Write a prompt file into `job`, and return the options for generating on `gpus` servers."""
     prompts = job / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": word, "answer": word[::-1]}) + "\n" for word in WORDS))
     return f"""
