@@ -30,6 +30,9 @@ class Cluster(BaseHTTPRequestHandler):
                 server.aborts[body["rid"]] = self.headers["Authorization"]
                 server.changed.notify_all()
                 return self.answer({})
+            if self.path == "/partial_responses":
+                empty = dict(arrival=0, start=0, output_ids="", logprobs="", weight_version="1")
+                return self.answer({one["rid"]: empty for one in server.requests if "rid" in one})
             server.requests.append(body)
             server.changed.notify_all()
             done = len(body["input_ids"]) - len(PROMPT)

@@ -51,6 +51,7 @@ class EngineWatch:
         causes: Why each engine last died, by (id of the server group, index in the group).
         dead_urls: The URLs of the engines that have been removed and not replaced.
         after_check: Called after each periodic check.
+        on_dead: Called with the URL of an engine once the router no longer has it.
     """
 
     def __init__(self, groups: Sequence[Any]) -> None:
@@ -58,6 +59,7 @@ class EngineWatch:
         self.causes: dict[tuple[int, int], str] = {}
         self.dead_urls: set[str] = set()
         self.after_check: Callable[[], None] = lambda: None
+        self.on_dead: Callable[[str], None] = lambda url: None
         self.stopped = threading.Event()
         self._actors: dict[Any, _Actor] = {}
         self._lock = threading.RLock()
@@ -119,6 +121,7 @@ class EngineWatch:
             logger.warning("The rollout engine at %s is out of service: %s", url, cause)
             self.dead_urls.add(url)
             _unregister(f"http://{group.router_ip}:{group.router_port}", url)
+            self.on_dead(url)
         grace_s = _SHORTEST_S if hasattr(handle, "call_server") else _INTERVAL_S  # Our servers exit with their actor.
         ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=grace_s)
         for one in handles:

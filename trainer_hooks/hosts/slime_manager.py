@@ -115,11 +115,14 @@ def _with_own_engines(manager: Any) -> Any:
     class CellManager(manager):
         def __init__(self, args: Any, *more: Any, **kwargs: Any) -> None:
             migration = RequestMigration(args)
-            if wants_megatron(args) and replaces_engines(args):
+            if migrates := wants_megatron(args) and replaces_engines(args):
                 migration.install()
             super().__init__(args, *more, **kwargs)
             self._restarts = EngineRestarts(self._updatable(), self.args.cell_start_timeout)
             self._restarts.on_join = migration.rebalance
+            if migrates:
+                migration.keep_saving(self.engine_watch.stopped)
+                self.engine_watch.on_dead = migration.rescue
             self.engine_watch.after_check = self._restarts.start_allowed
 
         def _split_train_data_by_dp(self, data: Any) -> Any:

@@ -1,18 +1,22 @@
-"""Migrate running requests to a rollout server that joins in the middle of a rollout. This runs in the rollout manager.
+"""Move running requests between rollout servers without losing their tokens. This runs in slime's rollout manager.
 
-With slime's default concurrency, all requests of a rollout are sent at once. Those of a dead server restart on the
-survivors, and the router has none left for the replacement. So the replacement's share of the requests is aborted, and
-slime continues each from its partial response, as in a partial rollout. That costs one prefill per request.
+With slime's default concurrency, all requests of a rollout are sent at once. When a server dies, its requests would
+restart from their prompts, and the router would have none left for the replacement. So the manager polls every server for
+its partial responses, and aborts the replacement's share of the requests. In both cases, slime continues a request from
+its partial response, as in a partial rollout. That costs one prefill.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import functools
 import logging
 import random
+import threading
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -22,12 +26,15 @@ import httpx
 
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.auth import token_of
+from trainer_hooks.hosts.partial_response import PartialResponse, known, updated
 
 logger = logging.getLogger(__name__)
 
 #: Seconds for one HTTP call, and for the router to list a server that has registered.
 _REQUEST_S = 5.0
 _POLL_S = 0.05
+#: Seconds between two polls of the partial responses: at least the first, and the second per running request.
+_SAVE_S, _SAVE_PER_REQUEST_S = 2.0, 5e-4
 #: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings, penalties and
 #: seeds do not.
 _CONTINUABLE = (
@@ -38,10 +45,29 @@ _CONTINUABLE = (
 
 @dataclass(eq=False)
 class _Request:
-    """One call to `/generate`. `migrating` is set before it is aborted."""
+    """One call to `/generate`. `migrating` is set before it is aborted, and `saved` when its server has died."""
 
     rid: str = field(default_factory=lambda: uuid.uuid4().hex)
     migrating: bool = False
+    saved: asyncio.Future[PartialResponse] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+
+    async def answer(self, call: Awaitable[Any]) -> Any:
+        """Return the reply to `call`, or else the saved response. The router's retry then ends with its connection."""
+        task = asyncio.ensure_future(call)
+        try:
+            await asyncio.wait([task, self.saved], return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                return task.result()
+        finally:
+            task.cancel()
+        self.migrating = True
+        return self.saved.result().as_aborted()
+
+    def rescue(self, response: PartialResponse) -> None:
+        """Set `saved`, from any thread."""
+        self.saved.get_loop().call_soon_threadsafe(
+            lambda: None if self.saved.done() else self.saved.set_result(response)
+        )
 
 
 class RequestMigration:
@@ -49,7 +75,11 @@ class RequestMigration:
 
     def __init__(self, args: Any) -> None:
         self._args = args
-        self._running: set[_Request] = set()
+        self._running: dict[str, _Request] = {}
+        #: The partial responses by server and request ID. Each server's are replaced as a whole under `_lock`.
+        self._saved: dict[str, dict[str, PartialResponse]] = {}
+        self._lock = threading.Lock()
+        self._polling = threading.Lock()
 
     def install(self) -> None:
         """Patch slime, before it loads the rollout functions that import `generate`."""
@@ -60,11 +90,11 @@ class RequestMigration:
         async def post_with_id(url: str, payload: dict[str, Any], *more: Any, **named: Any) -> Any:
             if (request := current.get()) is None:
                 return await post(url, payload, *more, **named)
-            self._running.add(request)
+            self._running[request.rid] = request
             try:
-                return await post(url, payload | {"rid": request.rid}, *more, **named)
+                return await request.answer(post(url, payload | {"rid": request.rid}, *more, **named))
             finally:
-                self._running.discard(request)
+                del self._running[request.rid]
 
         @functools.wraps(sglang_rollout.generate)
         async def generate_across_servers(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
@@ -72,7 +102,7 @@ class RequestMigration:
                 return await generate(args, sample, sampling_params)
             state, given = sglang_rollout.GenerateState(args), dict(sampling_params)
             text, length, migrated = sample.response, sample.response_length, False
-            while True:  # Each repetition takes another replacement, and the restart budgets bound those.
+            while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
                 token = current.set(request := _Request())
                 try:
                     sample = await generate(args, sample, dict(given) if migrated else sampling_params)
@@ -98,39 +128,95 @@ class RequestMigration:
             reason="A request that was aborted for migration continues from its partial response.",
         )
 
+    def keep_saving(self, stopped: threading.Event) -> None:
+        """Call `save` periodically in a background thread, until `stopped` is set."""
+
+        def run() -> None:
+            while not stopped.wait(max(_SAVE_S, _SAVE_PER_REQUEST_S * len(self._running))):
+                try:
+                    self.save(self._servers() if self._running else [])
+                except Exception:  # The run does not depend on the copies.
+                    logger.exception("Could not save the partial responses; this will be retried")
+
+        threading.Thread(target=run, name="save-partial-responses", daemon=True).start()
+
+    def save(self, urls: Sequence[str]) -> None:
+        """Update the copies of the partial responses on these servers."""
+        with self._polling, ThreadPoolExecutor(32) as pool:
+            list(pool.map(self._poll, urls))
+            if not self._running:
+                with self._lock:
+                    self._saved.clear()
+
+    def _poll(self, url: str) -> None:
+        with self._lock:
+            before = self._saved.setdefault(url, {})
+        with contextlib.suppress(httpx.HTTPError):  # A busy or dead server keeps its earlier copies.
+            reply = self._http.post(f"{url}/partial_responses", json={"known": known(before)}).raise_for_status().json()
+            with self._lock:
+                if self._saved.get(url) is before:  # Otherwise the server has died meanwhile.
+                    self._saved[url] = updated(before, reply)
+
+    def rescue(self, url: str) -> None:
+        """Continue the requests of the dead server at `url` from their saved responses."""
+        with self._lock:
+            saved = self._saved.pop(url, {})
+        found = [(request, one) for rid, one in saved.items() if one.tokens and (request := self._running.get(rid))]
+        for request, response in found:
+            request.rescue(response)
+        if found:
+            tokens = sum(len(response.tokens) for _, response in found)
+            logger.warning("%d requests of the server at %s continue from %d saved tokens", len(found), url, tokens)
+
     def rebalance(self, url: str) -> None:
         """Abort an equal share of the running requests, so that the router can give them to the new server at `url`."""
         if not self._running or not (others := self._other_servers(url)):
             return
-        running = list(self._running)
-        chosen = random.Random().sample(running, len(running) // (len(others) + 1))
-        for request in chosen:
-            request.migrating = True
-        logger.info("Migrating %d of %d running requests for the server at %s", len(chosen), len(running), url)
-        with ThreadPoolExecutor(32) as pool:  # Only the router knows where a request runs. Servers ignore unknown IDs.
-            list(pool.map(functools.partial(self._abort, chosen), others))
+        if 4 * len(placed := self._placed(others)) < 3 * len(self._running):
+            self.save(others)
+            placed = self._placed(others)
+        chosen: dict[str, list[str]] = {other: [] for other in others}
+        for other, rid in random.Random().sample(placed, count := len(placed) // (len(others) + 1)):
+            chosen[other].append(rid)
+        logger.info("Migrating %d of %d running requests for the server at %s", count, len(placed), url)
+        with ThreadPoolExecutor(32) as pool:
+            list(pool.map(self._abort, chosen, chosen.values()))
+
+    def _placed(self, urls: Sequence[str]) -> list[tuple[str, str]]:
+        """Return the server and the ID of each running request that the last polls of `urls` have seen."""
+        return [(url, rid) for url in urls for rid in self._saved.get(url, ()) if rid in self._running]
+
+    @functools.cached_property
+    def _http(self) -> httpx.Client:
+        headers = {"Authorization": f"Bearer {token}"} if (token := token_of(self._args)) else {}
+        return httpx.Client(headers=headers, timeout=_REQUEST_S, trust_env=False, limits=httpx.Limits())
+
+    def _servers(self) -> list[str]:
+        """Return the URLs of the router's healthy servers, or [] if it does not answer."""
+        router = f"http://{self._args.sglang_router_ip}:{self._args.sglang_router_port}"
+        try:
+            workers = self._http.get(f"{router}/workers").raise_for_status().json()["workers"]
+        except httpx.HTTPError as error:
+            logger.warning(
+                "No requests are saved or migrated while the router at %s does not answer: %s", router, error
+            )
+            return []
+        return [worker["url"] for worker in workers if worker["is_healthy"]]
 
     def _other_servers(self, url: str) -> list[str]:
         """Wait until the router lists `url`, and return its other servers. Return [] if it does not in time."""
-        router = f"http://{self._args.sglang_router_ip}:{self._args.sglang_router_port}"
         deadline = time.monotonic() + _REQUEST_S
-        try:
-            with httpx.Client(base_url=router, timeout=_REQUEST_S, trust_env=False) as client:
-                while time.monotonic() < deadline:
-                    workers = client.get("/workers").raise_for_status().json()["workers"]
-                    if url in (urls := [worker["url"] for worker in workers if worker["is_healthy"]]):
-                        return [other for other in urls if other != url]
-                    time.sleep(_POLL_S)
-        except httpx.HTTPError as error:
-            logger.warning("No requests are migrated, because the router at %s does not answer: %s", router, error)
+        while (urls := self._servers()) and time.monotonic() < deadline:
+            if url in urls:
+                return [other for other in urls if other != url]
+            time.sleep(_POLL_S)
         return []
 
-    def _abort(self, requests: Sequence[_Request], url: str) -> None:
-        headers = {"Authorization": f"Bearer {token}"} if (token := token_of(self._args)) else {}
+    def _abort(self, url: str, rids: Sequence[str]) -> None:
         try:
-            with httpx.Client(base_url=url, headers=headers, timeout=_REQUEST_S, trust_env=False) as client:
-                for request in filter(self._running.__contains__, requests):
-                    client.post("/abort_request", json={"rid": request.rid}).raise_for_status()
+            for request in filter(None, map(self._running.get, rids)):
+                request.migrating = True
+                self._http.post(f"{url}/abort_request", json={"rid": request.rid}).raise_for_status()
         except httpx.HTTPError as error:
             logger.warning("Could not migrate requests from the server at %s: %s", url, error)
 

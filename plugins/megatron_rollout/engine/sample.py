@@ -19,6 +19,7 @@ class Sample:
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
         id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
+        arrival: The number of requests that the engine got before it.
         due: The sort key of the waiting queue.
         hashes: The prefix cache's hashes of the first blocks of `tokens`.
         stale: Whether its KV blocks predate a weight update.
@@ -41,7 +42,7 @@ class Sample:
         self.scores: dict[str, Any] = {}
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = False
-        self.id = self.due = -1
+        self.id = self.arrival = self.due = -1
         self.hashes: list[int] = []
         self.blocks: list[int] = []
         self.routing: np.ndarray | None = None
@@ -68,16 +69,17 @@ class Sample:
         self.logprobs.append(logprob)
         self.remaining -= 1
 
-    def delta(self) -> TokenDelta:
-        """Return the newest token, for streaming."""
+    def delta(self, count: int = 1) -> TokenDelta:
+        """Return the newest `count` tokens of the response."""
+        newest = slice(-count, None) if count else slice(0)
         return TokenDelta(
             self.request.request_id,
-            (self.tokens[-1],),
-            (self.logprobs[-1],),
-            tuple(self.top_logprobs[-1:]),
+            tuple(self.tokens[newest]),
+            tuple(self.logprobs[newest]),
+            tuple(self.top_logprobs[newest]),
             tuple(self.spans),
-            nucleus=tuple(self.nucleus[-1:]),
-            nucleus_logprobs=tuple(self.nucleus_logprobs[-1:]),
+            nucleus=tuple(self.nucleus[newest]),
+            nucleus_logprobs=tuple(self.nucleus_logprobs[newest]),
         )
 
     def output(self, reason: str, matched: str | int | None, routed_experts: bytes | None) -> GenerationOutput:

@@ -31,6 +31,7 @@ from megatron_rollout.http import control, openai, sglang
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, error_body, to_http_error
 from megatron_rollout.http.leader import LeaderClient
+from megatron_rollout.http.partial_responses import partial_responses
 from megatron_rollout.http.protocol import JSONReply
 
 #: This is longer than clients keep idle connections (reqwest: 90 s), so they never reuse one that we have just closed.
@@ -45,6 +46,7 @@ ROUTES: tuple[control.Endpoint, ...] = (
     ("POST", "/v1/completions", openai.completions),
     ("POST", "/v1/chat/completions", openai.chat_completions),
     ("GET", "/v1/models /v1/models/{model:path}", openai.models),
+    ("POST", "/partial_responses", partial_responses),
     *control.ROUTES,
 )
 

@@ -29,7 +29,7 @@ from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
-from megatron_rollout.types import RolloutSpec
+from megatron_rollout.types import RolloutSpec, TokenDelta
 
 #: SGLang's memory tags that can be released separately.
 _PARTS = frozenset({"weights", "kv_cache"})
@@ -136,6 +136,10 @@ class RolloutRank(SGLangUpdates, PeerCopy):
 
     def do_ping(self) -> None:
         """Do nothing. A reply shows that the step loop is running."""
+
+    def do_partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
+        """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
+        return [] if self.cell_rank else self.engine.partial_responses(known)
 
     def do_pause(self, mode: str = "in_place") -> None:
         """Stop stepping until `resume`. The mode "retract" also preempts the running requests."""

@@ -1,0 +1,45 @@
+"""`/partial_responses`: the tokens of the running requests, which a client can keep in case the server dies.
+
+Unlike streaming, this needs no work in each engine step, and one call covers all requests.
+"""
+
+from __future__ import annotations
+
+from array import array
+from base64 import b64encode
+from typing import Annotated, Any
+
+from pydantic import Field, NonNegativeInt
+from starlette.requests import Request
+from starlette.responses import Response
+
+from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.logprobs import top_p_fields
+from megatron_rollout.http.protocol import JSONReply, RequestModel
+from megatron_rollout.http.sglang import version_name
+from megatron_rollout.types import TokenDelta
+
+
+class PartialResponsesRequest(RequestModel):
+    """`known` has, by request id, the `arrival` of an earlier reply and how many tokens the client has."""
+
+    known: dict[str, Annotated[list[NonNegativeInt], Field(min_length=2, max_length=2)]] = Field(default_factory=dict)
+
+
+async def partial_responses(frontend: Frontend, request: Request) -> Response:
+    """Return the tokens of every unfinished request from `start` on, which is 0 unless the client knows that arrival."""
+    body = await frontend.body(request, PartialResponsesRequest)
+    found = await frontend.control("partial_responses", timeout_s=frontend.ping_timeout_s, known=body.known)
+    return JSONReply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in found})
+
+
+def _entry(arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
+    entry = {
+        "arrival": arrival,
+        "start": start,
+        "output_ids": b64encode(array("i", delta.output_ids)).decode(),
+        # As in `/generate`, the logprobs of a request that returns its nuclei are renormalized over them.
+        "logprobs": b64encode(array("d", delta.nucleus_logprobs or delta.logprobs)).decode(),
+        "weight_version": version_name(delta.weight_versions[-1][1] if delta.weight_versions else None),
+    }
+    return entry | top_p_fields(list(delta.nucleus)) if delta.nucleus else entry

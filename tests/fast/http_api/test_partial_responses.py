@@ -1,0 +1,71 @@
+"""A client's copy from `/partial_responses` equals what an abort would have returned. The engine is real."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from dist_utils import wait_for
+
+from trainer_hooks.hosts.partial_response import known, updated
+
+TOP_P = {"top_p": 0.8, "custom_params": {"return_top_p_token_ids": True}}
+
+
+def _poll_and_abort(rank, world, checkpoint, sampling):
+    import httpx
+    from megatron_ranks import build_rank, end, start_loop
+
+    from megatron_rollout.distributed.ports import bind_socket
+    from megatron_rollout.http.app import build_app, serve
+    from megatron_rollout.http.leader import LeaderClient
+
+    rollout = build_rank(checkpoint, tp=world)
+    rollout.paused = True
+    rollout.do_steps = lambda count: [rollout.engine.step() for _ in range(count)] and None
+    loop = start_loop(rollout)
+    if rank:
+        return loop.join(120.0)
+    server = serve(build_app(LeaderClient(loop)), bind_socket("127.0.0.1"))
+    with httpx.Client(base_url=server.url, timeout=60, trust_env=False) as http, ThreadPoolExecutor() as pool:
+
+        def poll(copies):
+            reply = http.post("/partial_responses", json={"known": known(copies)}).raise_for_status().json()
+            return updated(copies, reply), {rid: entry["start"] for rid, entry in reply.items()}
+
+        def start(rid, seed):
+            params = {"max_new_tokens": 30, "ignore_eos": True, "sampling_seed": seed} | sampling
+            body = {"rid": rid, "input_ids": [3, 4], "return_logprob": True, "sampling_params": params}
+            reply = pool.submit(http.post, "/generate", json=body)
+            wait_for(lambda: rid in poll({})[0])
+            return reply
+
+        def abort(rid, reply):
+            http.post("/abort_request", json={"rid": rid}).raise_for_status()
+            return reply.result(60).json()["meta_info"]
+
+        replies, copies, starts = {"a": start("a", 1), "b": start("b", 2)}, {}, []
+        for count in (0, 3, 0, 5):
+            loop.call("steps", count=count).result(60)
+            copies, start_of = poll(copies)
+            starts.append(start_of["a"])
+        abort("b", replies["b"])
+        replies["b"] = start("b", 3)  # A retry has the same ID and other tokens.
+        loop.call("steps", count=9).result(60)
+        copies, start_of = poll(copies)
+        pairs = [(copies[rid].as_aborted()["meta_info"], abort(rid, replies[rid])) for rid in "ab"]
+        left, rejected = poll(copies)[0], http.post("/partial_responses", json={"known": {"a": [0, -1]}})
+    server.stop()
+    end(loop)
+    return starts, start_of, pairs, left, (rejected.status_code, rejected.text)
+
+
+@pytest.mark.parametrize(("ranks", "sampling"), [("one_rank", {}), ("one_rank", TOP_P), ("two_ranks", {})])
+def test_a_copy_equals_the_aborted_response(request, checkpoints, ranks, sampling):
+    found, *_ = request.getfixturevalue(ranks).run(_poll_and_abort, str(checkpoints["llama"]), sampling)
+    starts, last_starts, pairs, left, (status, error) = found
+    assert (starts, last_starts) == ([0, 0, 3, 3], {"a": 8, "b": 0})
+    assert [copy["completion_tokens"] for copy, _ in pairs] == [17, 9]
+    for copy, real in pairs:
+        assert copy.pop("finish_reason")["type"] == real["finish_reason"]["type"] == "abort"
+        assert copy == {name: real[name] for name in copy}
+        assert ("top_p_token_ids" in copy) == bool(sampling)
+    assert left == {} and status == 400 and "known" in error

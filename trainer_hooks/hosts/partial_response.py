@@ -1,0 +1,59 @@
+"""A client's copy of the unfinished responses on one Megatron server, kept up to date through `/partial_responses`."""
+
+from __future__ import annotations
+
+from array import array
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from typing import Any
+
+
+class PartialResponse:
+    """The tokens that one request had at the last poll. `arrival` tells it apart from a retry with the same ID."""
+
+    def __init__(self, arrival: int) -> None:
+        self.arrival = arrival
+        self.tokens = array("i")
+        self._logprobs = array("d")
+        self._nuclei, self._nucleus_offsets = bytearray(), array("i", [0])
+        self._version = ""
+
+    def extend(self, entry: Mapping[str, Any]) -> None:
+        """Append the tokens of an entry of `/partial_responses`."""
+        self.tokens.frombytes(b64decode(entry["output_ids"]))
+        self._logprobs.frombytes(b64decode(entry["logprobs"]))
+        self._version = entry["weight_version"]
+        if "top_p_token_ids" in entry:
+            offsets, end = array("i", b64decode(entry["top_p_token_offsets"])), self._nucleus_offsets[-1]
+            self._nucleus_offsets.extend(end + offset for offset in offsets[1:])
+            self._nuclei += b64decode(entry["top_p_token_ids"])
+
+    def as_aborted(self) -> dict[str, Any]:
+        """Return the reply of `/generate` to a request that was aborted after these tokens, without text or experts."""
+        meta = {
+            "finish_reason": {"type": "abort", "message": "the server died"},
+            "completion_tokens": len(self.tokens),
+            "weight_version": self._version,
+            "output_token_logprobs": [
+                [logprob, token, None] for logprob, token in zip(self._logprobs, self.tokens, strict=True)
+            ],
+        }
+        if self._nuclei:
+            meta["top_p_token_ids"] = b64encode(self._nuclei).decode()
+            meta["top_p_token_offsets"] = b64encode(self._nucleus_offsets).decode()
+        return {"text": "", "meta_info": meta}
+
+
+def known(responses: Mapping[str, PartialResponse]) -> dict[str, tuple[int, int]]:
+    """Return the `known` field of the next poll."""
+    return {rid: (one.arrival, len(one.tokens)) for rid, one in responses.items()}
+
+
+def updated(responses: Mapping[str, PartialResponse], reply: Mapping[str, Any]) -> dict[str, PartialResponse]:
+    """Return the responses after the poll that `known(responses)` was sent with. Finished ones are dropped."""
+    running = {
+        rid: responses[rid] if entry["start"] else PartialResponse(entry["arrival"]) for rid, entry in reply.items()
+    }
+    for rid, entry in reply.items():
+        running[rid].extend(entry)
+    return running
