@@ -3,6 +3,8 @@
 import asyncio
 import json
 import threading
+from array import array
+from base64 import b64encode
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 
@@ -31,8 +33,10 @@ class Cluster(BaseHTTPRequestHandler):
                 server.changed.notify_all()
                 return self.answer({})
             if self.path == "/partial_responses":
-                empty = dict(arrival=0, start=0, output_ids="", logprobs="", weight_version="1")
-                return self.answer({one["rid"]: empty for one in server.requests if "rid" in one})
+                ids, logprobs = array("i", [RESPONSE[0]]), array("d", [-RESPONSE[0]])
+                first = dict(arrival=0, start=0, weight_version="1")
+                first |= dict(output_ids=b64encode(ids).decode(), logprobs=b64encode(logprobs).decode())
+                return self.answer({one["rid"]: first for one in server.requests if "rid" in one})
             server.requests.append(body)
             server.changed.notify_all()
             done = len(body["input_ids"]) - len(PROMPT)
@@ -58,7 +62,9 @@ def cluster(monkeypatch):
     from slime.utils import http_utils
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Cluster)
-    tokenizer = SimpleNamespace(encode=lambda *_, **__: list(PROMPT), decode=lambda ids, **_: bytes(ids).decode())
+    tokenizer = SimpleNamespace(
+        encode=lambda *_, **__: list(PROMPT), decode=lambda ids, **_: bytes(ids).decode(errors="replace")
+    )
     state = SimpleNamespace(tokenizer=tokenizer, processor=None, aborted=False)
     vars(server).update(changed=threading.Condition(), requests=[], aborts={}, finish=False, state=state)
     server.workers = [f"http://127.0.0.1:{server.server_port}", NEW_SERVER]
@@ -68,11 +74,14 @@ def cluster(monkeypatch):
         monkeypatch.setattr(sglang_rollout, name, getattr(sglang_rollout, name))
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield server
+    with server.changed:
+        server.finish = True
+        server.changed.notify_all()
     server.shutdown()
     server.server_close()
 
 
-def generate_while_a_server_joins(cluster, **sampling):
+def generate_while_a_server_joins(cluster, dies=False, **sampling):
     from slime.rollout import sglang_rollout
     from slime.utils.types import Sample
 
@@ -84,6 +93,9 @@ def generate_while_a_server_joins(cluster, **sampling):
     def join():
         with cluster.changed:
             assert cluster.changed.wait_for(lambda: len(cluster.requests) == 4, 60)
+        if dies:
+            migration.save(cluster.workers[:1])
+            return migration.rescue(cluster.workers[0])
         migration.rebalance(NEW_SERVER)
         with cluster.changed:
             cluster.finish = True
@@ -126,3 +138,13 @@ def test_nothing_is_aborted_for_a_server_that_the_router_does_not_list(cluster, 
     cluster.workers.remove(NEW_SERVER)
     generate_while_a_server_joins(cluster)
     assert not cluster.aborts and len(cluster.requests) == 4
+
+
+@pytest.mark.parametrize(("aborted", "response", "status"), [(False, "aéz", "TRUNCATED"), (True, "a", "ABORTED")])
+def test_a_dead_servers_requests_keep_their_saved_tokens_and_text(cluster, aborted, response, status):
+    cluster.state.aborted = aborted
+    for sample in generate_while_a_server_joins(cluster, dies=True):
+        assert (bytes(sample.tokens), sample.response) == (PROMPT + response.encode(), response)
+        assert sample.rollout_log_probs == [-float(token) for token in response.encode()]
+        assert sample.status.name == status
+    assert [bytes(one["input_ids"]) for one in cluster.requests[4:]] == ([] if aborted else [PROMPT + b"a"] * 4)

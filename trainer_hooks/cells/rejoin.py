@@ -24,7 +24,7 @@ class Rejoin:
     def gain_s(self, *, tokens: int, cells: int, joining: int, elapsed_s: float, stop_points: int) -> float:
         """Return the seconds that starting over would save, or 0 if that is too little or unknown.
 
-        The heal does not count, because the replacements need it before the next batch anyway.
+        The heal does not count, because the replacements need most of it before the next batch anyway.
 
         Args:
             tokens: The size of the batch.

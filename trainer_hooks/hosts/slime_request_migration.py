@@ -9,7 +9,6 @@ its partial response, as in a partial rollout. That costs one prefill.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 import random
@@ -108,10 +107,11 @@ class RequestMigration:
                     sample = await generate(args, sample, dict(given) if migrated else sampling_params)
                 finally:
                     current.reset(token)
-                if state.aborted or not (request.migrating and sample.status == sample.Status.ABORTED):
+                interrupted = request.migrating and sample.status == sample.Status.ABORTED
+                migrated |= interrupted
+                if state.aborted or not interrupted:
                     break
-                migrated = True
-            if migrated:  # The parts were decoded separately, which breaks a character that spans two of them.
+            if migrated:  # A saved response has no text, and a character may span two parts.
                 sample.response = text + state.tokenizer.decode(
                     sample.tokens[len(sample.tokens) - sample.response_length + length :],
                     skip_special_tokens=given.get("skip_special_tokens", True),
@@ -151,11 +151,14 @@ class RequestMigration:
     def _poll(self, url: str) -> None:
         with self._lock:
             before = self._saved.setdefault(url, {})
-        with contextlib.suppress(httpx.HTTPError):  # A busy or dead server keeps its earlier copies.
+        try:
             reply = self._http.post(f"{url}/partial_responses", json={"known": known(before)}).raise_for_status().json()
-            with self._lock:
-                if self._saved.get(url) is before:  # Otherwise the server has died meanwhile.
-                    self._saved[url] = updated(before, reply)
+        except httpx.HTTPError as error:
+            logger.info("The partial responses of the server at %s were not updated: %r", url, error)
+            return
+        with self._lock:
+            if self._saved.get(url) is before:  # Otherwise the server has died meanwhile.
+                self._saved[url] = updated(before, reply)
 
     def rescue(self, url: str) -> None:
         """Continue the requests of the dead server at `url` from their saved responses."""
@@ -189,7 +192,9 @@ class RequestMigration:
     @functools.cached_property
     def _http(self) -> httpx.Client:
         headers = {"Authorization": f"Bearer {token}"} if (token := token_of(self._args)) else {}
-        return httpx.Client(headers=headers, timeout=_REQUEST_S, trust_env=False, limits=httpx.Limits())
+        # httpx's work per request is quadratic in its idle connections, of which there would be one per server.
+        limits = httpx.Limits(max_keepalive_connections=0)
+        return httpx.Client(headers=headers, timeout=_REQUEST_S, trust_env=False, limits=limits)
 
     def _servers(self) -> list[str]:
         """Return the URLs of the router's healthy servers, or [] if it does not answer."""

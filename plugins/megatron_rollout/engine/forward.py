@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region, gather_from_tensor_model_parallel_region
 from torch import Tensor
 
@@ -21,7 +22,7 @@ from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
+from megatron_rollout.model.layers.lora import adapter_of, add_product
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
 
@@ -30,9 +31,16 @@ def output_logits(model: Any, hidden: Tensor) -> Tensor:
     """Apply the output layer to `hidden` [tokens, 1, hidden], which all TP ranks have. Return [tokens, vocabulary]."""
     head = model.output_layer
     weight = model.shared_embedding_or_output_weight() if model.share_embeddings_and_output_weights else head.weight
-    # Calling the module would add three autograd functions to the host's time per step.
-    logits = lora_linear(hidden[:, 0], weight, adapter_of(head))
-    return gather_from_tensor_model_parallel_region(logits, group=head.tp_group) if head.tp_group.size() > 1 else logits
+    # LoRA and the batch-invariant mode replace the module's product. Otherwise, calling the module would only add three
+    # autograd functions to the host's time per step.
+    if "_forward_impl" not in vars(head):
+        logits = F.linear(hidden[:, 0], weight)
+        return gather_from_tensor_model_parallel_region(logits, head.tp_group) if head.tp_group.size() > 1 else logits
+    sharded, head.sequence_parallel = head.sequence_parallel, False
+    try:
+        return head(hidden, weight=weight, runtime_gather_output=True)[0][:, 0]
+    finally:
+        head.sequence_parallel = sharded
 
 
 class Forward:
