@@ -148,3 +148,19 @@ def test_a_dead_servers_requests_keep_their_saved_tokens_and_text(cluster, abort
         assert sample.rollout_log_probs == [-float(token) for token in response.encode()]
         assert sample.status.name == status
     assert [bytes(one["input_ids"]) for one in cluster.requests[4:]] == ([] if aborted else [PROMPT + b"a"] * 4)
+
+
+def test_polling_continues_after_an_unexpected_error(monkeypatch, caplog):
+    monkeypatch.setattr(slime_request_migration, "_SAVE_S", 0.01)
+    migration, stopped, polls = RequestMigration(SimpleNamespace()), threading.Event(), []
+
+    def save(urls):
+        polls.append(urls)
+        if len(polls) == 1:
+            raise ValueError("the reply is not JSON")
+        stopped.set()
+
+    migration.save = save
+    migration.keep_saving(stopped)
+    assert stopped.wait(60) and len(polls) == 2
+    assert "the reply is not JSON" in caplog.text

@@ -26,7 +26,7 @@ class CellActor(MilesRank, MegatronTrainRayActor):
 
 
 class MilesCells(ManagedCells, ObjectStoreCells):
-    """Replaces Miles' `RayTrainGroup`."""
+    """Replaces Miles' `RayTrainGroup`, the driver's handle on the train actors, with one such group per cell."""
 
     def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
