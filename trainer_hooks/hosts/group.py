@@ -35,6 +35,7 @@ from trainer_hooks.hosts.rank import CellData, CellPlace
 from trainer_hooks.hosts.resume import load_own_checkpoint
 from trainer_hooks.hosts.run import Run, run_of
 from trainer_hooks.hosts.stored_batch import STORED, filler_rows, with_filler
+from trainer_hooks.hosts.tracking import finish_wandb_on_ranks
 
 logger = logging.getLogger(__name__)
 
@@ -344,6 +345,8 @@ class HostCells:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
             self.run.close()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.
+            if getattr(self.args, "use_wandb", False):
+                finish_wandb_on_ranks(self.cells)
             self.cells.shutdown()
 
 

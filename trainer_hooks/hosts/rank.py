@@ -40,7 +40,7 @@ from trainer_hooks.cells.state import (
     random_states,
     raw_tensor,
 )
-from trainer_hooks.hosts.tracking import RankTracker
+from trainer_hooks.hosts.tracking import RankTracker, finish_wandb
 
 logger = logging.getLogger(__name__)
 
@@ -353,6 +353,10 @@ class HostRank(CellRank):
     def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
         """Log the run's health to the framework's trackers, and return the rollout's mean training metrics."""
         return self.tracker.exchange(self.args, rollout_id, health)
+
+    def finish_wandb(self) -> None:
+        """Write out the metrics that W&B has buffered in this process."""
+        finish_wandb()
 
     @property
     def leads(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -17,11 +18,15 @@ from contextlib import suppress
 from statistics import fmean
 from typing import Any
 
+import ray
+
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 
 logger = logging.getLogger(__name__)
+
+_FINISH_S = 30.0
 
 
 class RankTracker:
@@ -110,3 +115,20 @@ class RunTracker:
         if event.kind == "accepted":
             self._roles = set(event["roles"])
             self._row = {f"rollout/{key}": event[key] for key in ("reward", "response_length") if key in event.fields}
+
+
+def finish_wandb() -> None:
+    """Write out this rank's W&B run, if it has one. W&B buffers metrics, and a killed process loses them."""
+    wandb = sys.modules.get("wandb")
+    if wandb is not None and wandb.run is not None:
+        wandb.finish()
+
+
+def finish_wandb_on_ranks(group: TrainGroup, timeout_s: float = _FINISH_S) -> None:
+    """Let the live ranks write out their W&B runs before they are killed. A failure only gives a warning."""
+    calls = [actor.finish_wandb.remote() for cell in group.live for actor in cell.actors]
+    ray.wait(calls, num_returns=len(calls), timeout=timeout_s)  # One rank's failure must not cut the others short.
+    try:
+        ray.get(calls, timeout=0)
+    except ray.exceptions.RayError as error:
+        logger.warning("W&B may lack the last metrics of the %s: %s", group.role, error)

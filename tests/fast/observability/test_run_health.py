@@ -1,12 +1,15 @@
 """Goodput, live cells, deaths and redone steps, and their way to the trackers and to metrics.jsonl."""
 
 import json
+import time
 from types import SimpleNamespace
 
 import pytest
+import ray
 import torch
+from generation_support import local_ray
 
-from trainer_hooks.hosts.tracking import RankTracker, RunTracker
+from trainer_hooks.hosts.tracking import RankTracker, RunTracker, finish_wandb_on_ranks
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 
@@ -126,3 +129,22 @@ def test_a_failing_tracker_only_causes_a_warning(caplog):
     rank.record(0, {"train/loss": 1.0}, "train/step")
     assert rank.exchange(None, 0, {"perf/goodput": 1.0}) == {"train/loss": 1.0}
     assert "division by zero" in caplog.text
+
+
+def test_a_dead_or_hung_rank_does_not_keep_the_others_from_finishing_wandb(tmp_path, caplog):
+    @ray.remote(num_cpus=0)
+    class Rank:
+        def finish_wandb(self):
+            time.sleep(self.seconds)
+            (tmp_path / str(self.seconds)).touch()
+
+        def take(self, seconds):
+            self.seconds = seconds
+
+    with local_ray(1):
+        ranks = [Rank.remote() for _ in range(3)]
+        ray.get([rank.take.remote(seconds) for rank, seconds in zip(ranks, (0, 0.2, 3600), strict=True)], timeout=60)
+        ray.kill(ranks[0])
+        finish_wandb_on_ranks(SimpleNamespace(role="actor", live=[SimpleNamespace(actors=ranks)]), timeout_s=3)
+        assert (tmp_path / "0.2").exists()
+    assert "W&B may lack the last metrics of the actor" in caplog.text
