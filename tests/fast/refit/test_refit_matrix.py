@@ -36,7 +36,7 @@ def _sources() -> str:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     cases = list(pairwise(all_cases()))
-    if os.environ.get("REFIT_RESUME") == "1" and metafunc.config.cache is not None:
+    if os.environ.get("REFIT_RESUME") == "1" and hasattr(metafunc.config, "cache"):
         passed = metafunc.config.cache.get(_PASSED, {})
         cases = [case for case in cases if passed.get(str(case)) != _sources()]
     metafunc.parametrize("case", cases, ids=str)
@@ -66,5 +66,5 @@ def test_a_refit_is_exact(
     case: Case, pools: Pools, checkpoints: dict[str, Path], store: Any, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     check(case, pools, checkpoints[case.family], store.port, tmp_path)
-    if (cache := request.config.cache) is not None:
+    if (cache := getattr(request.config, "cache", None)) is not None:
         cache.set(_PASSED, {**cache.get(_PASSED, {}), str(case): _sources()})
