@@ -144,6 +144,8 @@ def test_a_dead_or_hung_rank_does_not_keep_the_others_from_finishing_wandb(tmp_p
     with local_ray(1):
         ranks = [Rank.remote() for _ in range(3)]
         ray.get([rank.take.remote(seconds) for rank, seconds in zip(ranks, (0, 0.2, 3600), strict=True)], timeout=60)
+        finish_wandb_on_ranks(SimpleNamespace(role="actor", live=[]))
+        assert "W&B" not in caplog.text
         ray.kill(ranks[0])
         finish_wandb_on_ranks(SimpleNamespace(role="actor", live=[SimpleNamespace(actors=ranks)]), timeout_s=3)
         assert (tmp_path / "0.2").exists()
