@@ -178,5 +178,5 @@ def test_any_views_of_any_dtype_arrive(data: st.DataObject) -> None:
 
 
 def test_the_unpickler_rejects_other_callables() -> None:
-    with pytest.raises(pickle.UnpicklingError, match=r"names builtins\.print"):
-        sent({"f": print})
+    with pytest.raises(pickle.UnpicklingError, match=r"names builtins\.eval"):
+        sent({"f": eval})
