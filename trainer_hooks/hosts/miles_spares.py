@@ -11,10 +11,21 @@ from miles.utils.workers.command_actor import CommandActor
 from megatron_rollout.patches import patch
 from trainer_hooks.hosts.actor_start import RayWithSpares
 from trainer_hooks.hosts.args import wants_megatron
+from trainer_hooks.hosts.port_claims import claim_free_port
 from trainer_hooks.hosts.server import StandbyServer
 
 
-class ServerCommandActor(CommandActor):
+class ClaimingCommandActor(CommandActor):
+    """Claims the ports that it finds for its command, so that no other job on the node chooses them."""
+
+    @staticmethod
+    def _get_free_port_block(*, start_port: int, count: int) -> int:
+        return claim_free_port(
+            lambda start: CommandActor._get_free_port_block(start_port=start, count=count), start_port
+        )
+
+
+class ServerCommandActor(ClaimingCommandActor):
     """Runs the command of a Megatron server. The constructor's arguments are those of `StandbyServer`."""
 
     def __init__(self, args: Any, ranks: int) -> None:

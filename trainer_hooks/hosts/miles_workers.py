@@ -15,14 +15,13 @@ from typing import Any
 
 import ray
 from miles.utils.workers import ray_worker_manager
-from miles.utils.workers.command_actor import CommandActor
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable, near_driver
-from trainer_hooks.hosts.miles_spares import install_spares
+from trainer_hooks.hosts.miles_spares import ClaimingCommandActor, install_spares
 
 
-class BoundCommandActor(CommandActor):
+class BoundCommandActor(ClaimingCommandActor):
     """Ends the whole command with its actor. Miles ends only the shell, which leaves the router running."""
 
     def run(self, cmd: str, envs: dict[str, str]) -> None:

@@ -19,6 +19,7 @@ import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from trainer_hooks.hosts.auth import token_of
+from trainer_hooks.hosts.port_claims import claim_free_port
 
 logger = logging.getLogger(__name__)
 
@@ -218,6 +219,16 @@ class ServerActor:
     def stand_by(args: Any, *_: Any, num_gpus_per_engine: int | None = None, **__: Any) -> None:
         ranks = min(num_gpus_per_engine or args.rollout_num_gpus_per_engine, args.num_gpus_per_node)
         ServerActor.standby = StandbyServer(args, ranks)
+
+    def _get_current_node_ip_and_free_port(
+        self, start_port: int | None = None, consecutive: int = 1
+    ) -> tuple[str, int]:
+        """Claim the port, or the first of several. Without `start_port`, the framework only wants the node's address."""
+        find = super()._get_current_node_ip_and_free_port  # type: ignore[misc]
+        address, port = find()
+        if start_port is not None:
+            port = claim_free_port(lambda start: find(start, consecutive)[1], start_port)
+        return address, port
 
     def arm_fault(self, moment: str, how: str) -> None:
         """Arm an injected fault in the server."""

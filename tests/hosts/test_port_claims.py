@@ -1,0 +1,42 @@
+"""The engine actors of two jobs on one node choose different ports, although no server has bound one yet."""
+
+import multiprocessing
+
+import pytest
+from conftest import HERE_IS
+
+pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
+START = 17000
+
+
+def port_finder():
+    """Return the method with which the framework asks one of our actors for a port."""
+    if HERE_IS == "miles":
+        from trainer_hooks.hosts.miles_spares import ServerCommandActor
+        from trainer_hooks.hosts.miles_workers import BoundCommandActor
+
+        actor = type("CommandActor", (ServerCommandActor, BoundCommandActor), {})
+        return lambda: actor._get_free_port_block(start_port=START, count=3)
+    if HERE_IS == "slime":
+        from trainer_hooks.hosts.slime_engine import MegatronEngine
+    else:
+        from trainer_hooks.hosts.miles_servers import MegatronEngine
+    engine = object.__new__(MegatronEngine)
+    return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]
+
+
+def test_two_jobs_choose_different_ports():
+    find, context = port_finder(), multiprocessing.get_context("fork")
+    ports, both = context.Queue(), context.Barrier(2)
+
+    def job():
+        ports.put(find())
+        both.wait(60)
+
+    jobs = [context.Process(target=job) for _ in range(2)]
+    for one in jobs:
+        one.start()
+    first, second = sorted(ports.get(timeout=60) for _ in jobs)
+    for one in jobs:
+        one.join(60)
+    assert START <= first < second

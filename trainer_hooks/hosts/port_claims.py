@@ -1,0 +1,42 @@
+"""Keep the jobs on one node from choosing the same port for their rollout servers.
+
+slime and Miles take the first free port from a fixed number on, but a server binds it only seconds later. In between,
+another job would find the same port. A claim is an abstract Unix socket named after the port. Like a port, it belongs to
+the network namespace, and the kernel releases it when its process exits.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import sys
+from collections.abc import Callable
+
+_claims: dict[int, socket.socket] = {}
+
+
+def claim_free_port(first_free: Callable[[int], int], start: int) -> int:
+    """Return the first free port from `start` on that no other process has claimed, and claim it until this one exits.
+
+    Args:
+        first_free: The framework's search, which returns the first free port from its argument on.
+        start: The lowest port to consider.
+    """
+    while not _claim(port := first_free(start)):
+        start = port + 1
+    return port
+
+
+def _claim(port: int) -> bool:
+    if port in _claims or sys.platform != "linux":  # Only Linux has abstract sockets.
+        return True
+    claim = socket.socket(socket.AF_UNIX)
+    try:
+        claim.bind(f"\0megatron-rollout-port-{port}")
+    except OSError as error:
+        claim.close()
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return False
+    _claims[port] = claim
+    return True
