@@ -144,5 +144,11 @@ def _with_whole_batches(manager: Any) -> Any:
 
 def use_trainer_cells(_: Any) -> None:
     """Make Miles train in cells. Call this in the driver."""
+    require(
+        "miles.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
     derive_actor("miles.ray.placement_group", "RolloutManager", _with_whole_batches)
     use_group(MilesCells)

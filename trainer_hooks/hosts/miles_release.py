@@ -8,7 +8,7 @@ from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.hosts.launch import derive_actor
 from trainer_hooks.hosts.miles_batches import ObjectStoreCells
 from trainer_hooks.hosts.miles_group import ManagedCells, RayWithActorClass, use_group
@@ -39,6 +39,12 @@ class MilesCells(ManagedCells, ObjectStoreCells):
 
 def use_trainer_cells(args: Any) -> None:
     """Make Miles train in cells. Call this in the driver."""
+    require(
+        "miles.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
     args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
     patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
     derive_actor("miles.ray.placement_group", "RolloutManager", with_stored_samples)

@@ -16,6 +16,13 @@ from trainer_hooks.hosts.miles_version import is_package
 from trainer_hooks.hosts.server import Server, ServerActor, start_server
 from trainer_hooks.hosts.slime_engine_watch import probe_generation
 
+require(
+    sglang_engine.SGLangEngine,
+    "_get_current_node_ip_and_free_port",
+    params=("start_port", "consecutive"),
+    reason="Engines claim their ports, so that no other job on the node chooses them.",
+)
+
 
 class _Options(sglang_engine.ServerArgs):
     """The options exactly as Miles gives them. SGLang would adapt them to its kernels and look for a GPU."""

@@ -8,11 +8,18 @@ from typing import Any
 from miles.utils.workers import process_utils, ray_worker_manager
 from miles.utils.workers.command_actor import CommandActor
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.hosts.actor_start import RayWithSpares
 from trainer_hooks.hosts.args import wants_megatron
 from trainer_hooks.hosts.port_claims import claim_free_port
 from trainer_hooks.hosts.server import StandbyServer
+
+require(
+    CommandActor,
+    "_get_free_port_block",
+    params=("start_port", "count"),
+    reason="Servers claim their ports, so that no other job on the node chooses them.",
+)
 
 
 class ClaimingCommandActor(CommandActor):

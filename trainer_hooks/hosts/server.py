@@ -223,7 +223,11 @@ class ServerActor:
     def _get_current_node_ip_and_free_port(
         self, start_port: int | None = None, consecutive: int = 1
     ) -> tuple[str, int]:
-        """Claim the port, or the first of several. Without `start_port`, the framework only wants the node's address."""
+        """Override the framework's port search, so that no other job on this node chooses the same port.
+
+        Return the node's address and the first of `consecutive` free ports, which is claimed. Without `start_port`, the
+        framework wants only the address, and nothing is claimed.
+        """
         find = super()._get_current_node_ip_and_free_port  # type: ignore[misc]
         address, port = find()
         if start_port is not None:

@@ -12,7 +12,7 @@ from typing import Any
 import ray
 from slime.ray import actor_group, placement_group, rollout
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from megatron_rollout.refit.checksums import combined
 from trainer_hooks.cells.fleet import Cell
 from trainer_hooks.cells.hardware import near_driver
@@ -312,6 +312,12 @@ def _end_cells_first() -> None:
 
 def use_trainer_cells(args: Any) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
+    require(
+        "slime.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
     derive_actor("slime.ray.rollout", "RolloutManager", slime_manager.keep_batches_whole)
     patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
     patch(placement_group, "RayTrainGroup", SlimeCells, reason="slime's scripts train in cells.")

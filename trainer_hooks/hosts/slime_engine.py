@@ -8,9 +8,16 @@ from typing import Any
 import ray
 from slime.backends.sglang_utils import sglang_engine as upstream
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.hosts.auth import authorize_engine_actor
 from trainer_hooks.hosts.server import Server, ServerActor, check_backend, start_server
+
+require(
+    upstream.SGLangEngine,
+    "_get_current_node_ip_and_free_port",
+    params=("start_port", "consecutive"),
+    reason="Engines claim their ports, so that no other job on the node chooses them.",
+)
 
 
 class _Options(upstream.ServerArgs):

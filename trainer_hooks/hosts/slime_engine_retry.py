@@ -12,7 +12,7 @@ import ray
 from slime.ray import actor_group, placement_group
 
 from megatron_rollout.distributed.cross_world import survive_peer_failures
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.hosts.slime_weights import EngineGuard, EngineProxy
 
@@ -105,4 +105,9 @@ class RetryingGroup(actor_group.RayTrainGroup):
 def use_update_retries(args: Any) -> None:
     """Patch slime in the driver, if it restarts dead servers and keeps its train actors."""
     if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
+        require(
+            actor_group.RayTrainGroup,
+            "_reload_rollout_weights_from_disk",
+            reason="A weight update from disk is repeated if a server dies in it.",
+        )
         patch(placement_group, "RayTrainGroup", RetryingGroup, reason="Survive a server's death in a weight update.")
