@@ -69,6 +69,13 @@ STEPS = (
         f"{_GENERATION} tiny-cpu:8:16:16 tiny-cpu:4:16:4-16:8 --repeats 1",
     ),
     Step("engine", _tests("kernels engine engine_scenarios"), 420),
+    Step("engine-features", _tests("fp8 speculation_gpu lora_gpu image_graphs"), 600),
+    Step(
+        "speculation",
+        "benchmarks/bench_speculation.py speed --output {out}/speculation.json",
+        420,
+        "benchmarks/bench_speculation.py speed --quick",
+    ),
     Step(
         "job",
         "benchmarks/bench_job.py --output {out} -- --profile",
@@ -112,6 +119,8 @@ STEPS = (
     Step("training", _tests("training", "-k gradient"), 300),
     Step("generation-mixed", f"{_GENERATION} 0.5b:256:1024:64-1024:512", 300, ""),
     Step("recovery", "benchmarks/bench_recovery.py", 420, "benchmarks/bench_recovery.py --quick"),
+    Step("parallel-generation", _tests("parallel_generation"), 600),
+    Step("failures", _tests("heal refit_failures spares_gpu"), 600),
     Step("ppo", _tests("training cells_nccl", "-k 'not gradient'"), 900),
 )
 

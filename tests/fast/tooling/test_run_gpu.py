@@ -82,3 +82,9 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
     status = "skipped"
     assert main("--again", "a") == (1, ["full"])
     assert main("--quick") == (0, ["quick"])
+
+
+def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:
+    named = {word for step in run_gpu.STEPS for word in step.command.split() if word.startswith("tests/")}
+    root = BENCHMARKS.parent
+    assert named == {str(path.relative_to(root)) for path in root.glob("tests/gpu/test_*.py")}
