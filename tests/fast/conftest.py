@@ -11,8 +11,12 @@ os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # This must be set 
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A test that needs Ray must start it explicitly.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
-import httpx
 import pytest
+
+# Failed assertions in the support modules then show their values. This must precede the import of those modules.
+pytest.register_assert_rewrite(*(path.stem for path in (Path(__file__).parent / "support").glob("*.py")))
+
+import httpx
 from dist_utils import RankPool
 from hypothesis import HealthCheck, settings
 from tiny_models import FAMILIES, MIXTURES, OTHERS, make_model
@@ -21,6 +25,20 @@ from tiny_models import FAMILIES, MIXTURES, OTHERS, make_model
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 vars(httpx._config.DEFAULT_TIMEOUT_CONFIG).update(httpx.Timeout(120).as_dict())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the `e2e` and `interpreter` tests, unless the command has its own `-m` or names their file."""
+    if config.getoption("markexpr") != "not slow":  # The default, from pyproject.toml.
+        return
+    named = {(config.invocation_params.dir / argument.partition("::")[0]).resolve() for argument in config.args}
+
+    def is_left_out(item: pytest.Item) -> bool:
+        is_long = any(mark.name in ("e2e", "interpreter") for mark in item.iter_markers())
+        return is_long and item.path.resolve() not in named
+
+    config.hook.pytest_deselected(items=[item for item in items if is_left_out(item)])
+    items[:] = [item for item in items if not is_left_out(item)]
 
 
 @pytest.fixture(scope="session")
