@@ -6,6 +6,8 @@
 Both servers get the same --mem-fraction-static and, except for `sglang_flags` in PLANS, otherwise their defaults. Both
 are warmed up, and the weights are random. For an FP8 model, run compile_deep_gemm.py first.
 
+The models named `...-rank-of-N` are what one rank computes at TP N, on one GPU and WITHOUT COMMUNICATION.
+
 The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
 is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
 logprobs and those of a Megatron training forward in the same dtype.
@@ -48,12 +50,16 @@ class Plan:
     sglang_flags: str = ""
     #: Each workload runs so often, with new prompts, and the median counts.
     repeats: int = 1
+    #: SGLang's shape, if it divides the model among its ranks in another way.
+    sglang_shape: str | None = None
 
 
 PLANS = {
     "qwen3-4b": Plan(("short", *_CLIFFS, "tail3", "document", "agent", "math", "overflow")),
     "qwen3-4b-fp8": Plan(("short",), repeats=3),
     "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
+    "qwen3-4b-rank-of-2": Plan(("short", "math")),
+    "30b-a3b-rank-of-8": Plan(("short", "math"), sglang_shape="30b-a3b-sliced-rank-of-8"),
     "moonlight": Plan(("short", "medium")),
     # SGLang picks this strategy by itself only for the multimodal architecture. It then needs five recurrent states per
     # request, and its default share of the memory would not hold those of 256 requests.
@@ -145,6 +151,13 @@ def logprob_differences(model: Path, answers: dict[str, list[Answer]]) -> dict[s
     return {label: torch.cat([difference(*one) for one in some]).mean().item() for label, some in answers.items()}
 
 
+def _checkpoint(shape: str, directory: Path) -> Path:
+    """Write the weights unless they exist. A subprocess does it, whose exit frees the GPU memory."""
+    if not (directory / shape / "model.safetensors.index.json").exists():
+        subprocess.run([sys.executable, Path(__file__).with_name("shapes.py"), shape, directory], check=True)
+    return directory / shape
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=PLANS, default="qwen3-4b")
@@ -160,19 +173,23 @@ def main() -> int:
     plan = replace(PLANS[name], workloads=tuple(args.workloads or PLANS[name].workloads))
     runs, answers = {}, {}
     with tempfile.TemporaryDirectory(prefix="bench-rollouts-") as temporary:
-        model = (args.weights_dir or Path(temporary)) / name
-        # Write the weights in a subprocess, whose exit frees the GPU memory.
-        if not (model / "model.safetensors.index.json").exists():
-            subprocess.run([sys.executable, Path(__file__).with_name("shapes.py"), name, model.parent], check=True)
-        for label, command in (("sglang", args.sglang), ("ours", args.ours)):
-            if command:
-                runs[label], answers[label] = asyncio.run(run_server(label, command, model, plan, scale))
+        directory = args.weights_dir or Path(temporary)
+        model = _checkpoint(name, directory)
+        if args.sglang:
+            theirs = _checkpoint(plan.sglang_shape or name, directory)
+            runs["sglang"], some = asyncio.run(run_server("sglang", args.sglang, theirs, plan, scale))
+            if theirs == model:
+                answers["sglang"] = some
+        if args.ours:
+            runs["ours"], answers["ours"] = asyncio.run(run_server("ours", args.ours, model, plan, scale))
         differences = {} if args.skip_logprobs else logprob_differences(model, answers)
     from result_file import machine
 
     shared = [workload for workload in plan.workloads if workload in runs.get("sglang", ())]
     ratio = {w: round(runs["ours"][w]["tokens_per_s"] / runs["sglang"][w]["tokens_per_s"], 3) for w in shared}
     result = {"ratio": ratio, "logprob_diff": differences, "runs": runs, "machine": machine()}
+    if "-rank-of-" in name:
+        result["method"] = "one rank's shapes, without communication"
     if args.sglang and not args.quick:
         kept = json.loads(args.output.read_text()) if args.output.exists() else {}
         merged = {key: kept.get(key, {}) | {name: value} for key, value in result.items()}

@@ -1,14 +1,15 @@
 """Compile DeepGEMM's kernels for Qwen3-4B in parallel, before a benchmark of `qwen3-4b-fp8`.
 
-    DG_JIT_CACHE_DIR=~/.cache/deep_gemm SGLANG_ENV/bin/python benchmarks/compile_deep_gemm.py
+    SGLANG_ENV/bin/python benchmarks/compile_deep_gemm.py
 
-That directory is SGLang's cache. SGLang would compile the same kernels one after the other, for which it announces 10 to
+They go to SGLang's cache. SGLang would compile the same kernels one after the other, for which it announces 10 to
 20 minutes. Afterwards, start it with SGLANG_JIT_DEEPGEMM_PRECOMPILE=0.
 """
 
 from __future__ import annotations
 
 import multiprocessing
+import os
 import random
 from concurrent.futures import ProcessPoolExecutor
 
@@ -35,6 +36,7 @@ def multiply(case: tuple[int, int, int]) -> None:
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("DG_JIT_CACHE_DIR", os.path.expanduser("~/.cache/deep_gemm"))
     cases = [(tokens, *matrix) for tokens in BATCHES for matrix in MATRICES]
     random.Random(0).shuffle(cases)  # Similar sizes share a kernel, which two workers would otherwise compile at once.
     with ProcessPoolExecutor(15, multiprocessing.get_context("spawn")) as pool:

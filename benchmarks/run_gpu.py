@@ -1,6 +1,10 @@
 """Run the GPU tests and benchmarks one after the other, the most important first.
 
-    python benchmarks/run_gpu.py [--output runs/gpu] [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
+    python benchmarks/run_gpu.py [--sglang-python COMMAND] [--output runs/gpu] [--budget SECONDS] [--only NAME ...]
+                                 [--again NAME ...] [--quick]
+
+STEPS is the list of everything that needs a GPU. Its steps up to `training-speed` are planned to take 25 minutes on one
+H200 with 16 cores. The comparisons with SGLang run only with --sglang-python.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
 successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
@@ -44,7 +48,8 @@ class Step:
     """One test run or benchmark.
 
     Attributes:
-        command: The arguments of `python`. {out} expands to the step's output folder.
+        command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
+            folder, and {sglang} to --sglang-python.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -60,21 +65,47 @@ def _tests(files: str, *options: str) -> str:
     return " ".join(["-m pytest -q -rA --no-header -p no:cacheprovider", *options, paths])
 
 
+def _beside_sglang(model: str, *options: str, deep_gemm: bool = False) -> str:
+    setting = "SGLANG_JIT_DEEPGEMM_PRECOMPILE=0" if deep_gemm else "SGLANG_ENABLE_JIT_DEEPGEMM=0"
+    server = f'--sglang "env {setting} {{sglang}} -m sglang.launch_server"'
+    return " ".join([f"benchmarks/bench_rollouts.py --model {model} --output {{out}}/rollouts.json", server, *options])
+
+
 _GENERATION = "benchmarks/bench_generation.py --output {out}/results.json --points"
 STEPS = (
+    # These tests spend most of their time compiling kernels, so they share the GPU.
+    Step(
+        "engine",
+        _tests("kernels engine engine_scenarios real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
+        420,
+    ),
+    # The targets are a `speedup` of 1.5 and a `worst` of 0.97.
+    Step(
+        "speculation",
+        "benchmarks/bench_speculation.py speed --output {out}/speculation.json",
+        300,
+        "benchmarks/bench_speculation.py speed --quick",
+    ),
+    # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
+    Step(
+        "sglang-qwen3.5", _beside_sglang("qwen3.5-4b", "--skip-logprobs"), 420, "benchmarks/bench_rollouts.py --quick"
+    ),
+    Step("deep-gemm", "env {sglang} benchmarks/compile_deep_gemm.py", 180, ""),
+    Step("sglang-fp8", _beside_sglang("qwen3-4b-fp8", "--skip-logprobs", deep_gemm=True), 300, ""),
+    Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
+    Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
+    Step("job-long", "benchmarks/bench_job.py --model qwen3-4b --long --num-rollout 3 --output {out}", 300, ""),
+    Step("connections", "benchmarks/bench_connections.py", 90, ""),
+    Step("small-products", "benchmarks/bench_small_products.py", 90, ""),
+    Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
+    Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
+    Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
+    Step("sglang-4b", _beside_sglang("qwen3-4b"), 540, ""),
     Step(
         "generation",
         f"{_GENERATION} 1.5b:256:128:256 1.5b:1024:128:256 1.5b:64:128:256",
         420,
         f"{_GENERATION} tiny-cpu:8:16:16 tiny-cpu:4:16:4-16:8 --repeats 1",
-    ),
-    Step("engine", _tests("kernels engine engine_scenarios"), 420),
-    Step("engine-features", _tests("fp8 speculation_gpu lora_gpu image_graphs"), 600),
-    Step(
-        "speculation",
-        "benchmarks/bench_speculation.py speed --output {out}/speculation.json",
-        420,
-        "benchmarks/bench_speculation.py speed --quick",
     ),
     Step(
         "job",
@@ -89,8 +120,9 @@ STEPS = (
         "benchmarks/profile_decode.py --model tiny-cpu --concurrency 4 --prompt 16 --steps 4",
     ),
     Step("refit", "benchmarks/bench_refit.py", 120, "benchmarks/bench_refit.py --quick --only transfers --mib 96"),
-    Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
     Step("runs", _tests("run refits"), 420),
+    Step("sglang-30b-a3b", _beside_sglang("30b-a3b", "--skip-logprobs"), 540, ""),
+    Step("sglang-moonlight", _beside_sglang("moonlight", "--skip-logprobs"), 540, ""),
     Step("generation-8b", f"{_GENERATION} 8b:256:128:256", 300, ""),
     Step(
         "generation-30b-a3b",
@@ -119,7 +151,6 @@ STEPS = (
     Step("training", _tests("training", "-k gradient"), 300),
     Step("generation-mixed", f"{_GENERATION} 0.5b:256:1024:64-1024:512", 300, ""),
     Step("recovery", "benchmarks/bench_recovery.py", 420, "benchmarks/bench_recovery.py --quick"),
-    Step("parallel-generation", _tests("parallel_generation"), 600),
     Step("failures", _tests("heal refit_failures spares_gpu"), 600),
     Step("ppo", _tests("training cells_nccl", "-k 'not gradient'"), 900),
 )
@@ -130,7 +161,9 @@ def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]
 
     This kills all descendants of the calling process afterwards, so the caller must have no other children.
     """
-    words = [sys.executable, *shlex.split(command.replace("{out}", str(output)))]
+    words = shlex.split(command.replace("{out}", str(output)))
+    if words[0] != "env":
+        words.insert(0, sys.executable)
     environment = os.environ | {"PYTHONPATH": _import_path(), "PYTHONUNBUFFERED": "1"}
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
     began = time.monotonic()
@@ -227,6 +260,9 @@ def main() -> int:
     names = [step.name for step in STEPS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--output", type=Path, default=Path("runs/gpu"))
+    parser.add_argument(
+        "--sglang-python", metavar="COMMAND", help="a Python that has SGLang, such as 'env PYTHONPATH=DIR python'"
+    )
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
@@ -244,7 +280,13 @@ def main() -> int:
         command = step.quick if args.quick and step.quick is not None else step.command
         if step.name not in args.only or not command:
             continue
-        what, files = {"command": command, **here}, output / step.name
+        if "{sglang}" in command and not args.sglang_python:
+            print(f"{step.name}: it needs --sglang-python", flush=True)
+            asked[step.name] = {"status": "not run"}
+            continue
+        command = command.replace("{sglang}", args.sglang_python or "")
+        what = {"command": command, **here}
+        files = output / step.name
         before = kept.get(step.name, {})
         same = before | what == before and step.name not in args.again
         if same and before["status"] in ("passed", "partly skipped"):

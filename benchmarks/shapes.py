@@ -90,6 +90,15 @@ SHAPES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 _FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
 SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}
+# These are the layers that one tensor-parallel rank computes, without communication. The vocabulary stays whole, because
+# each rank samples from all of it. Our rank has an eighth of the experts, and SGLang's has an eighth of each expert.
+_RANK_OF_8 = SHAPES["30b-a3b"] | dict(num_attention_heads=4, num_key_value_heads=1)
+SHAPES |= {
+    "qwen3-4b-rank-of-2": SHAPES["qwen3-4b"]
+    | dict(num_attention_heads=16, num_key_value_heads=4, intermediate_size=4864),
+    "30b-a3b-rank-of-8": _RANK_OF_8 | dict(num_experts=16, num_experts_per_tok=1),
+    "30b-a3b-sliced-rank-of-8": _RANK_OF_8 | dict(moe_intermediate_size=96),
+}
 
 
 def hold_all(name: str, engine: Any) -> Any:

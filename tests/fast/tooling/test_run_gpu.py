@@ -82,6 +82,10 @@ def test_only_steps_that_passed_unchanged_are_skipped(tmp_path: Path, monkeypatc
     status = "skipped"
     assert main("--again", "a") == (1, ["full"])
     assert main("--quick") == (0, ["quick"])
+    status = "passed"
+    monkeypatch.setattr(run_gpu, "STEPS", (run_gpu.Step("a", "compare {sglang}", 9),))
+    assert main() == (1, []), "a comparison without SGLang is still owed"
+    assert main("--sglang-python", "other") == (0, ["compare other"])
 
 
 def test_the_steps_run_exactly_the_files_of_the_gpu_tests() -> None:

@@ -1,0 +1,116 @@
+"""The kernels at the shapes that one rank of a large model has, at 128k tokens and at offsets beyond 2^31 elements."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
+
+TOLERANCE = 0.02
+#: A rank's query heads, and the widths of the keys and values of its one KV head.
+ATTENTION = {
+    "Qwen3-30B-TP8": (4, 128, 128),
+    "GLM-4.5-TP8": (12, 128, 128),
+    "Qwen3.5-35B-TP8": (2, 256, 256),
+    "DeepSeek-V3-TP8": (16, 576, 512),
+    "GLM-4.7-Flash-TP4": (5, 576, 512),
+}
+#: All experts, those of a rank, the hidden size and an expert's width.
+EXPERTS = {"Kimi-K2-TP4": (384, 96, 7168, 2048), "GLM-4.5-TP32": (160, 5, 5120, 1536)}
+
+
+@pytest.fixture(autouse=True)
+def _seeded_and_freed():
+    torch.manual_seed(0)
+    yield
+    torch.cuda.empty_cache()
+
+
+def random(*shape, std=1.0):
+    return torch.empty(shape, device="cuda", dtype=torch.bfloat16).normal_(0, std)
+
+
+def error(found, expected):
+    return float((found.float() - expected).norm() / expected.norm())
+
+
+@pytest.mark.parametrize(("heads", "key", "value"), ATTENTION.values(), ids=ATTENTION)
+def test_attention(heads, key, value):
+    from megatron_rollout.kernels.planned_attention import PlannedAttention
+
+    longest, chunk, prefix = 131_000, 700, 1000
+    width = -(-longest // 64)
+    blocks = 2**31 // (64 * key) + 4 * width
+    cache = torch.zeros(blocks, 1, 64, key, device="cuda", dtype=torch.bfloat16).transpose(1, 2)
+    cache[-4 * width :].normal_()
+    table = blocks - 1 - np.random.default_rng(0).permutation(4 * width).reshape(4, width)
+    table[1, :prefix] = table[0, :prefix]
+    lengths = np.array([longest, prefix * 64 + 5, 1, longest - 9])
+    kernel = PlannedAttention(heads, cache, value, key**-0.5)
+    sizes = dict(block_size=64, workers=kernel.workers, queries=kernel.decode_queries)
+    plan = plan_decode(lengths[:3], table, np.array([prefix, prefix, 0]), **sizes) | {"table": table}
+    plan |= plan_prefill(
+        lengths[3:] - chunk, np.array([chunk]), first=3, first_token=3, width=width, queries=kernel.prefill_queries
+    )
+    plan = {name: torch.tensor(array.ravel(), dtype=torch.int32, device="cuda") for name, array in plan.items()}
+    q = random(3 + chunk, heads, key, std=2.0)
+    out = q.new_zeros(3 + chunk, heads, value)
+    kernel.decode(q, cache, cache, out, plan, 3)
+    kernel.prefill(q, cache, cache, out, plan)
+    for token in (0, 1, 2, 3, 3 + chunk // 2, 2 + chunk):
+        row = min(token, 3)
+        length = lengths[row] - (2 + chunk - token) * (row == 3)
+        keys = cache[torch.tensor(table[row], device="cuda")].flatten(0, 1)[:length, 0].float()
+        assert error(out[token], (q[token].float() @ keys.T * key**-0.5).softmax(-1) @ keys[:, :value]) < TOLERANCE
+
+
+@pytest.mark.parametrize(("total", "here", "hidden", "size"), EXPERTS.values(), ids=EXPERTS)
+def test_experts(total, here, hidden, size):
+    from megatron_rollout.kernels import moe
+
+    fc1 = random(here, 2 * size, hidden, std=hidden**-0.5)
+    fc2 = random(here, hidden, size, std=size**-0.5)
+    first = total - here
+    for tokens in (64, 40_000):
+        x = random(tokens, hidden)
+        logits = random(tokens, total).float()
+        bias = torch.rand(total, device="cuda") / 100
+        scores, chosen = moe.choose(logits, 8, sigmoid=True, normalized=True, bias=bias, scale=2.5)
+        ranked = logits.sigmoid() + bias
+        assert error(ranked.gather(1, chosen), ranked.topk(8).values) < 1e-5
+        found = moe.experts(x, scores, chosen, fc1, fc2, first, ranks=total // here)[-64:]
+        expected = 0
+        for number in range(here):
+            gate, up = (x[-64:].float() @ fc1[number].float().T).chunk(2, -1)
+            weight = (scores * (chosen == first + number)).sum(1, keepdim=True)[-64:]
+            expected += (torch.nn.functional.silu(gate) * up) @ fc2[number].float().T * weight
+        assert error(found, expected) < TOLERANCE
+
+
+def test_group_limited_routing_runs_in_a_graph(world):
+    from megatron.core.inference.utils import InferenceMode
+
+    from megatron_rollout.engine.cuda_graphs import CudaGraphs
+    from megatron_rollout.model.architecture import MoEConfig
+    from megatron_rollout.model.layers.moe import Router
+
+    config = SimpleNamespace(hidden_size=7168, params_dtype=torch.bfloat16, sequence_parallel=False)
+    router = Router(MoEConfig(frozenset(), 256, 8, 2048, 2048, True, True, 2.5, (8, 4), None), config)
+    router.weight.data.normal_(0, 0.02)
+    router.bias.data.uniform_(0, 0.1)
+    x = random(16, 7168)
+    captured = []
+    graphs = CudaGraphs()
+    InferenceMode.set_active()
+    try:
+        with torch.inference_mode():
+            graphs.capture((False, 16), lambda: captured.append(router(x)))
+            x.normal_()
+            graphs[False, 16].replay()
+            torch.testing.assert_close(captured[-1], router(x))
+    finally:
+        InferenceMode.unset_active()
