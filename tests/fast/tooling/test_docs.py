@@ -5,7 +5,7 @@ import runpy
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def prose(page):
@@ -30,6 +30,23 @@ def test_links_resolve():
             if not target.exists() or (anchor and anchor not in anchors(target)):
                 broken.append(f"{page.name}: {path}#{anchor}")
     assert broken == []
+
+
+def test_pages_named_in_the_source_exist():
+    sources = [ROOT / "install.py", ROOT / "pyproject.toml"]
+    for folder in ("plugins", "trainer_hooks", "benchmarks", "tests"):
+        sources += (ROOT / folder).rglob("*.py")
+    links = {link for path in sources for link in re.findall(r"\b(docs/[a-z_/]+\.md)#?([\w-]*)", path.read_text())}
+    assert links
+    assert [page for page, _ in links if not (ROOT / page).exists()] == []
+    assert [(page, anchor) for page, anchor in links if anchor and anchor not in anchors(ROOT / page)] == []
+
+
+def test_every_benchmark_is_in_the_index_or_imported_by_one():
+    scripts = list((ROOT / "benchmarks").glob("*.py"))
+    index = (ROOT / "benchmarks/README.md").read_text() + (ROOT / "docs/upgrading.md").read_text()
+    imported = {name for path in scripts for name in re.findall(r"(?m)^ *(?:from|import) (\w+)", path.read_text())}
+    assert [path.name for path in scripts if path.name not in index and path.stem not in imported] == []
 
 
 def test_source_files_named_in_the_developer_pages_exist():
