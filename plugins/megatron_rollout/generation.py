@@ -6,6 +6,7 @@ idempotent. The driver tracks only the requested state and which cells hold the 
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import wait
@@ -16,7 +17,7 @@ from megatron_rollout.config import RolloutConfig, rollout_spec
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.driver.cell import MakeActors, RolloutCell
 from megatron_rollout.driver.dispatch import Dispatcher, Router, StaticRouter
-from megatron_rollout.ray_utils import get
+from megatron_rollout.ray_utils import forbid_automatic_start, get
 from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, check_version
 
@@ -105,6 +106,7 @@ class Generation:
         self._requested = State.CREATED  # The state requested for all cells.
         self._paused = False
         self.cells = {index: RolloutCell(index, make_actors(index)) for index in range(config.num_cells)}
+        forbid_automatic_start()
         try:
             if not config.colocate:
                 self._start_cells()
@@ -259,8 +261,8 @@ class Generation:
         return True
 
     def __del__(self) -> None:
-        """Shut down if the caller did not."""
-        if getattr(self, "cells", None):
+        """Shut down if the caller did not. At the interpreter's exit, Ray has already ended the actors."""
+        if getattr(self, "cells", None) and not sys.is_finalizing():
             self.shutdown()
 
     # -- weights --------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import patched, require
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +53,26 @@ def start_ray(**options: Any) -> None:
             if "timed out during startup" not in str(error) or attempt == _ATTEMPTS:
                 raise
             logger.warning("Ray's node did not start in time (%d of %d attempts)", attempt, _ATTEMPTS)
+
+
+@contextlib.contextmanager
+def connected_ray() -> Iterator[None]:
+    """Be connected for the duration of a block: to the cluster that `ray.init()` would find, or else to a private node."""
+    import ray
+
+    if ray.is_initialized():
+        yield
+        return
+    reason = "Find out whether `ray.init()` would join a cluster or start a node."
+    find = require(
+        "ray._private.services", "get_ray_address_from_environment", reason=reason, params=["addr", "temp_dir"]
+    )
+    address = find(None, None)
+    start_ray(**{} if address in (None, "local") else {"address": address})
+    try:
+        yield
+    finally:
+        ray.shutdown()
 
 
 @contextlib.contextmanager

@@ -10,6 +10,21 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from megatron_rollout.patches import patch
+
+
+def forbid_automatic_start() -> None:
+    """Make Ray calls raise once this process has disconnected. By default, each of them would start a new node.
+
+    Call this wherever threads or destructors may use Ray later. It does nothing before the first connection, because
+    the scripts of slime and Miles rely on Ray to connect by itself.
+    """
+    import ray
+
+    if ray.is_initialized():
+        reason = "A call after Ray's shutdown would start a node that listens on every interface."
+        patch("ray._private.auto_init_hook", "enable_auto_connect", False, reason=reason)
+
 
 def get(references: list[Any], timeout_s: float) -> list[Any]:
     """Call `ray.get`, raising the remote exception's own type, or TimeoutError after `timeout_s` seconds."""
@@ -65,8 +80,9 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
     """
     import ray
 
-    for actor in actors:
-        ray.kill(actor, no_restart=True)
+    with contextlib.suppress(ray.exceptions.RaySystemError):  # Ray has shut down, which ends the actors too.
+        for actor in actors:
+            ray.kill(actor, no_restart=True)
     began = time.monotonic()
     while left := [one for pid in pids for one in _family(pid)]:
         waited = time.monotonic() - began

@@ -8,7 +8,7 @@ from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # This must be set before Ray is imported.
-os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # A test that needs Ray must start it explicitly.
+os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
 os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
 
 import pytest

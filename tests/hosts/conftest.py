@@ -21,6 +21,7 @@ os.environ |= {
     "MILES_HOST_IP": "127.0.0.1",
 }
 os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
 
 import pytest  # noqa: E402
 

@@ -24,6 +24,7 @@ from unittest import mock
 import ray
 from ray import cloudpickle
 
+from megatron_rollout.ray_utils import forbid_automatic_start
 from trainer_hooks.chaos.testbed.no_gpu import HOST
 
 # The fork server imports the framework's modules once for all actors.
@@ -172,6 +173,7 @@ def cluster(log: str) -> Iterator[None]:
     fakes = dict(remote=remote, get=_get, put=lambda value, **_: value, wait=_wait, kill=lambda actor, **_: actor.end())
     fakes["is_initialized"] = lambda: True
     with mock.patch.multiple(ray, **fakes), mock.patch.object(ray.util, "get_node_ip_address", lambda: "127.0.0.1"):
+        forbid_automatic_start()  # Threads may outlive the fakes, and then call the real Ray.
         try:
             yield
         finally:

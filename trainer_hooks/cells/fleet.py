@@ -139,6 +139,7 @@ class Fleet:
         clock: Callable[[], float] = time.monotonic,
         hardware: Hardware | None = None,
     ) -> None:
+        ray_utils.forbid_automatic_start()
         self.side = side
         self.role = role
         self.timeouts = timeouts

@@ -6,13 +6,13 @@ engines, so a resumed run leaves some of them out. Once Ray has more GPUs, it re
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
+
+from megatron_rollout.placement import connected_ray
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ def fit_to_cluster(args: Any) -> None:
     options = sizes(args)
     if len(options) == 1 or args.on_cell_failure == "wait":
         return
-    with _connected():
+    with connected_ray():  # Only temporarily, because the script may call `ray.init` itself.
         size = _await_gpus(options, args.restart_gpu_wait, args.cell_start_timeout)
     if size == (full := options[0]):
         return
@@ -125,12 +125,3 @@ def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
         return full
     finally:
         ray.util.remove_placement_group(request.group)
-
-
-@contextlib.contextmanager
-def _connected() -> Iterator[None]:
-    """Connect to Ray only temporarily, because the training script may call `ray.init` itself."""
-    import ray
-
-    with contextlib.nullcontext() if ray.is_initialized() else ray.init():
-        yield

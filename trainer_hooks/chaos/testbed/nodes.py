@@ -24,8 +24,8 @@ class Nodes:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment in which a driver connects to this cluster."""
-        return os.environ | {"RAY_ADDRESS": self.cluster.address}
+        """The environment in which a driver connects to this cluster. With an address, Ray never starts a node."""
+        return os.environ | {"RAY_ADDRESS": self.cluster.address, "RAY_ENABLE_AUTO_CONNECT": "1"}
 
     def add(self) -> Any:
         options = {"include_dashboard": False, "no_monitor": True, "node_ip_address": "127.0.0.1"}
