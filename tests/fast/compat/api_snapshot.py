@@ -40,6 +40,11 @@ def parameters(args):
     return " ".join(words + ["*"] * bool(keywords) + keywords)
 
 
+def has_default(field):
+    value = ast.unparse(field.value) if field.value else ""
+    return bool(value) and ("default" in value or not value.startswith("field("))
+
+
 def signatures(body, prefix=""):
     """Yield (qualified name, parameters) for public functions, methods and dataclasses. Properties have None."""
     for node in body:
@@ -53,7 +58,7 @@ def signatures(body, prefix=""):
         if "dataclass" in decorators and not node.bases:
             fields = [f for f in node.body if isinstance(f, ast.AnnAssign)]
             fields = [f for f in fields if not re.search("ClassVar|init=False", ast.unparse(f))]
-            words = [f.target.id + "=" * bool(f.value) for f in fields]
+            words = [f.target.id + "=" * has_default(f) for f in fields]
             yield name, " ".join(["*"] * ("kw_only" in decorators) + words)
         yield from signatures(node.body, f"{name}.")
 

@@ -20,8 +20,9 @@ from trainer_hooks.compat import first_release as trainer_tables
 from trainer_hooks.compat import moved
 
 HERE = Path(__file__).parent
-RELEASES = ["b584427", "e1b3eb7"]
-FIRST, API = (json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES)
+RELEASES = ["b584427", "e1b3eb7", "a5018e4"]
+APIS = {release: json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES}
+FIRST = APIS[RELEASES[0]]
 #: b584427 neither documented these modules nor gave them an `__all__`.
 INTERNAL_THEN = {"megatron_rollout.packing", "trainer_hooks.trainer.data"}
 #: Adapters that take the old arguments at run time, which a signature does not show. test_adapters.py calls each of them.
@@ -32,16 +33,21 @@ ADAPTED = {
 }
 
 
+def released(kind):
+    """List (release, key) for one kind of entry, in the releases that promised all of their public names."""
+    return [(release, key) for release in RELEASES[1:] for key in APIS[release][kind]]
+
+
 def source_of(module):
     return Path(importlib.util.find_spec(module).origin).read_text()
 
 
 def has_name(module, name):
-    """Look a name up. A module that needs an RL framework cannot be imported here, so its source is read instead."""
+    """Look a name up. If a module needs the environment of an RL framework, read its source instead."""
     try:
         return hasattr(importlib.import_module(module), name)
     except ModuleNotFoundError as error:
-        if error.name.partition(".")[0] not in ("slime", "miles", "sglang"):
+        if error.name.partition(".")[0] not in ("slime", "miles", "sglang", "wrapt", "psutil"):
             raise
     module = moved.MODULES.get(module, module)
     if target := moved.NAMES.get(module, {}).get(name):
@@ -50,17 +56,21 @@ def has_name(module, name):
     return name in ["__name__", *defined_names(ast.parse(source_of(module)))]
 
 
-@pytest.mark.parametrize("module", API["modules"])
-def test_released_names_are_importable(module):
-    assert [name for name in ["__name__", *API["modules"][module].split()] if not has_name(module, name)] == []
+@pytest.mark.parametrize(("release", "module"), released("modules"))
+def test_released_names_are_importable(release, module):
+    names = ["__name__", *APIS[release]["modules"][module].split()]
+    assert [name for name in names if not has_name(module, name)] == []
 
 
-@pytest.mark.parametrize("path", API["class_paths"])
+@pytest.mark.parametrize("path", sorted({path for _, path in released("class_paths")}))
 def test_classes_that_frameworks_load_by_path_exist(path):
     assert has_name(*path.rsplit(".", 1))
 
 
-@pytest.mark.parametrize("command", sorted({*API["commands"], *FIRST["commands"]} - {"megatron_rollout.rank_process"}))
+COMMANDS = {command for api in APIS.values() for command in api["commands"]} - {"megatron_rollout.rank_process"}
+
+
+@pytest.mark.parametrize("command", sorted(COMMANDS))
 def test_released_commands_have_an_entry_point(command):
     is_package = importlib.util.find_spec(command).submodule_search_locations
     assert 'if __name__ == "__main__":' in source_of(f"{command}.__main__" if is_package else command)
@@ -79,9 +89,9 @@ def binds(target, words):
     return bound.arguments == {word: word for word in positional + keywords}
 
 
-@pytest.mark.parametrize("module", API["signatures"])
-def test_released_calls_still_bind(module):
-    for name, words in API["signatures"][module].items():
+@pytest.mark.parametrize(("release", "module"), released("signatures"))
+def test_released_calls_still_bind(release, module):
+    for name, words in APIS[release]["signatures"][module].items():
         target = pkgutil.resolve_name(f"{module}:{name}")
         assert words is None or binds(target, words), name
 

@@ -21,7 +21,7 @@ from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ARCHIVES = Path(__file__).with_name("stored_runs")
-RELEASES = ["b584427", "e1b3eb7"]
+RELEASES = ["b584427", "e1b3eb7", "a5018e4"]
 
 
 @pytest.fixture(params=RELEASES)
@@ -32,6 +32,7 @@ def release(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    return request.param
 
 
 def resume_options(run):
@@ -63,7 +64,7 @@ def tensors(tree, path=()):
     [
         ("b584427", "grpo"),
         *(pytest.param(release, "ppo", marks=pytest.mark.slow) for release in RELEASES),
-        pytest.param("e1b3eb7", "grpo", marks=pytest.mark.slow),
+        *(pytest.param(release, "grpo", marks=pytest.mark.slow) for release in RELEASES[1:]),
     ],
     indirect=["release"],
 )
@@ -129,7 +130,8 @@ def test_the_dashboard_serves_the_run(release):
 
 
 def newer(data):
-    return b'{"format": 99,' + data[1:]
+    """Set the format of a JSON object, which has none before format 2."""
+    return b'{"format": 99,' + data[1:].replace(b'"format": 2,', b"", 1)
 
 
 @pytest.mark.parametrize(
@@ -160,18 +162,31 @@ def test_a_failed_load_gives_one_message_and_changes_nothing(release, pattern, c
 
 
 @pytest.mark.parametrize(
-    ("option", "change", "message"),
+    ("option", "change", "message", "by_size"),
     [
-        ("--hf-checkpoint", {"layers": 2}, r"num_layers 1 \(now 2\)"),
-        ("--hf-checkpoint", {"characters": "abcd>efghijkl"}, "128 values per rank in embedding"),
-        ("--hf-checkpoint", {"ffn": 32}, r"512 values .*linear_fc1.weight \(now 1024\)"),
-        ("--hf-checkpoint", {"kv_heads": 2}, "linear_qkv"),
-        ("--hf-checkpoint", {"tied": False}, "no lm_head.weight"),
-        ("--hf-checkpoint", {"kind": "llama"}, "layernorm.weight, which this model lacks"),
-        ("--critic-load", {"ffn": 32}, "critic was saved with 512 values"),
+        ("--hf-checkpoint", {"layers": 2}, r"num_layers 1 \(now 2\)", None),
+        (
+            "--hf-checkpoint",
+            {"characters": "abcd>efghijkl"},
+            "128 values per rank in embedding",
+            r"vocab_size 8 \(now 16\)",
+        ),
+        (
+            "--hf-checkpoint",
+            {"ffn": 32},
+            r"512 values .*linear_fc1.weight \(now 1024\)",
+            r"ffn_hidden_size 16 \(now 32\)",
+        ),
+        ("--hf-checkpoint", {"kv_heads": 2}, "linear_qkv", r"num_query_groups 1 \(now 2\)"),
+        ("--hf-checkpoint", {"tied": False}, "no lm_head.weight", None),
+        ("--hf-checkpoint", {"kind": "llama"}, "layernorm.weight, which this model lacks", None),
+        ("--critic-load", {"ffn": 32}, "critic was saved with 512 values", None),
     ],
 )
-def test_loading_into_another_model_changes_nothing(release, option, change, message):
+def test_loading_into_another_model_changes_nothing(release, option, change, message, by_size):
+    """Checkpoints of format 2 record more of the model's sizes, so the error names the size instead of a tensor."""
+    if by_size and release not in ("b584427", "e1b3eb7"):
+        message = by_size
     saved = dict(characters="abcd>", layers=1, hidden=16, heads=2, kv_heads=1, head_dim=8, ffn=16)
     make_checkpoint("other", **saved | change)
     before = files()
