@@ -114,12 +114,12 @@ def _build(checkpoint: str, engine: Any) -> tuple[Any, str]:
 
 def _attention() -> str:
     """Select FlashAttention if it is installed, as megatron-core would, and otherwise our fallback."""
-    from megatron_rollout.engine import paged_attention
+    from megatron_rollout.compat.frozen import attention_backends
 
     try:
-        return paged_attention.install("flash")
+        return attention_backends.install("flash")
     except ValueError:
-        return paged_attention.install("auto")
+        return attention_backends.install("auto")
 
 
 class _NoTokenizer:

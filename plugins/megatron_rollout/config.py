@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from typing import Any
 
+from megatron_rollout.compat._adapters import config as _old
+from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.distributed.ports import is_loopback
 from megatron_rollout.types import RolloutSpec
 
@@ -83,6 +85,8 @@ def _positive(name: str, value: object) -> Iterator[str]:
         yield f"{name} must be a finite number > 0, got {value!r}"
 
 
+@old_arguments(kept=_old.LAYOUT_FIELDS, order=_old.LAYOUT_ORDER, finish=_old.check_layout)
+@old_members("config:_LayoutMembers", "parallel", "differs_from", "rollout_problems")
 @dataclass(frozen=True)
 class LayoutConfig:
     """The parallel layout of one cell, under Megatron's option names.
@@ -116,9 +120,18 @@ class LayoutConfig:
 
         TP and PP must match, and CP must be 1. Sequence parallelism does not affect the weights.
         """
+        if self.transformer_impl != training.transformer_impl:  # type: ignore[attr-defined]  # A deprecated field.
+            return False
         return replace(training, sequence_parallel=self.sequence_parallel) == self and self.context_parallel_size == 1
 
 
+@old_arguments(
+    kept=_old.ENGINE_FIELDS,
+    consumed=["async_sched_mode"],
+    order=_old.ENGINE_ORDER,
+    finish=_old.translate_engine_options,
+)
+@old_members("config:_EngineMembers", "async_sched_mode")
 @dataclass(frozen=True)
 class EngineConfig:
     """The settings of one rank's engine. Fields have megatron-core's names where it has one.
@@ -152,6 +165,7 @@ class EngineConfig:
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
         sampling_noise: "uniform" inverts the CDF at one random number, and "gumbel" adds noise to every logit. Both sample
             the same distribution, but a seed gives different tokens. With "gumbel", more MTP drafts are accepted.
+        use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
     """
 
     max_sequence_length: int = 4096
@@ -175,6 +189,8 @@ class EngineConfig:
     speculative_num_steps: int = 3
     speculative_adaptive: bool = True
     sampling_noise: str = "uniform"
+    _: KW_ONLY
+    use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -290,6 +306,9 @@ class Timeouts:
         raise_if(line for f in fields(self) for line in _positive(f"timeouts.{f.name}", getattr(self, f.name)))
 
 
+@old_arguments(kept=_old.ROLLOUT_FIELDS, order=_old.ROLLOUT_ORDER, finish=_old.check_rollout)
+@old_members("config:_RolloutMembers", "grid", "nvlink_span", "transport", "uses_native_refit")
+@old_members("config:_RolloutMembers", "blocks_training", "wake_carries_weight_updates", "recomputes_kv_cache")
 @dataclass(frozen=True)
 class RolloutConfig:
     """The configuration of all rollout cells.
@@ -310,6 +329,9 @@ class RolloutConfig:
         skip_weight_load: Start engines and servers at the first refit instead of loading the checkpoint.
         trust_remote_code: Allow custom tokenizer code from the checkpoint.
         timeouts: The limits on all waits.
+        keep_prefix_cache_on_refit: Keep using prefixes that were cached with older weights.
+        release_weights_on_sleep: What sleep does with a colocated rollout model. "offload" moves it to host memory.
+            "discard" keeps no copy, so the cell is stale until its next refit.
     """
 
     layout: LayoutConfig = field(default_factory=LayoutConfig)
@@ -327,6 +349,9 @@ class RolloutConfig:
     skip_weight_load: bool = False
     trust_remote_code: bool = False
     timeouts: Timeouts = field(default_factory=Timeouts)
+    _: KW_ONLY
+    keep_prefix_cache_on_refit: bool = field(default=False, compare=False)
+    release_weights_on_sleep: str = field(default="offload", compare=False)
 
     def __post_init__(self) -> None:
         raise_if([*self._cell_problems(), *self._refit_problems(), *self._service_problems()])
@@ -369,7 +394,9 @@ class RolloutConfig:
 
     def _refit_problems(self) -> Iterator[str]:
         transport, backend = self.refit_transport, self.refit_backend
-        yield from one_of("refit_transport", transport, REFIT_TRANSPORTS)
+        if transport not in _old.TRANSPORTS:
+            yield from one_of("refit_transport", transport, REFIT_TRANSPORTS)
+        yield from one_of("release_weights_on_sleep", self.release_weights_on_sleep, ("offload", "discard"))
         if backend is None:
             if transport == "mcore":
                 yield f"refit_transport mcore needs refit_backend (one of {list(REFIT_BACKENDS)}), got None"
@@ -405,4 +432,6 @@ def rollout_spec(config: RolloutConfig, hf_checkpoint: str) -> RolloutSpec:
         load_weights=not (config.skip_weight_load or second_model),
         releasable_weights=second_model,
         trust_remote_code=config.trust_remote_code,
+        keep_prefix_cache=config.keep_prefix_cache_on_refit,
+        discard_weights=second_model and config.release_weights_on_sleep == "discard",
     )

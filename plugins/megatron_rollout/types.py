@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import hashlib
 import math
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
+
+from megatron_rollout.compat._adapters import config as _old
+from megatron_rollout.compat._adapters import old_arguments, old_members
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6
@@ -169,6 +173,7 @@ class PromptImage:
         return self.start + self.tokens
 
 
+@old_members("types:_RequestMembers", "resumed_from")
 @dataclass(frozen=True)
 class GenerationRequest:
     """One sample to generate.
@@ -246,6 +251,8 @@ class DraftCounts:
         return 1 + self.accepted / max(1, self.steps)
 
 
+@old_arguments(order=_old.OUTPUT_ORDER)
+@old_members("types:_OutputMembers", "truncated")
 @dataclass(frozen=True)
 class GenerationOutput:
     """The result of one request. `output_ids` and `logprobs` have equal lengths; bytes are little-endian.
@@ -299,6 +306,8 @@ class OtherRankFailed(RuntimeError):
     """This rank completed its part of a command, but another rank of the cell failed."""
 
 
+@old_arguments(consumed=["dtype"], order=_old.SPEC_ORDER, finish=_old.translate_spec_dtype)
+@old_members("types:_SpecMembers", "dtype")
 @dataclass(frozen=True)
 class RolloutSpec:
     """What every rank of a rollout cell is built from.
@@ -308,6 +317,10 @@ class RolloutSpec:
         load_weights: Whether to load the checkpoint as version 0. Otherwise the cell waits for its first refit.
         releasable_weights: Whether the weights' GPU memory can be released while the cell sleeps.
         trust_remote_code: Whether to run tokenizer code that comes with the checkpoint.
+        initial_version: The weight version of the checkpoint.
+        keep_prefix_cache: Whether prefixes that were cached with older weights stay in use after a refit.
+        discard_weights: Whether released weights are discarded instead of offloaded.
+        model_overrides: Fields that replace those of megatron-core's `TransformerConfig`.
     """
 
     hf_checkpoint: str
@@ -318,6 +331,11 @@ class RolloutSpec:
     load_weights: bool = True
     releasable_weights: bool = False
     trust_remote_code: bool = False
+    _: KW_ONLY
+    initial_version: int = field(default=0, compare=False)
+    keep_prefix_cache: bool = field(default=False, compare=False)
+    discard_weights: bool = field(default=False, compare=False)
+    model_overrides: Mapping[str, object] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

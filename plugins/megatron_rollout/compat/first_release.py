@@ -9,10 +9,8 @@ ADAPTERS = {
     "megatron_rollout.http.calls": "megatron_rollout.compat.old_options:adapt_frontend",
     "megatron_rollout.rank.rollout_rank": "megatron_rollout.compat.old_options:adapt_rank",
     "megatron_rollout.rank.worker": "megatron_rollout.compat.status:adapt_worker",
-    "megatron_rollout.config": "megatron_rollout.compat.config",
     "megatron_rollout.placement": "megatron_rollout.compat.placement",
     "megatron_rollout.sharding": "megatron_rollout.compat.sharding.adapters",
-    "megatron_rollout.types": "megatron_rollout.compat.types",
 }
 
 NAMES = {
@@ -20,11 +18,11 @@ NAMES = {
     "megatron_rollout.model.checkpoint": {"load_hf": "megatron_rollout.model.weights"},
     "megatron_rollout.patches.cpu_runtime": {"install": "megatron_rollout.patches.cpu_runtime:install_cpu_runtime"},
     "megatron_rollout.config": {
-        "ATTENTION_BACKENDS": "megatron_rollout.compat.config",
-        "DTYPES": "megatron_rollout.compat.config",
-        "LOGPROBS_MODES": "megatron_rollout.compat.config",
-        "RELEASE_MODES": "megatron_rollout.compat.config",
-        "TRANSFORMER_IMPLS": "megatron_rollout.compat.config",
+        "ATTENTION_BACKENDS": "megatron_rollout.compat.frozen.config",
+        "DTYPES": "megatron_rollout.compat.frozen.config",
+        "LOGPROBS_MODES": "megatron_rollout.compat.frozen.config",
+        "RELEASE_MODES": "megatron_rollout.compat.frozen.config",
+        "TRANSFORMER_IMPLS": "megatron_rollout.compat.frozen.config",
     },
     "megatron_rollout.distributed.ports": {"hold_port": "megatron_rollout.distributed.ports:HeldPort"},
     "megatron_rollout.generation": {
@@ -71,7 +69,7 @@ SPLIT_MODULES = {
     "megatron_rollout.engine.invariant": ["megatron_rollout.model.batch_invariant"],
     "megatron_rollout.engine.prompt_scores": ["megatron_rollout.engine.prompt_logprobs"],
     "megatron_rollout.engine.static_memory": ["megatron_rollout.engine.memory"],
-    "megatron_rollout.engine.triton_decode_attention": ["megatron_rollout.kernels.attention"],
+    "megatron_rollout.engine.triton_decode_attention": ["megatron_rollout.compat.frozen.decode_attention"],
     "megatron_rollout.engine.triton_invariant": [
         "megatron_rollout.kernels.rmsnorm",
         "megatron_rollout.kernels.logprobs",
@@ -115,7 +113,7 @@ SPLIT_MODULES = {
     "megatron_rollout.rank_process": ["megatron_rollout.compat.local_rank"],
     "megatron_rollout.ray_cluster": ["megatron_rollout.placement"],
     "megatron_rollout.refit_calls": ["megatron_rollout.compat.generation", "megatron_rollout.nemo_rl"],
-    "megatron_rollout.requests": ["megatron_rollout.types", "megatron_rollout.compat.types"],
+    "megatron_rollout.requests": ["megatron_rollout.types", "megatron_rollout.compat.frozen.types"],
     "megatron_rollout.routing": ["megatron_rollout.driver.dispatch"],
     "megatron_rollout.seeds": ["megatron_rollout.types"],
     "megatron_rollout.sharding.batches": ["megatron_rollout.compat.sharding.batches"],

@@ -4,6 +4,8 @@
 MODULES = {
     "megatron_rollout.batches": "megatron_rollout.driver.batches",
     "megatron_rollout.cell": "megatron_rollout.driver.cell",
+    "megatron_rollout.compat.config": "megatron_rollout.compat.frozen.config",
+    "megatron_rollout.compat.types": "megatron_rollout.compat.frozen.types",
     "megatron_rollout.cross_world": "megatron_rollout.distributed.cross_world",
     "megatron_rollout.dispatch": "megatron_rollout.driver.dispatch",
     "megatron_rollout.engine.architecture": "megatron_rollout.model.architecture",
@@ -27,8 +29,12 @@ MODULES = {
     "megatron_rollout.worker": "megatron_rollout.rank.worker",
 }
 
+_ALREADY_ADAPTED = "megatron_rollout.compat.frozen.adapters:_already_adapted"
+
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
+    "megatron_rollout.compat.frozen.config": {"adapt": _ALREADY_ADAPTED},
+    "megatron_rollout.compat.frozen.types": {"adapt": _ALREADY_ADAPTED},
     "megatron_rollout.device": {
         "Event": "megatron_rollout.patches.cpu_runtime",
         "Stream": "megatron_rollout.patches.cpu_runtime",
@@ -48,6 +54,7 @@ NAMES = {
         "start_actors": "megatron_rollout.ray_utils",
         "take_all": "megatron_rollout.threads",
     },
+    "megatron_rollout.engine.paged_attention": {"install": "megatron_rollout.compat.frozen.attention_backends"},
     "megatron_rollout.engine.sampling": {
         "Penalties": "megatron_rollout.engine.penalties",
         "cut": "megatron_rollout.engine.sampling:apply_top_k_top_p",
@@ -98,6 +105,10 @@ NAMES = {
     },
     "megatron_rollout.kernels.attention": {
         "RotaryTable": "megatron_rollout.kernels.rope",
+        "decode": "megatron_rollout.compat.frozen.decode_attention",
+        "invariant_kvcache": "megatron_rollout.compat.frozen.decode_attention",
+        "kvcache": "megatron_rollout.compat.frozen.decode_attention",
+        "split_count": "megatron_rollout.compat.frozen.decode_attention",
     },
     "megatron_rollout.kernels.sampling": {
         "logprobs": "megatron_rollout.kernels.logprobs",

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from megatron.core.inference.sampling.base import Sampling
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import to_device, to_host
 from megatron_rollout.engine.penalties import Penalties
 from megatron_rollout.types import SamplingParams
@@ -124,10 +125,10 @@ def _side_stream() -> torch.cuda.Stream:
     return torch.cuda.Stream()
 
 
-class RequestSampler(Sampling):
+@Sampling.register
+@old_members("sampling:_SamplerMembers", "sample_kernel", "log_probs_kernel", "take_logprobs", "invariant_logprobs")
+class RequestSampler:
     """Samples each row with the parameters and the generator of its request, which is known by its slot.
-
-    It also implements megatron-core's `Sampling` interface, where a request's id is its slot.
 
     Args:
         vocab_size: The true size. Logits beyond it are padding and are never drawn.
@@ -167,7 +168,7 @@ class RequestSampler(Sampling):
         self._penalized = self._cuts = False
         self._top = 0
         self._nucleus_rows: list[int] = []
-        self._logprobs: torch.Tensor | None = None
+        self.last_logprobs: torch.Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
@@ -236,16 +237,15 @@ class RequestSampler(Sampling):
             self.penalties.count(tokens)
 
         if self.invariant:
-            self._logprobs = self._invariant_logprobs(logits, tokens)
+            self.last_logprobs = self._invariant_logprobs(logits, tokens)
         elif allowed is logits and not self.raw_logprobs:
-            self._logprobs = within
+            self.last_logprobs = within
         elif normalizers is not None and not self.raw_logprobs:
-            self._logprobs = (_pick(logits, tokens) - normalizers[:, 0]) / self._column("temperature") - normalizers[
-                :, 1
-            ]
+            scaled = (_pick(logits, tokens) - normalizers[:, 0]) / self._column("temperature")
+            self.last_logprobs = scaled - normalizers[:, 1]
         else:
-            self._logprobs = _pick(self._log_softmax(logits), tokens)
-        draws = Draws(to_host(tokens), to_host(self._logprobs))
+            self.last_logprobs = _pick(self._log_softmax(logits), tokens)
+        draws = Draws(to_host(tokens), to_host(self.last_logprobs))
         if self._top:
             top = self._log_softmax(logits).topk(self._top)
             draws.top = to_host(top.indices), to_host(top.values)
@@ -331,46 +331,6 @@ class RequestSampler(Sampling):
         temperature = self._column("temperature")[requests, None]
         logits = logits[: len(temperature), : self.vocab_size].float()
         return (logits if self.raw_logprobs else logits / temperature).log_softmax(-1)
-
-    def sample_kernel(
-        self,
-        logits: torch.Tensor,
-        n: int,
-        context: Any,
-        *,
-        gather_indices: torch.Tensor | None = None,
-        token_to_request_index: torch.Tensor | None = None,
-        output: torch.Tensor | None = None,
-        **_: Any,
-    ) -> torch.Tensor:
-        """Implement `Sampling.sample_kernel`. Row i belongs to active request i of `context`."""
-        if token_to_request_index is not None:
-            raise NotImplementedError("megatron-core's speculative decoding needs several tokens per request")
-        tokens, _draws = self.sample(
-            logits[:n] if gather_indices is None else logits[gather_indices[:n]], _active(context)[:n]
-        )
-        return tokens if output is None else output.copy_(tokens)
-
-    def log_probs_kernel(
-        self, logits: torch.Tensor, context: Any, *, token_to_request_index: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        """Implement `Sampling.log_probs_kernel`: return logprobs [rows, vocabulary] at each request's temperature."""
-        self._enter(_active(context))
-        return self._log_softmax(logits, slice(None) if token_to_request_index is None else token_to_request_index)
-
-    def take_logprobs(self) -> torch.Tensor | None:
-        """Return the logprobs [n] of the tokens that were drawn last, once."""
-        logprobs, self._logprobs = self._logprobs, None
-        return logprobs
-
-    def invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, context: Any) -> torch.Tensor:
-        """Return the batch-invariant logprobs [n] of one token for each active request of `context`."""
-        self._enter(_active(context))
-        return self._invariant_logprobs(logits, tokens)
-
-
-def _active(context: Any) -> list[int]:
-    return context.request_ids[context.paused_request_count : context.total_request_count].tolist()
 
 
 def _pick(rows: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
