@@ -53,6 +53,7 @@ class LogSummary:
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
         - `problem`: Why the rest of the log cannot be read, or "".
+        - `directory`: The name of the run's directory.
         - `id`: A string that changes when another log replaces this one.
         """
         with self._lock:
@@ -65,7 +66,8 @@ class LogSummary:
                 problem = str(error)
             start = self._timeline[0].time if len(self._timeline) == TIMELINE_EVENTS else 0
             health = self._health.metrics()
-            head = json.dumps(dict(id=self._id, progress=progress, problem=problem, health=health, timeline_from=start))
+            facts = dict(id=self._id, progress=progress, problem=problem, health=health, timeline_from=start)
+            head = json.dumps({**facts, "directory": self._path.absolute().parent.name})
             kept = self._kept[bisect.bisect_right(self._kept, after, key=itemgetter(0)) :]
             timeline = (_encoded(event) for event in self._timeline if event.seq > after)
             events = ",".join(text for _, text in heapq.merge(kept, timeline)) if progress == 1 else ""

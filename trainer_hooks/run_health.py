@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass
+from collections import Counter, deque
+from dataclasses import dataclass, field
 from statistics import fmean
 
 from trainer_hooks.log import Event
@@ -18,19 +18,25 @@ class _Rollout:
 
     Attributes:
         whole: False for a driver's first rollout, whose time starts only after its generation.
-        disturbed: Whether a cell was down, a step was discarded or the run was restarted.
-        discarded_s: Seconds spent on discarded attempts.
-        useful_s: Its contribution to the goodput, once that is final.
+        disturbed: Whether a cell was down or slow, a step or a refit failed, or the run was restarted.
+        down: The most trainer cells ("actor") and servers ("rollout") that were down at once.
+        discarded_s: Seconds spent on discarded attempts, and on waiting to repeat them.
+        useful_s: Its contribution to the goodput, once the next rollout has begun.
     """
 
     start: float
     whole: bool
     disturbed: bool
+    down: Counter[str] = field(default_factory=Counter)
     end: float = 0.0
     rollout_id: int = -1
     discarded_s: float = 0.0
     useful_s: float | None = None
     steps: int = 0
+
+    @property
+    def working_s(self) -> float:
+        return max(0.0, self.end - self.start - self.discarded_s)
 
 
 class RunHealth:
@@ -38,7 +44,8 @@ class RunHealth:
 
     Goodput is useful time divided by elapsed time. A fault-free rollout is useful in full. A rollout that a failure
     disturbed counts for the mean duration of the recent fault-free ones, and one that was rolled back counts for
-    nothing. This estimates the run's speed relative to the same run without failures.
+    nothing. A disturbed rollout before the first fault-free one is judged again by those that follow it. This estimates
+    the run's speed relative to the same run without failures.
 
     Attributes:
         servers: The rollout cells of the run, whether live or not.
@@ -52,7 +59,11 @@ class RunHealth:
         self._rollouts: list[_Rollout] = []
         self._next: _Rollout | None = None  # What has happened since the last commit.
         self._baseline: deque[float] = deque(maxlen=_BASELINE_ROLLOUTS)
-        self._useful_s = self._elapsed_s = self._attempt_start = 0.0
+        self._early: list[_Rollout] = []  # The disturbed rollouts that had no baseline yet.
+        self._attempt_starts: dict[str, float] = {}
+        self._discarded_until = 0.0
+        self._retrying: set[str] = set()
+        self._useful_s = self._elapsed_s = 0.0
         self._clock: float | None = None
         self._in_framework = False
 
@@ -62,40 +73,67 @@ class RunHealth:
             handler(event)
 
     def metrics(self) -> dict[str, float]:
-        """Return the current values. slime and Miles plot keys that start with `perf/` against the rollout."""
+        """Return the current values. slime and Miles plot keys that start with `perf/` against the rollout.
+
+        The live cells are the fewest of the latest rollout, so that an outage shows even if it ended within it.
+        """
         useful_s = self._useful_s + sum(self._credit(one) for one in self._rollouts[-1:] if one.useful_s is None)
+        down = self._count_down()
+        for rollout in filter(None, (*self._rollouts[-1:], self._next)):
+            down |= rollout.down
         found = {
             "perf/goodput": round(min(1.0, useful_s / self._elapsed_s), 6) if self._elapsed_s > 0 else 1.0,
-            "perf/live_trainer_cells": sum(("actor", cell) not in self._down for cell in self._trainers),
+            "perf/live_trainer_cells": max(0, len(self._trainers) - down["actor"]),
             "perf/cell_deaths": self._deaths,
             "perf/redone_steps": self._redone,
         }
         if self.servers:
-            found["perf/live_rollout_cells"] = sum(("rollout", cell) not in self._down for cell in self.servers)
+            found["perf/live_rollout_cells"] = max(0, len(self.servers) - down["rollout"])
         return found
+
+    def _count_down(self) -> Counter[str]:
+        known = {"actor": self._trainers, "rollout": self.servers}
+        return Counter(side for side, cell in self._down if cell in known.get(side, ()))
+
+    def _disturb(self) -> None:
+        if self._next is not None:
+            self._next.disturbed = True
+            self._next.down |= self._count_down()
+
+    def _discard(self, role: str, now: float) -> None:
+        """Count the time since the role's attempt began as lost. Actor and critic may lose the same seconds."""
+        since = max(self._attempt_starts.get(role, now), self._discarded_until)
+        self._discarded_until = now
+        if self._next is not None:
+            self._next.discarded_s += now - max(since, self._next.start)
 
     def _on_run_started(self, event: Event) -> None:
         self._in_framework = not event.get("generates", True)
         self._trainers, self.servers = set(), set(range(event["rollout_cells"]))
         self._down.clear()
+        self._retrying.clear()
         self._next = None
 
     def _on_run_finished(self, event: Event) -> None:
         self._clock = None  # The pause before a finished run is extended is not lost time.
 
     def _on_attempt(self, event: Event) -> None:
-        self._attempt_start = event.time
+        role = event.get("role", "actor")
+        if role in self._retrying:
+            self._retrying.remove(role)
+            self._discard(role, event.time)
+        self._attempt_starts[role] = event.time
         if self._next is None and event["rollout_id"] >= 0:  # The warm-up has negative IDs.
             restarted = self._clock is not None
-            self._next = _Rollout(event.time, whole=False, disturbed=restarted or bool(self._down))
+            disturbed = restarted or bool(self._down)
+            self._next = _Rollout(event.time, whole=False, disturbed=disturbed, down=self._count_down())
             self._clock = event.time if self._clock is None else self._clock
 
     def _on_decision(self, event: Event) -> None:
         if event["decision"] == "discard":
             self._redone += 1
-            if self._next is not None:
-                self._next.disturbed = True
-                self._next.discarded_s += event.time - self._attempt_start
+            self._retrying.add(event.get("role", "actor"))
+            self._disturb()
 
     def _on_committed(self, event: Event) -> None:
         if self._next is None or self._clock is None:
@@ -103,6 +141,7 @@ class RunHealth:
         last = self._rollouts[-1] if self._rollouts else None
         if last is not None and last.useful_s is None and last.rollout_id == event["rollout_id"]:
             last.disturbed |= self._next.disturbed
+            last.down |= self._next.down
             last.discarded_s += self._next.discarded_s
         else:
             self._settle()
@@ -110,16 +149,18 @@ class RunHealth:
         last.rollout_id, last.end = event["rollout_id"], event.time
         last.steps += 1
         self._elapsed_s, self._clock = self._elapsed_s + event.time - self._clock, event.time
-        self._next = _Rollout(event.time, whole=True, disturbed=bool(self._down))
+        self._next = _Rollout(event.time, whole=True, disturbed=bool(self._down), down=self._count_down())
 
     def _on_restored(self, event: Event) -> None:
         self._settle()
         self._next = None
+        self._retrying.clear()
         kept = max((step[0] for step in event["steps"].values() if step is not None), default=-1)
         while self._rollouts and self._rollouts[-1].rollout_id > kept:
             void = self._rollouts.pop()
             self._useful_s -= void.useful_s or 0.0
             self._redone += void.steps
+        self._early = [rollout for rollout in self._early if rollout.rollout_id <= kept]
 
     def _on_cell_dead(self, event: Event) -> None:
         self._deaths += 1
@@ -129,8 +170,10 @@ class RunHealth:
 
     def _on_cell_suspended(self, event: Event) -> None:
         self._down.add(("rollout" if event["side"] == "rollout" else event.get("role", "actor"), event["cell"]))
-        if self._next is not None:
-            self._next.disturbed = True
+        self._disturb()
+
+    def _on_straggler(self, event: Event) -> None:
+        self._disturb()
 
     def _on_cell_restarted(self, event: Event) -> None:
         if self._in_framework and event["side"] == "rollout":  # An update through the disk logs no refit.
@@ -144,16 +187,33 @@ class RunHealth:
         if event["ok"]:
             self.servers.add(event["rollout_cell"])
             self._down.discard(("rollout", event["rollout_cell"]))
+        else:
+            self._disturb()
 
     def _settle(self) -> None:
-        """Make the useful time of the latest rollout final."""
-        if self._rollouts and (last := self._rollouts[-1]).useful_s is None:
-            last.useful_s = self._credit(last)
-            self._useful_s += last.useful_s
-            if last.whole and not last.disturbed:
-                self._baseline.append(last.useful_s)
+        """Fix the useful time of the latest rollout, and correct that of the early ones if the baseline has grown."""
+        if not self._rollouts or (last := self._rollouts[-1]).useful_s is not None:
+            return
+        self._set_useful(last, self._credit(last))
+        if last.disturbed and not self._baseline:
+            self._early.append(last)
+        elif last.whole and not last.disturbed:
+            self._baseline.append(last.working_s)
+            for early in self._early:
+                self._set_useful(early, min(early.working_s, fmean(self._baseline)))
+            if len(self._baseline) == _BASELINE_ROLLOUTS:
+                self._early.clear()
+
+    def _set_useful(self, rollout: _Rollout, seconds: float) -> None:
+        self._useful_s += seconds - (rollout.useful_s or 0.0)
+        rollout.useful_s = seconds
 
     def _credit(self, rollout: _Rollout) -> float:
-        if rollout.disturbed and self._baseline:
+        if not rollout.disturbed:
+            return rollout.working_s
+        if self._baseline:
             return fmean(self._baseline)
-        return max(0.0, rollout.end - rollout.start - rollout.discarded_s)
+        # With nothing to compare it with, assume that the speed was proportional to the live cells.
+        sides = {"actor": self._trainers, "rollout": self.servers}
+        missing = max((rollout.down[side] / len(cells) for side, cells in sides.items() if cells), default=0.0)
+        return rollout.working_s * max(0.0, 1 - missing)

@@ -15,11 +15,13 @@ from trainer_hooks.log import LogCorrupt, iter_events
 def main(argv: Sequence[str] | None = None) -> int:
     """Audit the log that the command line names, print the result and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m trainer_hooks.audit", description=__doc__)
-    parser.add_argument("log", help="event log of a run (JSONL)")
+    parser.add_argument("log", help="a run's --output-dir, or its event log")
     parser.add_argument("--unfinished", action="store_true", help="accept a run that is still running or was killed")
     parser.add_argument("--shrinks", type=int, help="require that exactly this many cells left a quorum")
     parser.add_argument("--heals", type=int, help="require that exactly this many cells were healed by a peer")
     options = parser.parse_args(argv)
+    if os.path.isdir(options.log):
+        options.log = os.path.join(options.log, "events.jsonl")
     try:
         events = iter_events(options.log)
         report = audit(events, unfinished=options.unfinished, shrinks=options.shrinks, heals=options.heals)

@@ -24,6 +24,7 @@ from starlette.testclient import TestClient
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
 from trainer_hooks import log, view
+from trainer_hooks.audit.cli import main as audit
 from trainer_hooks.trainer import report
 from trainer_hooks.trainer.data import Sample
 
@@ -160,15 +161,22 @@ def test_long_responses_are_shortened_in_the_middle(tmp_path: Path, monkeypatch:
     assert len(response) < 50 and response.startswith("begin") and response.endswith("end")
 
 
+def test_the_audit_takes_a_directory_as_the_dashboard_does(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert audit([str(run)]) == audit([str(run / "events.jsonl")])
+    first, second, _ = capsys.readouterr().out.split(str(run / "events.jsonl"))
+    assert second.endswith(first)
+
+
 def test_a_directory_without_a_run_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert view.main([str(tmp_path)]) == 2
     assert f"{tmp_path} holds no run" in capsys.readouterr().err
 
 
-# This script searches for a sample and opens it, as a user would.
+# This script searches for a sample, opens it and follows the count of deaths, as a user would.
 _CLICKS = """<script>setTimeout(() => {
   id("search").value = "is 29"; id("search").oninput();
   setTimeout(() => document.querySelector("#samples .row").click(), 200);
+  document.querySelector("#facts a").click();
 }, 1500)</script>"""
 
 
@@ -190,13 +198,20 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     browser += ["--no-sandbox"] * (os.geteuid() == 0)  # The browser does not start as root without this.
     page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
     text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
-    assert "Run demo finished" in text and "cells ready 4 of 4" in text
+    assert "run demo finished" in text and "rollouts trained 4" in text and "cells ready 4 of 4" in text
     assert page.count("<svg") == 9 and "held out" in text
     assert "deaths 1 redone steps 0" in text and re.search(r"goodput 9\d\.\d%", text)
-    assert "trainer 1 ● ready refits rollout 1 1 restart" in text
-    assert "rollout 0 ● ready weights 4 from trainer 0" in text
-    assert "weights 4 reached 2 rollout cells" in text and "run finished after 4 rollouts" in text
+    assert "trainer 1 ● ready refits server 1 1 restart" in text
+    assert "server 0 ● ready weights 4 from trainer 0" in text
+    assert "weights 4 reached 2 servers" in text and "run finished after 4 rollouts" in text
     assert "trainer cell 1 died: exit (&lt;b&gt;killed&lt;/b&gt;)" in text, "what a log says is text, not markup"
+    assert "rollout 2 trainer cell 1 exit (&lt;b&gt;killed&lt;/b&gt;) back after 0.5 s" in text
+    assert re.search(r'<li class="chosen">.{0,80}trainer cell 1 died', page)
+    lanes, legend = (page.partition(f'id="{name}"')[2].partition("</table>")[0] for name in ("cells", "legend"))
+    drawn = set(re.findall(r'<i class="([a-z ]+)"', lanes)) - {"end"}
+    assert "state bad" in drawn and drawn <= set(re.findall(r'<i class="([a-z ]+)"', legend.partition("</span>")[0]))
+    axes = [re.findall(r'text-anchor="end">([^<]+)', chart) for chart in page.split("<svg")[1:]]
+    assert min(map(len, axes)) >= 2 and axes.count(["0", "1", "2"]) == 2, "the live cells are whole numbers"
     assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text
 
 

@@ -1,6 +1,7 @@
 """Goodput, live cells, deaths and redone steps, and their way to the trackers and to metrics.jsonl."""
 
 import json
+import random
 import time
 from types import SimpleNamespace
 
@@ -17,11 +18,11 @@ from trainer_hooks.run_health import RunHealth
 class Run:
     """A slime run with two cells on each side. Without faults, a rollout generates for 14 s and trains for 6 s."""
 
-    def __init__(self):
+    def __init__(self, rollouts=3):
         self.health, self.now = RunHealth(), 0.0
         self.start()
-        for rollout in range(3):
-            self.rollout(rollout)  # These take 46 s, because the first generation is not counted.
+        for rollout in range(rollouts):
+            self.rollout(rollout)  # Three take 46 s, because the first generation is not counted.
 
     def log(self, kind, after_s=0, **fields):
         self.now += after_s
@@ -87,6 +88,42 @@ def test_the_pause_before_a_finished_run_is_extended_is_not_lost():
     run.log("restored", steps={"actor": [2, 1]})
     run.rollout(3)
     run.check(1.0)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_time_in_which_a_run_stood_still_is_lost_wherever_it_falls(seed):
+    rng, run = random.Random(seed), Run(rollouts=0)
+    began = run.now + 14
+    stalls = {rollout: rng.uniform(5, 200) for rollout in (rng.randint(1, 2), *rng.sample(range(1, 30), seed % 4))}
+    for rollout in range(40):
+        if rollout not in stalls:
+            run.rollout(rollout)
+            continue
+        kind = rng.choice(["in a step", "in generation", "refit"])
+        if kind == "refit":
+            run.log("refit", stalls[rollout], rollout_cell=0, ok=False)
+            run.log("refit", rollout_cell=0, ok=True)
+            run.rollout(rollout)
+            continue
+        if kind == "in a step":
+            run.log("attempt", 14, rollout_id=rollout)
+        run.log("cell_dead", side="trainer", cell=0)
+        if kind == "in a step":
+            run.log("decision", decision="discard")
+        run.log("heal", stalls[rollout], cell=0)
+        run.rollout(rollout, generate_s=0 if kind == "in a step" else 14)
+        assert run.health.metrics()["perf/live_trainer_cells"] == 1
+    metrics = run.health.metrics()
+    assert metrics["perf/goodput"] == pytest.approx(1 - sum(stalls.values()) / (run.now - began), abs=1e-5)
+    assert metrics["perf/live_trainer_cells"] == 2
+
+
+def test_a_run_that_never_had_all_its_cells_counts_for_the_share_that_it_had():
+    run = Run(rollouts=0)
+    run.log("cell_dead", side="trainer", cell=0)
+    for rollout in range(3):
+        run.rollout(rollout)
+    run.check(0.5, trainers=1, deaths=1)
 
 
 def group_of(role, ranks):
