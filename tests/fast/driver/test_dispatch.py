@@ -321,3 +321,15 @@ def test_garbage_collection_shuts_down_the_cells(monkeypatch: pytest.MonkeyPatch
     del made
     gc.collect()
     assert killed == [0, 1]
+
+
+def test_a_reused_id_gets_another_seed_and_a_rerun_gets_the_same(start: Start) -> None:
+    runs = []
+    for _ in range(2):
+        cell, sent = FakeCell(0), []
+        cell.submit = lambda batch, stream, submit=cell.submit, sent=sent: (sent.extend(batch), submit(batch))
+        dispatcher = start([cell])
+        for _ in range(4):
+            dispatcher.submit([GenerationRequest("task-7", (1, 2))])[0].result(WAIT_S)
+        runs.append([request.sampling.seed for request in sent])
+    assert runs[0] == runs[1] and len(set(runs[0])) == 4
