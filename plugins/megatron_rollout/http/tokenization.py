@@ -6,6 +6,7 @@ import asyncio
 import codecs
 import functools
 from collections.abc import Collection, Sequence
+from os.path import commonprefix
 from typing import Any
 
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
@@ -78,12 +79,19 @@ def response_text(tokens: TokenText, ids: Sequence[int], matched_stop: str | int
     """Decode a response, without the stop token or stop string that ended it unless `no_stop_trim` is set."""
     if isinstance(matched_stop, int) and not shown.no_stop_trim and ids and ids[-1] == matched_stop:
         ids = ids[:-1]
-    return cut_at_stop(tokens.decode(ids, shown.skip_special_tokens), shown.stop, shown.no_stop_trim)[0]
+    text = tokens.decode(ids, shown.skip_special_tokens)
+    early = 0
+    if shown.stop and shown.min_new_tokens > 1:
+        early = len(commonprefix([text, tokens.decode(ids[: shown.min_new_tokens - 1], shown.skip_special_tokens)]))
+    return cut_at_stop(text, shown.stop, shown.no_stop_trim, early)[0]
 
 
-def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool) -> tuple[str, bool]:
-    """Cut `text` at the earliest stop string (the longest in a tie), and report whether there was one."""
-    found = [(text.find(s), -len(s)) for s in stop if s in text]
+def cut_at_stop(text: str, stop: Sequence[str], keep_stop: bool, early: int = 0) -> tuple[str, bool]:
+    """Cut `text` at the earliest stop string (the longest in a tie), and report whether there was one.
+
+    A stop string that ends within the first `early` characters does not count.
+    """
+    found = [(start, -len(s)) for s in stop if (start := text.find(s, max(early - len(s) + 1, 0))) >= 0]
     if not found:
         return text, False
     start, negative_length = min(found)
@@ -107,12 +115,13 @@ class TextStream:
         self._pending: list[int] = []
         self._tail = ""
         self._begun = self._ended = False
+        self._early_tokens = max(shown.min_new_tokens - 1, 0)  # So many more tokens cannot complete a stop string.
 
     def push(self, ids: Sequence[int]) -> str:
         """Add sampled tokens and return the text that can be sent now."""
         ids = [*self._pending, *ids]
         self._pending = [ids.pop()] if ids and ids[-1] in self._stop_token_ids else []
-        text = self._cut(self._decode(ids))
+        text = self._cut(ids)
         shown = len(text) if self._ended else len(text) - partial_match_length(text, self._shown.stop)
         self._tail = text[shown:]
         return text[:shown]
@@ -120,7 +129,7 @@ class TextStream:
     def finish(self, matched_stop: str | int | None) -> str:
         """Return the remaining text, given what ended the response."""
         rest = [token_id for token_id in self._pending if token_id != matched_stop]
-        return self._cut(self._decode(rest) + self._characters.decode(b"", final=True))
+        return self._cut(rest, final=True)
 
     def _decode(self, ids: Sequence[int]) -> str:
         data = []
@@ -130,10 +139,14 @@ class TextStream:
                 self._begun = True
         return self._characters.decode(b"".join(data))
 
-    def _cut(self, piece: str) -> str:
+    def _cut(self, ids: Sequence[int], final: bool = False) -> str:
         if self._ended:
             return ""
-        text, self._ended = cut_at_stop(self._tail + piece, self._shown.stop, self._shown.no_stop_trim)
+        count = min(self._early_tokens, len(ids))
+        self._early_tokens -= count
+        early = self._tail + self._decode(ids[:count])
+        text = early + self._decode(ids[count:]) + self._characters.decode(b"", final)
+        text, self._ended = cut_at_stop(text, self._shown.stop, self._shown.no_stop_trim, len(early))
         return text
 
 
