@@ -35,7 +35,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "hosts"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/hosts/support"))
 
 import conftest  # noqa: F401  Sets up the framework tests' environment.
 import numpy as np
@@ -48,8 +48,8 @@ from megatron_rollout.driver.dispatch import Router, StaticRouter
 from megatron_rollout.placement import start_ray
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.cells.quorum import Vote
-from trainer_hooks.hosts.args import add_host_arguments
-from trainer_hooks.hosts.slime_cells import SlimeCells
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.slime.cells import SlimeCells
 
 RANKS, TOKENS = 8, 8192
 Figures = dict[str, Any]
@@ -57,7 +57,7 @@ Figures = dict[str, Any]
 
 def options(cells: int, samples: int, directory: str = "") -> argparse.Namespace:
     """Return the plugin's default options, and those of slime that the driver reads."""
-    args = add_host_arguments(argparse.ArgumentParser()).parse_args([])
+    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args([])
     vars(args).update(
         num_trainer_cells=cells, output_dir=directory, heartbeat_interval=3600.0, distributed_backend="gloo",
         data_parallel_size=cells * RANKS, global_batch_size=samples, micro_batch_size=1, use_dynamic_batch_size=False,
@@ -127,7 +127,7 @@ class Manager:
     def hand_over(self, args: Any, with_cells: bool) -> tuple[Any, dict[str, float]]:
         import conftest  # noqa: F401, F811
 
-        from trainer_hooks.hosts import slime_manager
+        from trainer_hooks.frameworks.slime import manager as slime_manager
 
         gc.collect()
         with measured() as figures:
@@ -216,7 +216,7 @@ def measure_steps(manager: Any, cells: int) -> Figures:
             return [0] * RANKS
 
     ray.get(manager.generate.remote(cells * RANKS, 32))
-    with tempfile.TemporaryDirectory() as directory, mock.patch("trainer_hooks.hosts.group.report_memory"):
+    with tempfile.TemporaryDirectory() as directory, mock.patch("trainer_hooks.frameworks.cell_group.report_memory"):
         group = SimulatedCells(options(cells, cells * RANKS, directory), cells, RANKS, (None, [], []))
         group.create()
         atexit.unregister(group._end)

@@ -28,8 +28,8 @@ from statistics import median
 from types import SimpleNamespace
 from typing import Any
 
-HOSTS = Path(__file__).resolve().parents[1] / "tests" / "hosts"
-sys.path.insert(0, str(HOSTS))
+SUPPORT = Path(__file__).resolve().parents[1] / "tests/hosts/support"
+sys.path.insert(0, str(SUPPORT))
 
 import conftest  # noqa: E402, F401  Sets up the framework tests' environment.
 import slime  # noqa: E402
@@ -49,9 +49,9 @@ DEADLINE_S = 600.0
 def overhead(job: Path, directory: Path, rounds: int) -> dict[str, float]:
     """Time plain slime and trainer cells alternately on the same rollouts."""
     from cells import cells_of, whole_batch
-    from worlds import Host, call
+    from worlds import Harness, call
 
-    with Host(job, "--global-batch-size", "16", "--actor-num-gpus-per-node", "2") as host:
+    with Harness(job, "--global-batch-size", "16", "--actor-num-gpus-per-node", "2") as host:
         (world,) = host.start(size=2)
         whole = whole_batch(host, 0)
         halves = host.batch(0, dp_size=2)

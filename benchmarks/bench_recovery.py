@@ -74,8 +74,8 @@ class BareActor:
         from megatron_rollout.device import on_gpu
         from megatron_rollout.ray_utils import kill_actors, start_actors
         from trainer_hooks.cells.health import CellTimeouts
-        from trainer_hooks.training.group import TrainSpec
-        from trainer_hooks.training.worker import TrainerWorker
+        from trainer_hooks.trainer.step.driver import TrainSpec
+        from trainer_hooks.trainer.step.worker import TrainerWorker
 
         gpu = GPU_SHARE if on_gpu() else 0
         remote = ray.remote(num_cpus=1, num_gpus=gpu, max_concurrency=8, concurrency_groups={"health": 2})(

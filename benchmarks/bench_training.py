@@ -31,7 +31,7 @@ from shapes import SHAPES, write_checkpoint
 from megatron_rollout import device
 
 if TYPE_CHECKING:
-    from trainer_hooks.training.rank import TrainerRank
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
 
 PROMPT, LONGEST = 64, 2048
 PEAK_FLOPS = 790e12
@@ -155,8 +155,8 @@ def main() -> None:
     warnings.filterwarnings("ignore")
     device.setup_process()  # This must run before megatron-core is imported.
     from megatron_rollout.distributed.parallel import init_megatron, init_world
-    from trainer_hooks.training.group import OptimizerSpec, TrainSpec
-    from trainer_hooks.training.rank import TrainerRank
+    from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
 
     init_world(dist.HashStore(), rank=0, world_size=1)
     init_megatron()

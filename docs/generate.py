@@ -17,10 +17,10 @@ _KINDS = {"patch": "replaced", "patched": "temporary", "require": "checked"}
 def options() -> Iterator[str]:
     """Yield the lines of the option tables."""
     from megatron_rollout.serve.args import parser as server_parser
-    from trainer_hooks.hosts.args import add_host_arguments
+    from trainer_hooks.frameworks.args import add_launcher_arguments
     from trainer_hooks.trainer.options import build_parser
 
-    launcher = add_host_arguments(argparse.ArgumentParser())
+    launcher = add_launcher_arguments(argparse.ArgumentParser())
     yield from _parser_tables("slime and Miles", launcher)
     yield from _parser_tables("Built-in trainer", build_parser())
     yield from _parser_tables("Rollout server", server_parser())

@@ -13,11 +13,11 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.hosts.launch import Host, launch
-from trainer_hooks.hosts.miles_auth import authorize_workers
-from trainer_hooks.hosts.miles_options import check_trainer_cells, engine_command, is_typed, problems, read
-from trainer_hooks.hosts.miles_version import has_rollout_manager, is_package
-from trainer_hooks.hosts.server import server_command
+from trainer_hooks.frameworks.launch import Framework, launch
+from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, is_typed, problems, read
+from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
+from trainer_hooks.frameworks.servers.process import server_command
 
 #: The tested development commit: the head of pull request 2542 of radixark/miles.
 TESTED = "688cf82b942b"
@@ -28,14 +28,14 @@ ALSO_TESTED = ("78527b9102b3", "miles 0.0.2", "14aca060a193")
 def use_servers(args: Any) -> None:
     """Make Miles start Megatron servers. Raise ImportError or PatchError for an unsupported version."""
     if has_rollout_manager():
-        importlib.import_module("trainer_hooks.hosts.miles_servers").use_servers()
+        importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
     elif is_typed():
-        importlib.import_module("trainer_hooks.hosts.miles_engine").use_command(server_command(args))
+        importlib.import_module("trainer_hooks.frameworks.miles.v0_2").use_command(server_command(args))
     else:
         _use_servers_as_workers(server_command(args))
         authorize_workers(args)
         if args.use_fault_tolerance:
-            importlib.import_module("trainer_hooks.hosts.miles_spares").use_spares(args)
+            importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.spares").use_spares(args)
 
 
 def _use_servers_as_workers(command: list[str]) -> None:
@@ -46,7 +46,10 @@ def _use_servers_as_workers(command: list[str]) -> None:
 
     launch_command = functools.partial(engine_command, inference.compute_engine_launch_cmd, command)
     patch(inference, "compute_engine_launch_cmd", launch_command, reason="Start the Megatron server instead of SGLang.")
-    controller, actor = "trainer_hooks.hosts.miles_controller.Controller", "trainer_hooks.hosts.miles_weights.Actor"
+    controller, actor = (
+        "trainer_hooks.frameworks.miles.worker_manager.controller.Controller",
+        "trainer_hooks.frameworks.miles.worker_manager.weights.Actor",
+    )
     patch(inference, "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason="Find dead servers around weight updates.")
     patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Survive a server's death in a weight update.")
 
@@ -54,8 +57,14 @@ def _use_servers_as_workers(command: list[str]) -> None:
 def use_trainer_cells(args: Any) -> None:
     """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
     check_trainer_cells(args)
-    adapter = "miles_cells" if is_package() else "miles_release" if has_rollout_manager() else "miles_trainer"
-    importlib.import_module(f"trainer_hooks.hosts.{adapter}").use_trainer_cells(args)
+    adapter = (
+        "rollout_manager.pypi"
+        if is_package()
+        else "rollout_manager.v0_1"
+        if has_rollout_manager()
+        else "worker_manager.cells"
+    )
+    importlib.import_module(f"trainer_hooks.frameworks.miles.{adapter}").use_trainer_cells(args)
 
 
 def submit(options: str) -> None:
@@ -102,7 +111,7 @@ def _submit_by_backend(options: str) -> None:
     )
 
 
-HOST = Host(
+FRAMEWORK = Framework(
     name="miles",
     arguments="miles.utils.arguments",
     use_servers=use_servers,
@@ -115,4 +124,4 @@ HOST = Host(
 )
 
 if __name__ == "__main__":
-    launch(HOST, sys.argv[1:])
+    launch(FRAMEWORK, sys.argv[1:])

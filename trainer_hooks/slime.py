@@ -16,18 +16,14 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch
-from trainer_hooks.hosts.args import common_problems, group_problems
-from trainer_hooks.hosts.auth import authorize_rollout_functions, token_of
-from trainer_hooks.hosts.data_position import with_early_position
-from trainer_hooks.hosts.launch import Host, derive_actor, launch
+from trainer_hooks.frameworks.args import common_problems, group_problems
+from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of
+from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.launch import Framework, derive_actor, launch
+from trainer_hooks.frameworks.slime.version import is_v0_4
 
 #: THUDM/slime, 2026-08-21
 TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
-
-
-def keeps_engines() -> bool:
-    """Return whether this is slime 0.4.0 or later, in which a separate actor owns the engines."""
-    return importlib.util.find_spec("slime.ray.serving") is not None
 
 
 def use_servers(args: Any) -> None:
@@ -35,21 +31,21 @@ def use_servers(args: Any) -> None:
     args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
     if args.deterministic:  # This makes slime send a seed with each request.
         args.sglang_enable_deterministic_inference = True
-    if keeps_engines() and not args.rollout_external:
+    if is_v0_4() and not args.rollout_external:
         derive_actor("slime.ray.serving", "ServingCluster", _prepared)
     else:
         derive_actor("slime.ray.rollout", "RolloutManager", _prepared)
     if getattr(args, "use_fault_tolerance", False) and _watches_engines():
-        importlib.import_module("trainer_hooks.hosts.slime_engine_retry").use_update_retries(args)
+        importlib.import_module("trainer_hooks.frameworks.slime.update_retry").use_update_retries(args)
 
 
 def _watches_engines() -> bool:
-    return not keeps_engines() and importlib.util.find_spec("slime.backends.sglang_utils.server_control") is not None
+    return not is_v0_4() and importlib.util.find_spec("slime.backends.sglang_utils.server_control") is not None
 
 
 def _prepared(owner: Any) -> Any:
     if _watches_engines():
-        from trainer_hooks.hosts.slime_engine_watch import with_engine_watch
+        from trainer_hooks.frameworks.slime.server_watch import with_engine_watch
 
         owner = with_engine_watch(owner)
 
@@ -58,10 +54,10 @@ def _prepared(owner: Any) -> Any:
             from slime.backends.sglang_utils import sglang_engine
             from slime.ray import rollout
 
-            from trainer_hooks.hosts.slime_engine import MegatronEngine, check_engines
+            from trainer_hooks.frameworks.slime.server import MegatronEngine, check_engines
 
             patch(sglang_engine, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
-            if not keeps_engines() or hasattr(rollout, "SGLangEngine"):
+            if not is_v0_4() or hasattr(rollout, "SGLangEngine"):
                 patch(rollout, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
             authorize_rollout_functions(getattr(self, "args", None))
@@ -73,15 +69,15 @@ def _prepared(owner: Any) -> Any:
 
 def use_trainer_cells(args: Any) -> None:
     """Make slime train in cells, and keep the dataset position in step with its checkpoints."""
-    if not keeps_engines():
+    if not is_v0_4():
         derive_actor("slime.ray.rollout", "RolloutManager", with_early_position)
-    importlib.import_module("trainer_hooks.hosts.slime_cells").use_trainer_cells(args)
+    importlib.import_module("trainer_hooks.frameworks.slime.cells").use_trainer_cells(args)
 
 
 def problems(args: Any) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
-    if token_of(args) and not args.rollout_external and keeps_engines():
+    if token_of(args) and not args.rollout_external and is_v0_4():
         found.append("--rollout-http-token: slime 0.4.0 would abort requests without it; leave it out")
     if args.update_weight_mode != "full":
         found.append(
@@ -137,7 +133,7 @@ def _parsers() -> Iterable[argparse.ArgumentParser]:
     return [parser]
 
 
-HOST = Host(
+FRAMEWORK = Framework(
     name="slime",
     arguments="slime.utils.arguments",
     use_servers=use_servers,
@@ -146,8 +142,8 @@ HOST = Host(
     parsers=_parsers,
     cells="trainer_hooks.slime",
     tested=TESTED,
-    keeps_gpus=keeps_engines,
+    keeps_gpus=is_v0_4,
 )
 
 if __name__ == "__main__":
-    launch(HOST, sys.argv[1:])
+    launch(FRAMEWORK, sys.argv[1:])

@@ -12,7 +12,7 @@ from training_support import _batch, _trainer
 
 from megatron_rollout.device import device
 from trainer_hooks.cells.checksums import checksums, fingerprint
-from trainer_hooks.cells.group import CrossCellGroup, StoreServer
+from trainer_hooks.cells.collectives import CrossCellGroup, StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import measure_rank
 from trainer_hooks.cells.state import live_optimizer_state, load_optimizer_state
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(600)
 
 
 def _train_and_heal(checkpoint, store, cell):
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     optimizer = OptimizerSpec(lr=1e-3, use_distributed_optimizer=True)
     trainer = _trainer(checkpoint, dtype="bfloat16", optimizer=optimizer, micro_batch_size=8)

@@ -110,7 +110,7 @@ def test_logprobs_are_invariant_to_batch_and_dtype() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_training_logprobs_entropy_and_gradient_match_the_cpu(dtype: torch.dtype) -> None:
-    from trainer_hooks.training.logprobs import token_logprobs_and_entropy
+    from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
 
     torch.manual_seed(5)
     logits, targets = torch.randn(40, 151_936).mul_(3).to(dtype), torch.randint(0, 151_936, (40,))

@@ -25,8 +25,8 @@ def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(world: None, tmp_path
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
-    from trainer_hooks.training.group import TrainSpec
-    from trainer_hooks.training.rank import TrainerRank
+    from trainer_hooks.trainer.step.driver import TrainSpec
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
 
     checkpoint = str(write_checkpoint("0.5b", tmp_path))
     trainer = TrainerRank(TrainSpec(checkpoint, dtype="bfloat16", max_sequence_length=1024, true_on_policy=True))

@@ -11,7 +11,7 @@ from typing import Any
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-PATHS = [str(path) for path in (HERE, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
+PATHS = [str(path) for path in (HERE / "support", ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
 sys.path[:0] = PATHS
 os.environ["PYTHONPATH"] = os.pathsep.join([*PATHS, os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
 os.environ |= {
@@ -26,10 +26,10 @@ os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start 
 import pytest  # noqa: E402
 
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402
-from trainer_hooks.hosts.miles_version import has_rollout_manager  # noqa: E402
+from trainer_hooks.frameworks.miles.version import has_rollout_manager  # noqa: E402
 
 # The framework of this environment, as the `only` marker names it.
-HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.HOST
+HERE_IS = "miles-rl" if no_gpu.PACKAGED else no_gpu.FRAMEWORK
 if HERE_IS == "miles" and has_rollout_manager():
     HERE_IS = "miles-0.1"
 

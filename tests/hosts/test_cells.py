@@ -14,7 +14,7 @@ import httpx
 import pytest
 import torch
 from cells import Engine, Manager, Run, cells_of, train_in_cells, whole_batch
-from worlds import Host, Weights, call, distance, train, weights
+from worlds import Harness, Weights, call, distance, train, weights
 
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, ROLLOUTS
 
@@ -35,7 +35,7 @@ AUXILIARY = ("--moe-router-load-balancing-type", "aux_loss", "--moe-aux-loss-coe
 @cache
 def one_rank(directory: Path, more: tuple[str, ...], rollouts: int) -> tuple[Weights, Weights]:
     """Return the weights before and after training without cells."""
-    with Host(directory, *more) as host:
+    with Harness(directory, *more) as host:
         start, end = train(host, 1, rollouts)
     return start, end
 
@@ -140,7 +140,7 @@ def test_colocated_engines_get_weights_from_the_cell_on_their_gpus(dense: Path, 
 
 @slime
 def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
-    from trainer_hooks.hosts.slime_cells import SlimeCells
+    from trainer_hooks.frameworks.slime.cells import SlimeCells
 
     cells = object.__new__(SlimeCells)
     cells.size, cells.args = 4, SimpleNamespace(colocate=True)
@@ -208,7 +208,7 @@ def test_steps_of_fewer_samples_than_ranks(dense: Path, tmp_path: Path, more: tu
 
 @slime
 def test_each_step_is_logged_to_the_trackers_once(dense: Path, tmp_path: Path) -> None:
-    with Host(dense, "--log-passrate") as host:
+    with Harness(dense, "--log-passrate") as host:
         train(host, 1, 2)
         (((*expected,),),) = call(host.worlds, "metrics")
     run = train_in_cells(dense, tmp_path, "--log-passrate", rollouts=2)
@@ -238,7 +238,7 @@ def test_a_run_continues_from_its_checkpoint(dense: Path, tmp_path: Path) -> Non
     assert {path.name for path in (tmp_path / "hf-1").iterdir()} >= {"config.json", "tokenizer.json"}
     # Without a GPU, megatron-core cannot load its optimizer state.
     resumed = ("--load", f"{tmp_path}/saved", "--no-load-optim", "--no-load-rng")
-    with Host(dense, *resumed) as host:
+    with Harness(dense, *resumed) as host:
         world = host.start()
         (start,) = weights(world)
         call(world, "train", 2, host.batch(2, dp_size=1))

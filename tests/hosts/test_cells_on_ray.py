@@ -1,7 +1,7 @@
 """The framework's `train.py` on Ray with cells of two ranks, whose first ranks relay the votes."""
 
 import pytest
-from host_runs import LIMIT_S, running
+from framework_runs import LIMIT_S, running
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events

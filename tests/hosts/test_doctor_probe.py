@@ -5,18 +5,18 @@ import sys
 
 import pytest
 
-from trainer_hooks.chaos.testbed.no_gpu import HOST
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.doctor.cli import run_probe
 
 pytestmark = pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 
 
 def test_a_tested_framework_passes():
-    facts = run_probe(None, "framework", HOST)
+    facts = run_probe(None, "framework", FRAMEWORK)
     assert [facts.get(name) for name in ("import", "rollouts", "cells", "tested")] == ["", "", "", True], facts
 
 
 def test_a_missing_patch_target_is_named():
-    code = f"""from {HOST}.backends.megatron_utils import model; del model.train_one_step
-from trainer_hooks.doctor.probe import framework; print(framework("{HOST}")["cells"])"""
+    code = f"""from {FRAMEWORK}.backends.megatron_utils import model; del model.train_one_step
+from trainer_hooks.doctor.probe import framework; print(framework("{FRAMEWORK}")["cells"])"""
     assert "train_one_step" in subprocess.check_output([sys.executable, "-c", code], text=True, timeout=280)

@@ -1,7 +1,7 @@
 """The real launcher in front of the released frameworks, on Ray, with a real router and real servers."""
 
 import pytest
-from host_runs import LIMIT_S
+from framework_runs import LIMIT_S
 from launched import PROTECTED, train
 
 from trainer_hooks.audit import audit

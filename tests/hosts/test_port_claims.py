@@ -12,15 +12,15 @@ START = 17000
 def port_finder():
     """Return the method with which the framework asks one of our actors for a port."""
     if HERE_IS == "miles":
-        from trainer_hooks.hosts.miles_spares import ServerCommandActor
-        from trainer_hooks.hosts.miles_workers import BoundCommandActor
+        from trainer_hooks.frameworks.miles.worker_manager.spares import ServerCommandActor
+        from trainer_hooks.frameworks.miles.worker_manager.workers import BoundCommandActor
 
         actor = type("CommandActor", (ServerCommandActor, BoundCommandActor), {})
         return lambda: actor._get_free_port_block(start_port=START, count=3)
     if HERE_IS == "slime":
-        from trainer_hooks.hosts.slime_engine import MegatronEngine
+        from trainer_hooks.frameworks.slime.server import MegatronEngine
     else:
-        from trainer_hooks.hosts.miles_servers import MegatronEngine
+        from trainer_hooks.frameworks.miles.rollout_manager.servers import MegatronEngine
     engine = object.__new__(MegatronEngine)
     return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]
 

@@ -22,11 +22,11 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from host_runs import LIMIT_S, PYTHON, break_in_update, breakable, running, versions, wait_until
+from framework_runs import LIMIT_S, PYTHON, break_in_update, breakable, running, versions, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
-from trainer_hooks.chaos.testbed.no_gpu import HOST, on_gpu
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 from trainer_hooks.log import read_events
 
 ROLLOUTS, KILLED_AFTER = 4, 1
@@ -70,7 +70,7 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
     killed, *_ = first = servers(run)
     if moment == "update":
         break_in_update(run, log, deadline)
-    if HOST == "miles":  # slime replaces the server before the next update, while Miles may do so later.
+    if FRAMEWORK == "miles":  # slime replaces the server before the next update, while Miles may do so later.
         _waiting(saved).touch()
     if moment == "rollout":
         killed.kill()
@@ -96,7 +96,7 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
         # In Miles, the trainer and the servers start from different weights, so they cannot be compared.
         "miles": f"--custom-rm-path {__name__}.reward "
         "--mini-ft-controller-poll-interval 1 --mini-ft-controller-resume-delay 1",
-    }[HOST]
+    }[FRAMEWORK]
     saved, python = tmp_path / "rollouts", breakable(tmp_path) if moment == "update" else PYTHON
     options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --use-fault-tolerance {own}
         --rollout-health-check-interval 1 --save-debug-rollout-data {saved}/{{rollout_id}}.pt"""
@@ -111,7 +111,7 @@ def test_a_training_run_survives_a_server(moment: str, tmp_path: Path) -> None:
         for sample in samples:
             assert len(sample["rollout_log_probs"]) == sample["response_length"] >= 1
         (version,) = set.union(*map(versions, samples))
-        assert int(version) > last if HOST == "miles" else version == str(rollout + 1), "not the newest weights"
+        assert int(version) > last if FRAMEWORK == "miles" else version == str(rollout + 1), "not the newest weights"
         last = int(version)
 
 
@@ -280,8 +280,8 @@ def test_unsupported_server_groups_are_rejected(dense: Path, tmp_path: Path) -> 
 @pytest.mark.only("slime")
 def test_engines_do_not_wait_for_an_update_that_failed() -> None:
     """When one of a cell's two engines dies, the other must not wait for its bucket until the timeout."""
-    from trainer_hooks.hosts.slime_actor import SlimeRank
-    from trainer_hooks.hosts.slime_weights import EngineGuard
+    from trainer_hooks.frameworks.slime.actor import SlimeRank
+    from trainer_hooks.frameworks.slime.weights import EngineGuard
 
     store, limit = dist.HashStore(), timedelta(seconds=LIMIT_S)
     with ThreadPoolExecutor(2) as pool:

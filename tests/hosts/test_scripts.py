@@ -11,18 +11,18 @@ from names import differences
 from scripts import INT4, LAUNCHER, alone, examples, page, submitted
 
 from megatron_rollout.refit.tensors import dequantize_all
-from trainer_hooks.chaos.testbed.no_gpu import HOST, host_module
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 
-ROOT = Path(host_module("utils").__path__[0]).parents[1]
+ROOT = Path(framework_module("utils").__path__[0]).parents[1]
 STARTER = {
     "slime": ["examples/geo3k_vlm_multi_turn/run_geo3k_vlm_multi_turn.py"],
     "miles": ["scripts/run_qwen3_4b.py", "train", "--num-nodes", "2"],
-}[HOST]
+}[FRAMEWORK]
 
 
 @pytest.mark.only("slime", "miles")
 def test_the_upstream_names_that_we_rely_on_exist() -> None:
-    assert differences(HOST, ROOT) == [], "tests/hosts/names.py writes the table anew"
+    assert differences(FRAMEWORK, ROOT) == [], "tests/hosts/support/names.py writes the table anew"
 
 
 @pytest.mark.only("slime", "miles")
@@ -37,7 +37,7 @@ def test_launch_script_submits_our_launcher_and_options(tmp_path: Path) -> None:
 @pytest.mark.only("slime", "miles")
 def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything but the rounding kernel, which needs a GPU, is the framework's own code."""
-    host = host_module("backends.megatron_utils.megatron_to_hf.processors.quantizer_compressed_tensors")
+    host = framework_module("backends.megatron_utils.megatron_to_hf.processors.quantizer_compressed_tensors")
 
     def rounded(
         weight: torch.Tensor, block: tuple[int, int], _: bool
@@ -60,5 +60,5 @@ def test_int4_weights_from_the_trainer_are_dequantized(monkeypatch: pytest.Monke
 @pytest.mark.only("slime", "miles")
 @pytest.mark.timeout(1200)
 def test_script_table_is_up_to_date() -> None:
-    written = Path(__file__).parents[2] / f"docs/scripts_{HOST}.md"
-    assert written.read_text() == page(list(examples(ROOT))), "tests/hosts/scripts.py writes it anew"
+    written = Path(__file__).parents[2] / f"docs/scripts_{FRAMEWORK}.md"
+    assert written.read_text() == page(list(examples(ROOT))), "tests/hosts/support/scripts.py writes it anew"

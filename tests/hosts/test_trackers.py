@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from host_runs import LIMIT_S
+from framework_runs import LIMIT_S
 from launched import PROTECTED, train
 
 

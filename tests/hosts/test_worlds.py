@@ -6,13 +6,13 @@ import os
 from pathlib import Path
 
 import pytest
-from worlds import Host, TrainActor, answers, distance, train
+from worlds import Harness, TrainActor, answers, distance, train
 
 
 @pytest.mark.parametrize("job", ["dense", "experts"])
 def test_two_ranks_train_as_one_does(job: str, request: pytest.FixtureRequest) -> None:
     directory: Path = request.getfixturevalue(job)
-    with Host(directory) as host:
+    with Harness(directory) as host:
         start, one = train(host, 1)
         _, two = train(host, 2)
     assert distance(start, one) > 2e-3
@@ -27,7 +27,7 @@ class Voter(TrainActor):
 
 
 def test_harness_answers_once_every_rank_has_asked_or_died(dense: Path) -> None:
-    with Host(dense) as host:
+    with Harness(dense) as host:
         first, second, third = worlds = host.start(3, actor=Voter)
         for world, question in zip(worlds, ("yes", "die", "no"), strict=True):
             world.post("vote", question)

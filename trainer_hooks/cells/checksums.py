@@ -17,14 +17,14 @@ _COPY_BYTES = 16 << 20
 def checksums(tensors: Iterable[Tensor]) -> list[int]:
     """Return a 32-bit checksum of each tensor's bytes, independent of its device and alignment.
 
-    This reads each tensor once, synchronizes once per device, and copies 1/4096 of the data to the host.
+    This reads each tensor once, synchronizes once per device, and copies 1/4096 of the data to the CPU.
     """
     sums = [list(_block_sums(tensor)) for tensor in tensors]
-    on_host = {}
+    on_cpu = {}
     for device in {part.device for parts in sums for part in parts}:
         local = [part for parts in sums for part in parts if part.device == device]
-        on_host[device] = iter(torch.cat(local).cpu().split([len(part) for part in local]))
-    return [zlib.crc32(b"".join(next(on_host[part.device]).numpy().tobytes() for part in parts)) for parts in sums]
+        on_cpu[device] = iter(torch.cat(local).cpu().split([len(part) for part in local]))
+    return [zlib.crc32(b"".join(next(on_cpu[part.device]).numpy().tobytes() for part in parts)) for parts in sums]
 
 
 def fingerprint(tensors: Iterable[Tensor]) -> int:

@@ -20,8 +20,8 @@ from megatron_rollout.device import synchronize
 from megatron_rollout.fault_injection import InjectedFault, fault_point
 from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.checksums import fingerprint
+from trainer_hooks.cells.collectives import CrossCellGroup, GroupError
 from trainer_hooks.cells.early_stop import EarlyStop, stop_points
-from trainer_hooks.cells.group import CrossCellGroup, GroupError
 from trainer_hooks.cells.health import CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
 from trainer_hooks.cells.relay import CellVotes, Relay

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.storage import TypedStorage, UntypedStorage
 
 from trainer_hooks.cells.checksums import checksums
-from trainer_hooks.cells.group import CrossCellGroup, GroupError
+from trainer_hooks.cells.collectives import CrossCellGroup, GroupError
 from trainer_hooks.cells.state import named_tensors
 
 #: The only classes and functions that the pickle may name. numpy 1 and numpy 2 use different module names.

@@ -27,7 +27,7 @@ from rich.table import Table
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.cluster import ClusterChaos, cluster_sessions, cluster_trials
-from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, host_trials
+from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, framework_trials
 from trainer_hooks.chaos.trials import (
     Chaos,
     SessionFailed,
@@ -139,7 +139,7 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
     """Return the requested trials, except those that --resume records as passed."""
     quick, everything = quick_trials(), all_trials()
     if options.host:
-        quick, everything = host_trials(quick, policy="continue"), [*host_trials(everything), *SERVER_TRIALS]
+        quick, everything = framework_trials(quick, policy="continue"), [*framework_trials(everything), *SERVER_TRIALS]
     cluster = cluster_trials() if options.host else []
     if getattr(options, "cluster", False):
         if not cluster:

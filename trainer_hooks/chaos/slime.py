@@ -179,7 +179,7 @@ SERVER_TRIALS = [
 ]
 
 
-def host_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
+def framework_trials(trials: Iterable[Trial], policy: str | None = None) -> list[Trial]:
     """Convert the trials that apply to slime, optionally overriding their policy.
 
     Exceptions and pauses in slime's checkpointing or in a server are left out, because slime handles them itself.

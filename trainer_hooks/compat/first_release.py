@@ -6,14 +6,14 @@ _CELL_STATES = """Alive BeatMissed BeatOk CellEvent CellState Dead DeathCause Di
 _GROUP_ERRORS = ("Aborted", "DeadlinePassed", "Disagreement", "GroupUnusable", "PeerLost", "StaleConfiguration")
 
 ADAPTERS = {
-    "trainer_hooks.cells.group": "trainer_hooks.compat.cell_group",
+    "trainer_hooks.cells.collectives": "trainer_hooks.compat.cell_group",
     "trainer_hooks.arguments": "trainer_hooks.compat.arguments",
     "trainer_hooks.trainer.data": "trainer_hooks.compat.sample",
 }
 
 NAMES = {
     "trainer_hooks.arguments": {"add_rollout_backend_arguments": "trainer_hooks.compat.arguments"},
-    "trainer_hooks.cells.group": dict.fromkeys(_GROUP_ERRORS, "trainer_hooks.cells.group:GroupError"),
+    "trainer_hooks.cells.collectives": dict.fromkeys(_GROUP_ERRORS, "trainer_hooks.cells.collectives:GroupError"),
     "trainer_hooks.cells.state": {
         **dict.fromkeys(_CELL_STATES.split(), "trainer_hooks.compat.cell_states"),
         "DeathKind": "trainer_hooks.cells.health",
@@ -32,12 +32,12 @@ SPLIT_MODULES = {
     "trainer_hooks.cells.events": ["trainer_hooks.log"],
     "trainer_hooks.host_args": [
         "trainer_hooks.compat.host_engine.options",
-        "trainer_hooks.hosts.args",
-        "trainer_hooks.hosts.auth",
+        "trainer_hooks.frameworks.args",
+        "trainer_hooks.frameworks.auth",
     ],
     "trainer_hooks.host_client": ["trainer_hooks.compat.host_engine.clients"],
     "trainer_hooks.host_engine": ["trainer_hooks.compat.host_engine.engine"],
-    "trainer_hooks.host_launch": ["trainer_hooks.hosts.launch"],
+    "trainer_hooks.host_launch": ["trainer_hooks.frameworks.launch"],
     "trainer_hooks.host_router": ["trainer_hooks.compat.host_engine.clients"],
     "trainer_hooks.host_versions": ["trainer_hooks.compat.host_engine.versions"],
     "trainer_hooks.trainer.convert": ["trainer_hooks.trainer.rollout"],
@@ -48,5 +48,5 @@ SPLIT_MODULES = {
     "trainer_hooks.trainer.timeline": ["trainer_hooks.trainer.profiling"],
     "trainer_hooks.training.optimizer_state": ["trainer_hooks.cells.state"],
     "trainer_hooks.training.random_state": ["trainer_hooks.cells.state"],
-    "trainer_hooks.training.spec": ["trainer_hooks.training.group"],
+    "trainer_hooks.training.spec": ["trainer_hooks.trainer.step.driver"],
 }

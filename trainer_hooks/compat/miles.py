@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from megatron_rollout.config import ConfigError
-from trainer_hooks.hosts.args import add_host_arguments, raise_if, wants_megatron
-from trainer_hooks.hosts.auth import choose_token
-from trainer_hooks.hosts.miles_options import problems
-from trainer_hooks.hosts.miles_version import has_rollout_manager
+from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, wants_megatron
+from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.miles.options import problems
+from trainer_hooks.frameworks.miles.version import has_rollout_manager
 
 STANDARD_ROLLOUT = "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn"
 
@@ -23,7 +23,7 @@ class MegatronRollout:
             if not has_rollout_manager() or input.args.num_trainer_cells:
                 needs = "MegatronRollout needs Miles v0.1.0 and no trainer cells"
                 raise ConfigError([f"{needs}; remove it and use python -m trainer_hooks.miles train.py"])
-            from trainer_hooks.hosts.miles_servers import prepare_manager
+            from trainer_hooks.frameworks.miles.rollout_manager.servers import prepare_manager
 
             choose_token(input.args)
             raise_if(problems(input.args))
@@ -35,5 +35,5 @@ class MegatronRollout:
 
     @staticmethod
     def add_arguments(parser: Any) -> None:
-        add_host_arguments(parser)
+        add_launcher_arguments(parser)
         parser.set_defaults(rollout_backend="megatron")

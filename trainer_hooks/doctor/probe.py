@@ -89,11 +89,11 @@ class _Defaults(argparse.Namespace):
 
 def framework(name: str) -> dict[str, Any]:
     """Probe slime or Miles by applying the patches that a run would apply."""
-    from trainer_hooks.hosts import launch
-    from trainer_hooks.hosts.args import add_host_arguments
+    from trainer_hooks.frameworks import launch
+    from trainer_hooks.frameworks.args import add_launcher_arguments
 
-    facts, host = _environment(), importlib.import_module(f"trainer_hooks.{name}").HOST
-    args = _Defaults(**vars(add_host_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
+    facts, host = _environment(), importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
+    args = _Defaults(**vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
     facts["import"] = _failure(importlib.import_module, host.arguments)
     facts["version"] = launch.framework_version(host)
     facts["tested"] = any(tested[:12] in facts["version"] for tested in (host.tested, *host.also_tested))
@@ -106,29 +106,29 @@ def framework(name: str) -> dict[str, Any]:
 
 def _patch_for_rollouts(host: Any, args: Any) -> None:
     from megatron_rollout.patches import require
-    from trainer_hooks.hosts.miles_version import has_rollout_manager
+    from trainer_hooks.frameworks.miles.version import has_rollout_manager
 
     host.use_servers(args)
     if host.name == "slime":
-        importlib.import_module("trainer_hooks.hosts.slime_engine")
+        importlib.import_module("trainer_hooks.frameworks.slime.server")
         require(
             "slime.backends.sglang_utils.sglang_engine",
             "launch_server_process",
             reason="Start the Megatron server instead of SGLang.",
         )
     elif has_rollout_manager():
-        importlib.import_module("trainer_hooks.hosts.miles_servers").prepare_manager(args)
+        importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").prepare_manager(args)
     else:
-        importlib.import_module("trainer_hooks.hosts.miles_controller")
+        importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.controller")
 
 
 def _patch_for_cells(host: Any, args: Any) -> None:
-    from trainer_hooks.hosts.miles_version import is_package
-    from trainer_hooks.hosts.rank import HostRank
+    from trainer_hooks.frameworks.miles.version import is_package
+    from trainer_hooks.frameworks.train_actor import FrameworkRank
 
     importlib.import_module(host.cells).use_trainer_cells(args)
-    adapter = "slime_actor" if host.name == "slime" else "miles_cells" if is_package() else "miles_rank"
-    importlib.import_module(f"trainer_hooks.hosts.{adapter}").install(HostRank())
+    adapter = "slime.actor" if host.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
+    importlib.import_module(f"trainer_hooks.frameworks.{adapter}").install(FrameworkRank())
 
 
 if __name__ == "__main__":

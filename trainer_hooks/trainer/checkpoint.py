@@ -25,7 +25,7 @@ from trainer_hooks.formats import CHECKPOINT_FORMAT
 from trainer_hooks.trainer.checkpoint_files import STATE, complete, model_dimensions, read_state, save_directory, shards
 from trainer_hooks.trainer.data import PromptData, Sample
 from trainer_hooks.trainer.spill import Spill
-from trainer_hooks.training.group import ModelGroup
+from trainer_hooks.trainer.step.driver import ModelGroup
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class RunLost(RuntimeError):
 class Checkpoints:
     """Saves and restores each role's training state, the data position and the weight version.
 
-    All cells of a role hold the same state, so one of them saves it. Training pauses only for a copy to host memory. A
+    All cells of a role hold the same state, so one of them saves it. Training pauses only for a copy to CPU memory. A
     checkpoint is complete once every file has been read back. A failed save is retried after the next rollout.
     """
 

@@ -35,9 +35,9 @@ from trainer_hooks.arguments import (
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.data import split_slice
 from trainer_hooks.trainer.rewards import REWARDS
+from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS
+from trainer_hooks.trainer.step.losses import KL_LOSS_TYPES
 from trainer_hooks.trainer.tiny_checkpoint import KINDS
-from trainer_hooks.training.advantages import ADVANTAGE_ESTIMATORS
-from trainer_hooks.training.losses import KL_LOSS_TYPES
 
 share = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
 decay = Number(float, "in [0, 1)", lambda x: 0 <= x < 1)

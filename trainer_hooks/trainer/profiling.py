@@ -16,7 +16,7 @@ from megatron_rollout.tracing import Span, take_spans
 from trainer_hooks.cells.health import first_line
 
 if TYPE_CHECKING:
-    from trainer_hooks.training.group import ModelGroup
+    from trainer_hooks.trainer.step.driver import ModelGroup
 
 logger = logging.getLogger(__name__)
 

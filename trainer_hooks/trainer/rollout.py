@@ -19,9 +19,9 @@ from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
-from trainer_hooks.training.advantages import freeze_columns, grpo_rewards
-from trainer_hooks.training.group import ModelGroup
-from trainer_hooks.training.losses import loss_weights
+from trainer_hooks.trainer.step.advantages import freeze_columns, grpo_rewards
+from trainer_hooks.trainer.step.driver import ModelGroup
+from trainer_hooks.trainer.step.losses import loss_weights
 
 Batch = dict[str, Any]
 

@@ -23,16 +23,16 @@ from megatron_rollout.generation import Generation
 from megatron_rollout.placement import Cells, place_cells, start_ray
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells.collectives import StoreServer
 from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
-from trainer_hooks.cells.group import StoreServer
 from trainer_hooks.cells.hardware import Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Arbiter, Step
 from trainer_hooks.cells.rank import CONCURRENCY
+from trainer_hooks.cells.refit import PairResult, WeightSync, pairing
 from trainer_hooks.cells.rollout_fleet import RolloutFleet
 from trainer_hooks.cells.spares import ActorRequest, WarmSpares
-from trainer_hooks.cells.sync import PairResult, WeightSync, pairing
 from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
@@ -41,8 +41,8 @@ from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.profiling import Profile
 from trainer_hooks.trainer.rollout import Batch, value_batch
 from trainer_hooks.trainer.setup import critic_spec, rollout_config, train_spec
-from trainer_hooks.training.group import ModelGroup, TrainSpec
-from trainer_hooks.training.worker import TrainerWorker
+from trainer_hooks.trainer.step.driver import ModelGroup, TrainSpec
+from trainer_hooks.trainer.step.worker import TrainerWorker
 
 _OBJECT_STORE_BYTES = 256 * 2**20
 #: Seconds within which an injected fault is noticed, if it happened at all.

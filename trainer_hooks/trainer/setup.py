@@ -26,9 +26,9 @@ from trainer_hooks.trainer.checkpoint_files import (
 from trainer_hooks.trainer.data import Prompt, PromptData, on_day, prompt_ids
 from trainer_hooks.trainer.options import model_problems, processes, rollout_ranks, validate
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
+from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
+from trainer_hooks.trainer.step.losses import PolicyLossConfig
 from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE, make_task, task_files, task_options
-from trainer_hooks.training.group import OptimizerSpec, TrainSpec
-from trainer_hooks.training.losses import PolicyLossConfig
 
 
 @dataclass

@@ -58,7 +58,7 @@ def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tens
     return out
 
 
-# Training reads the logits once in the forward pass and once in the backward pass (`trainer_hooks.training.logprobs`).
+# Training reads the logits once in the forward pass and once in the backward pass (`trainer_hooks.trainer.step.logprobs`).
 
 
 @triton.jit

@@ -25,7 +25,7 @@ from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
-from trainer_hooks.hosts.group import HostCells
+from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.log import read_events
 
 
@@ -295,7 +295,7 @@ def test_asynchronous_saves_stay_on_one_cell(tmp_path):
         host = SimpleNamespace(cells=group, timeouts=PATIENT, args=SimpleNamespace(async_save=True), _saver=None)
         group.cells[1].actors[0].worker.save_model = lambda rollout, force_sync: "cell 1"
         group.suspend(0)
-        assert HostCells._save(host, 0, force_sync=False) == ["cell 1"]
+        assert FrameworkCells._save(host, 0, force_sync=False) == ["cell 1"]
         group.resume(0)
         whole(group)
-        assert HostCells._save(host, 1, force_sync=False) == ["cell 1"]
+        assert FrameworkCells._save(host, 1, force_sync=False) == ["cell 1"]

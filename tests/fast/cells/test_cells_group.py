@@ -14,7 +14,7 @@ import torch
 from cells_processes import SIGNALS, Member, MemberError, Members, mixed_tensors
 from dist_utils import listeners
 
-from trainer_hooks.cells.group import CrossCellGroup, GroupError, StoreServer
+from trainer_hooks.cells.collectives import CrossCellGroup, GroupError, StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 
 pytestmark = pytest.mark.timeout(600)

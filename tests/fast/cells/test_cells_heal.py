@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainer_hooks.cells.checksums import checksums, fingerprint
-from trainer_hooks.cells.group import GroupError
+from trainer_hooks.cells.collectives import GroupError
 from trainer_hooks.cells.state import (
     live_optimizer_state,
     load_model_state,
@@ -149,7 +149,7 @@ def _heal_trainer(rank, world, checkpoint, distributed, source_steps, target_ste
     from training_support import _batch, _trainer
 
     from trainer_hooks.cells.memory import measure_rank
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     def step(trainer):
         trainer.forward_backward(_batch(4, per_token=False))

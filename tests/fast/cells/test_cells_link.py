@@ -11,9 +11,9 @@ import torch
 from dist_utils import wait_for
 
 from megatron_rollout.distributed import nccl
-from trainer_hooks.cells import group as group_module
+from trainer_hooks.cells import collectives as group_module
 from trainer_hooks.cells import link as link_module
-from trainer_hooks.cells.group import CrossCellGroup, GroupError, StoreServer
+from trainer_hooks.cells.collectives import CrossCellGroup, GroupError, StoreServer
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.link import NcclLink
 

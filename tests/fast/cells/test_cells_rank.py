@@ -9,8 +9,8 @@ import torch.distributed as dist
 
 from trainer_hooks.cells import early_stop
 from trainer_hooks.cells import rank as rank_module
+from trainer_hooks.cells.collectives import GroupError
 from trainer_hooks.cells.early_stop import EarlyStop
-from trainer_hooks.cells.group import GroupError
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.rank import CellRank
 

@@ -17,7 +17,7 @@ def _healed_goes_on_as_its_source(
 ) -> list[list[str]]:
     """Heal a rank, step it and its source once more, and return both checksums."""
     from megatron_rollout.refit.checksums import combined
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     def build() -> Any:
         spec = OptimizerSpec(lr=1e-3, lr_decay_style="linear", lr_decay_steps=20, use_distributed_optimizer=distributed)

@@ -24,8 +24,8 @@ from megatron_rollout.types import GenerationOutput, GenerationRequest
 from trainer_hooks.cells.fleet import Cell as TrainerCell
 from trainer_hooks.cells.fleet import RestartPolicy, State
 from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.refit import WeightSync, pairing
 from trainer_hooks.cells.rollout_fleet import RolloutFleet
-from trainer_hooks.cells.sync import WeightSync, pairing
 from trainer_hooks.log import EventLog
 
 

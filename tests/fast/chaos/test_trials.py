@@ -13,7 +13,7 @@ from dist_utils import wait_for
 from megatron_rollout.fault_injection import InjectedFault, arm_fault, fault_point
 from trainer_hooks import faults
 from trainer_hooks.cells.fleet import Cell
-from trainer_hooks.chaos.slime import Slime, distance, host_trials
+from trainer_hooks.chaos.slime import Slime, distance, framework_trials
 from trainer_hooks.chaos.trials import (
     Setup,
     TrainerRun,
@@ -155,7 +155,7 @@ def test_the_covering_subset_is_small_repeatable_and_holds_every_pair_of_conditi
 
 
 def test_slime_runs_only_the_trials_that_apply() -> None:
-    trials = host_trials(all_trials())
+    trials = framework_trials(all_trials())
     moments = {b.moment for trial in all_trials() if trial.setup.kind == "plain" for b in trial.breaks}
     assert {b.moment for trial in trials for b in trial.breaks} == moments
     assert {trial.setup.kind for trial in trials} == {"slime"}
@@ -163,7 +163,7 @@ def test_slime_runs_only_the_trials_that_apply() -> None:
     assert not any(
         b.how == "exception" and (b.side, b.moment) == ("rollout", "generate") for t in trials for b in t.breaks
     )
-    quick = host_trials(quick_trials(), policy="continue")
+    quick = framework_trials(quick_trials(), policy="continue")
     assert len(quick) == 8 and len(sessions(quick)) == 1
 
 

@@ -16,7 +16,7 @@ from generation_support import WAIT_S, config, local_ray, model_with_tokenizer
 
 from megatron_rollout import ConfigError, EngineConfig, GenerationOutput, LayoutConfig, RolloutConfig, sharding
 from megatron_rollout.placement import Cluster, start_ray
-from trainer_hooks.cells.group import StoreServer
+from trainer_hooks.cells.collectives import StoreServer
 from trainer_hooks.trainer import tiny_checkpoint
 
 ARGS = argparse.Namespace(balance_data=True)

@@ -32,9 +32,9 @@ def test_router_overruled_is_an_alias_of_routing_mismatch(one_rank):
 
 
 def test_host_cells_cut_can_still_be_called_and_overridden():
-    from trainer_hooks.hosts.group import HostCells
+    from trainer_hooks.frameworks.cell_group import FrameworkCells
 
-    class Current(HostCells):
+    class Current(FrameworkCells):
         def build_micro_batches(self):
             return ["current"]
 

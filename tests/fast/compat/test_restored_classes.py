@@ -27,9 +27,10 @@ from megatron_rollout.frontend.settings import FrontendSettings
 from megatron_rollout.lifecycle import CellLifecycle, IllegalState
 from megatron_rollout.lifecycle_states import Awake, Stale, Step
 from trainer_hooks import miles, slime
-from trainer_hooks.cells import group, state
+from trainer_hooks.cells import collectives as group
+from trainer_hooks.cells import state
+from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.host_engine import CallRefused
-from trainer_hooks.hosts.args import add_host_arguments
 
 
 def test_a_cell_lifecycle_serves_again_only_after_a_complete_refit():
@@ -102,7 +103,7 @@ def test_request_handlers_can_be_mounted_in_another_app():
 
 
 def engine_options(**more):
-    args = add_host_arguments(argparse.ArgumentParser()).parse_args(["--rollout-http-token", "secret"])
+    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--rollout-http-token", "secret"])
     vars(args).update(rollout_num_gpus_per_engine=2, num_gpus_per_node=8, seed=1, **more)
     return args
 

@@ -27,7 +27,7 @@ def _train_and_send(rank: int, world: int, job: Job, checkpoint: str, directory:
     from refit_ranks import Sender
     from training_support import _batch, _trainer
 
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     trainer = _trainer(checkpoint, optimizer=OptimizerSpec(lr=2e-2))
     sender = Sender(job, rank, trainer)

@@ -7,8 +7,8 @@ from dist_utils import wait_for
 from spare_servers import check_takeover_and_copy, children
 
 from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.hosts.args import add_host_arguments
-from trainer_hooks.hosts.server import StandbyServer, server_command
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.process import StandbyServer, server_command
 
 
 @pytest.mark.slow
@@ -19,7 +19,7 @@ def test_a_spare_becomes_a_server_and_copies_the_weights_of_another(tmp_path):
 
 @pytest.mark.parametrize("cause", ["its owner exits", "the environment changes"])
 def test_an_unused_spare_leaves_no_process(cause, tmp_path, monkeypatch):
-    args = add_host_arguments(ArgumentParser()).parse_args([])
+    args = add_launcher_arguments(ArgumentParser()).parse_args([])
     args.hf_checkpoint = str(tmp_path)
     standby = StandbyServer(args, 1)
     (rank,) = wait_for(lambda: children(standby.process.pid))

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.sharding import normalisation, split_train_data_by_dp
-from trainer_hooks.training.advantages import grpo_rewards
-from trainer_hooks.training.losses import PolicyLossConfig, loss_weights, policy_loss, value_loss
+from trainer_hooks.trainer.step.advantages import grpo_rewards
+from trainer_hooks.trainer.step.losses import PolicyLossConfig, loss_weights, policy_loss, value_loss
 
 VOCABULARY = 11
 CLIP = 0.2

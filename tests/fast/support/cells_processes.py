@@ -87,7 +87,7 @@ class Members:
     """A set of members and their rendezvous store."""
 
     def __init__(self, count: int, *, devices: list[str] | None = None, **options: Any) -> None:
-        from trainer_hooks.cells.group import StoreServer
+        from trainer_hooks.cells.collectives import StoreServer
 
         self._context = multiprocessing.get_context("spawn") if devices and "cuda" in devices[0] else fork_context()
         self._options = options
@@ -138,7 +138,7 @@ def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, An
     os.environ["OMP_NUM_THREADS"] = "1"
     import torch
 
-    from trainer_hooks.cells.group import CrossCellGroup
+    from trainer_hooks.cells.collectives import CrossCellGroup
 
     torch.set_num_threads(1)
     if "device" in options:

@@ -23,7 +23,7 @@ from dist_utils import wait_for
 
 from megatron_rollout.fault_injection import InjectedFault
 from trainer_hooks.cells import rank as cell_rank
-from trainer_hooks.cells.group import GroupError
+from trainer_hooks.cells.collectives import GroupError
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.rank import CellRank

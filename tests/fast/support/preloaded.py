@@ -8,7 +8,7 @@ from megatron_rollout.patches.cpu_runtime import import_uncompiled
 import_uncompiled()
 
 import megatron_rollout.rank.rollout_rank
-import trainer_hooks.cells.group
-import trainer_hooks.training.rank
+import trainer_hooks.cells.collectives
+import trainer_hooks.trainer.step.training_rank
 
 gc.freeze()  # Forked processes then skip these objects during garbage collection.

@@ -13,8 +13,8 @@ from dist_utils import wait_for
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.hosts.args import add_host_arguments
-from trainer_hooks.hosts.server import Server, StandbyServer, server_command
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.process import Server, StandbyServer, server_command
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 
@@ -23,7 +23,7 @@ def children(pid):
 
 
 def check_takeover_and_copy(directory, sender_tp=1, **shape):
-    args = add_host_arguments(ArgumentParser()).parse_args(
+    args = add_launcher_arguments(ArgumentParser()).parse_args(
         ["--rollout-kv-cache-gb", "0.05", "--rollout-max-requests", "4"]
     )
     args.hf_checkpoint = str(make_checkpoint(directory, characters="abcdefghij", tied=False, **shape))

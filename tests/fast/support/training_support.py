@@ -10,7 +10,7 @@ def _batch(samples: int, *, per_token: bool) -> dict[str, Any]:
     import random
 
     from megatron_rollout.sharding import normalisation
-    from trainer_hooks.training.losses import loss_weights
+    from trainer_hooks.trainer.step.losses import loss_weights
 
     rng = random.Random(3)
     prompts = [rng.randint(2, 9) for _ in range(samples)]
@@ -43,8 +43,8 @@ def _trainer(checkpoint: str, *, tp: int = 1, pp: int = 1, cp: int = 1, **spec: 
     from megatron.core.inference.utils import InferenceMode
     from megatron_ranks import use_layout
 
-    from trainer_hooks.training.group import OptimizerSpec, TrainSpec
-    from trainer_hooks.training.rank import TrainerRank
+    from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
 
     use_layout(tp, pp, cp)
     InferenceMode.unset_active()  # An earlier test's engine may have left it active.

@@ -42,8 +42,8 @@ def batch(samples: int = 12, *, seed: int = 3) -> dict[str, Any]:
 def build(checkpoint: str, role: str = "critic", **spec: Any) -> Any:
     from megatron_ranks import use_layout
 
-    from trainer_hooks.training.group import OptimizerSpec, TrainSpec
-    from trainer_hooks.training.rank import TrainerRank
+    from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
 
     use_layout(spec.get("tp", 1), spec.get("pp", 1), spec.get("cp", 1))
     options: dict[str, Any] = dict(optimizer=OptimizerSpec(lr=1e-3), max_sequence_length=128)

@@ -28,8 +28,9 @@ LAYERS = {
     "trainer_hooks": [
         "formats log run_health log_summary arguments",
         "cells faults",
-        "audit view control training",
-        "trainer hosts slime miles",
+        "audit view control",
+        "trainer frameworks",
+        "slime miles",
         "chaos doctor __main__",
     ],
 }

@@ -20,9 +20,9 @@ from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.log import Event, EventLog, read_events
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.setup import count_cells
-from trainer_hooks.training.advantages import freeze_columns
-from trainer_hooks.training.group import ModelGroup
-from trainer_hooks.training.losses import approx_kl
+from trainer_hooks.trainer.step.advantages import freeze_columns
+from trainer_hooks.trainer.step.driver import ModelGroup
+from trainer_hooks.trainer.step.losses import approx_kl
 
 PPO = ["--advantage-estimator", "ppo"]
 

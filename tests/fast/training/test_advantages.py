@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.training.advantages import (
+from trainer_hooks.trainer.step.advantages import (
     compute_advantages,
     explained_variance,
     gae,

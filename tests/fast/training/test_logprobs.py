@@ -10,7 +10,7 @@ from dist_utils import run_ranks
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.training import logprobs as scores
+from trainer_hooks.trainer.step import logprobs as scores
 
 
 def token_logprobs_and_entropy(logits, targets, **options):

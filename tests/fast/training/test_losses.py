@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.packing import first_fit_decreasing, pack_sequences
-from trainer_hooks.training.logprobs import token_logprobs_and_entropy
-from trainer_hooks.training.losses import (
+from trainer_hooks.trainer.step.logprobs import token_logprobs_and_entropy
+from trainer_hooks.trainer.step.losses import (
     KL_LOSS_TYPES,
     PolicyLossConfig,
     approx_kl,

@@ -377,7 +377,7 @@ def test_a_resumed_trainer_continues_bitwise(one_rank: RankPool, checkpoints: di
 
 def _other_rate_case(rank: int, world: int, checkpoint: str) -> dict[str, float]:
     """Return the learning rates after loading a state with another --lr, and a new reference model's drift."""
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     data = _batch(3, per_token=False)
     first = _trainer(checkpoint, with_reference=True)

@@ -272,7 +272,7 @@ def _training(rank: int, world: int, checkpoint: str, directory: str, layout: di
 
     import torch
 
-    from trainer_hooks.training.group import OptimizerSpec
+    from trainer_hooks.trainer.step.driver import OptimizerSpec
 
     optimizer = OptimizerSpec(lr=1e-2, lr_warmup_steps=10, weight_decay=0.01, lr_decay_steps=20)
     trainer = build(checkpoint, optimizer=optimizer, micro_batch_size=4, **layout)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.chaos.testbed import replayed
-from trainer_hooks.chaos.testbed.no_gpu import HOST
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 
 def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
@@ -20,7 +20,7 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
     gate = draft.rename(draft.with_suffix(""))
     while gate.exists():
         time.sleep(0.1)
-    rollouts = replayed if HOST == "slime" else importlib.import_module("miles.rollout.sglang_rollout")
+    rollouts = replayed if FRAMEWORK == "slime" else importlib.import_module("miles.rollout.sglang_rollout")
     return rollouts.generate_rollout(args, rollout_id, data_source, evaluation)
 
 

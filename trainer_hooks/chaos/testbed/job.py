@@ -11,7 +11,7 @@ import torch
 import transformers
 from safetensors.torch import save_file
 
-from trainer_hooks.chaos.testbed.no_gpu import HOST
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 ROLLOUTS, PROMPTS, ANSWERS = 3, 4, 4
@@ -92,7 +92,7 @@ def options(directory: Path, *more: str, gpus: int = 1, generates: bool = False)
     """Return the framework's command line for a job. Unless `generates` is set, it trains on the synthetic rollouts."""
     config = json.loads((directory / "hf" / "config.json").read_text())
     config = config.get("text_config", config)
-    load = {"miles": f"--ref-load {directory}/iter_0000000", "slime": f"--load {directory}/hf"}[HOST]
+    load = {"miles": f"--ref-load {directory}/iter_0000000", "slime": f"--load {directory}/hf"}[FRAMEWORK]
     experts = ""
     if "num_experts" in config:
         experts = f"""

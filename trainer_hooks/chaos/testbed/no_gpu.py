@@ -21,23 +21,23 @@ from typing import Any
 import wrapt
 
 from megatron_rollout.patches import patch, patched
-from trainer_hooks.hosts.miles_version import is_package
+from trainer_hooks.frameworks.miles.version import is_package
 
 _find: Any = importlib.util.find_spec
 _slime = _find("slime")
 #: The framework of this environment. slime's environment also contains the package miles.
-HOST = "slime" if _slime and _slime.origin else "miles"
+FRAMEWORK = "slime" if _slime and _slime.origin else "miles"
 #: The package miles-rl is Miles as of May 2026, without its scripts.
-PACKAGED = HOST == "miles" and is_package()
+PACKAGED = FRAMEWORK == "miles" and is_package()
 
 
 def _stand_in(owner: Any, name: str, replacement: Any) -> Any:
     return patch(owner, name, replacement, reason="The chaos testbed runs the frameworks without GPUs.")
 
 
-def host_module(name: str) -> Any:
+def framework_module(name: str) -> Any:
     """Import the module `name` of this environment's RL framework."""
-    return importlib.import_module(f"{HOST}.{name}")
+    return importlib.import_module(f"{FRAMEWORK}.{name}")
 
 
 @functools.cache  # Cached before `do_without_its_kernels` hides CUDA.
@@ -62,13 +62,13 @@ def stand_in_for_cuda(_: Any) -> None:
     device.setup_process(threads=1)
 
 
-@wrapt.when_imported(f"{HOST}.utils.misc")
+@wrapt.when_imported(f"{FRAMEWORK}.utils.misc")
 def stay_on_this_machine(misc: Any) -> None:
     """Make the framework advertise the loopback address."""
     _stand_in(misc, "get_current_node_ip", lambda: "127.0.0.1")
 
 
-@wrapt.when_imported(f"{HOST}.utils.arguments")
+@wrapt.when_imported(f"{FRAMEWORK}.utils.arguments")
 def train_in_float32(arguments: Any) -> None:
     """Train in float32. The frameworks support only half precision, which is too coarse to compare two runs."""
     import torch
@@ -272,7 +272,7 @@ def say_what_is_asked(_: Any) -> None:
 @wrapt.when_imported("miles.utils.replay_base")
 def replay_as_slime_does(replay_base: Any) -> None:
     """Redirect the routing replay hooks of Miles' megatron-core to slime's implementation."""
-    if HOST != "slime":
+    if FRAMEWORK != "slime":
         return
     from slime.utils import routing_replay
 
@@ -299,7 +299,7 @@ def add_launch_gate(server_args: Any) -> None:
     released: Any = server_args.ServerArgs
     sizes = dict(tensor="tp", pipeline="pp", data="dp", expert="ep", attention_context="attn_cp", moe_data="moe_dp")
     later = {f"{name}_parallel_size": f"{short}_size" for name, short in sizes.items()}
-    if HOST != "miles" or hasattr(released, "gated_launch_port"):
+    if FRAMEWORK != "miles" or hasattr(released, "gated_launch_port"):
         return
 
     @dataclasses.dataclass
@@ -336,7 +336,7 @@ def add_encoding(openai: Any) -> None:
         sys.modules[name] = openai.encoding_dsv4 = types.ModuleType(name)
 
 
-if HOST == "miles":  # Miles imports mooncake, which needs InfiniBand libraries.
+if FRAMEWORK == "miles":  # Miles imports mooncake, which needs InfiniBand libraries.
     engine: Any = types.ModuleType("mooncake.engine")
     engine.TransferEngine = None
     sys.modules.update({"mooncake": types.ModuleType("mooncake"), "mooncake.engine": engine})

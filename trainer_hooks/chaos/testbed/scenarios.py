@@ -24,7 +24,7 @@ import psutil
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
-from trainer_hooks.chaos.testbed.no_gpu import HOST
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
@@ -231,7 +231,7 @@ def main() -> int:
         --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
         --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
     more += ["--restart-gpu-wait", "10"] if "restart-shrinks" in args.scenarios else []
-    command = [sys.executable, "-m", f"trainer_hooks.{HOST}", str(args.checkout / args.script)]
+    command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", str(args.checkout / args.script)]
     command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     passed: dict[str, float] = {}

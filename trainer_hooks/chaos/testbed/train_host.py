@@ -23,7 +23,7 @@ import httpx
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed import on_ray
 from trainer_hooks.chaos.testbed.job import make_job, options
-from trainer_hooks.chaos.testbed.no_gpu import HOST, PACKAGED
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
 
 WORDS = ["abc", "hello", "good day", "what", "where", "tree house", "lake", "mountain"]
 ROLLOUT_CELLS = 2
@@ -49,10 +49,10 @@ def main() -> None:
         more += ["--num-trainer-cells", str(args.num_trainer_cells)]
     script = str(args.checkout / args.script)
     if args.rollout_python is None:
-        on_ray.main(str(gpus), f"trainer_hooks.{HOST}", script, *options(job, *more, gpus=gpus))
+        on_ray.main(str(gpus), f"trainer_hooks.{FRAMEWORK}", script, *options(job, *more, gpus=gpus))
         return
     with contextlib.ExitStack() as stack:
-        if HOST == "slime" or PACKAGED:  # These give their own router too little time to start on a busy machine.
+        if FRAMEWORK == "slime" or PACKAGED:  # These give their own router too little time to start on a busy machine.
             port = stack.enter_context(router(args.rollout_python))
             more += ["--sglang-router-ip", "127.0.0.1", "--sglang-router-port", str(port)]
         if args.servers:
@@ -63,7 +63,7 @@ def main() -> None:
         generate, total = (gpus, gpus) if "--colocate" in more else (ROLLOUT_CELLS, gpus + ROLLOUT_CELLS)
         live = [*live_options(job, generate), "--num-gpus-per-node", str(total)]
         given = options(job, *live, *more, gpus=gpus, generates=True)
-        program = [script] if args.no_launcher else [f"trainer_hooks.{HOST}", script]
+        program = [script] if args.no_launcher else [f"trainer_hooks.{FRAMEWORK}", script]
         on_ray.main(str(total), *program, *given)
 
 

@@ -18,7 +18,7 @@ from megatron_rollout.distributed.ports import FrontendSettings, HeldPort, base_
 from trainer_hooks.compat.host_engine.clients import deregister, register
 from trainer_hooks.compat.host_engine.options import rollout_spec, visible_device
 from trainer_hooks.compat.host_engine.versions import RunVersion, Versions
-from trainer_hooks.hosts.auth import token_of
+from trainer_hooks.frameworks.auth import token_of
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,45 @@
+"""A job does not choose the port of another job's starting server."""
+
+import errno
+import socket
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from megatron_rollout.distributed.ports import bind_socket
+from trainer_hooks.frameworks.servers import port_claims
+
+CLAIM = f"from {port_claims.__name__} import claim_free_port as c; print(c(int, {{}}), flush=True); input()"
+
+
+def test_a_port_stays_claimed_until_its_process_exits(monkeypatch):
+    monkeypatch.setattr(port_claims, "_claims", {})
+    with bind_socket("127.0.0.1") as unique:
+        start = unique.getsockname()[1]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([sys.executable, "-c", CLAIM.format(start)], **pipes) as other:
+            assert int(other.stdout.readline()) == start
+            assert [port_claims.claim_free_port(int, start) for _ in range(2)] == [start + 1] * 2
+            other.kill()
+        assert port_claims.claim_free_port(int, start) == start
+    for claim in port_claims._claims.values():
+        claim.close()
+
+
+def test_only_a_port_in_use_continues_the_search(monkeypatch):
+    def refuse(self, address):
+        raise OSError(errno.EACCES, "denied")
+
+    monkeypatch.setattr(port_claims, "_claims", {})
+    monkeypatch.setattr(socket.socket, "bind", refuse)
+    with pytest.raises(PermissionError):
+        port_claims.claim_free_port(int, 17000)
+
+
+def test_without_abstract_sockets_the_frameworks_choice_stands(monkeypatch):
+    monkeypatch.setattr(port_claims, "_claims", {})
+    monkeypatch.setattr(port_claims, "sys", SimpleNamespace(platform="darwin"))
+    assert port_claims.claim_free_port(lambda start: start + 5, 17000) == 17005
+    assert not port_claims._claims

@@ -1,0 +1,386 @@
+"""Translation of RL framework options, and the launcher. These tests start no processes."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import subprocess
+import sys
+import types
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.http.control import ROUTES
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import make_spec, parse
+from megatron_rollout.serve.supervisor import run_cell
+from trainer_hooks import miles, slime
+from trainer_hooks.frameworks import launch as host_launch
+from trainer_hooks.frameworks.args import add_launcher_arguments, trainer_cell_problems
+from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.launch import Framework, derive_actor, install, launch
+from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
+
+
+def host_args(checkpoint, *given: str, **others) -> Namespace:
+    """Parse our options as a framework would, and add the framework options that we read."""
+    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--rollout-backend", "megatron", *given])
+    defaults = dict(
+        hf_checkpoint=str(checkpoint), rollout_num_gpus_per_engine=1, num_gpus_per_node=8, seed=1, colocate=False,
+        update_weight_transfer_mode="broadcast", update_weight_mode="full",
+    )  # fmt: skip
+    vars(args).update({**defaults, **others})
+    return args
+
+
+def test_moe_scripts_are_accepted(checkpoints):
+    args = host_args(
+        checkpoints["qwen3_moe"], sglang_ep_size=4, use_rollout_routing_replay=True, experts_shared_outer_loras=True
+    )
+    assert list(miles.problems(args)) == []
+
+
+def test_server_options_of_newer_miles_versions(checkpoints):
+    later = dict(
+        rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
+    )
+    assert miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
+    found = miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
+    assert [line.split(":")[0] for line in found] == ["--use-output-store", "--rollout-top-p, --rollout-top-k"]
+
+
+def started(checkpoint, *given: str, sglang: str) -> Namespace:
+    """Return our server's parsed options when a framework starts SGLang with the options `sglang`."""
+    words = replace_sglang(
+        lambda: f"/host/python -m sglang.launch_server --model-path {checkpoint} {sglang}",
+        server_command(host_args(checkpoint, "--rollout-python", "/cells/python", *given)),
+    ).split()
+    start = words.index("megatron_rollout.serve") + 1
+    assert (
+        words[0] == "env" and "PYTHONPATH" in words[:start] and words[start - 3 : start - 1] == ["/cells/python", "-m"]
+    )
+    return parse(words[start:])
+
+
+def test_a_server_is_started_with_sglangs_options_and_ours(checkpoints):
+    sglang = (
+        "--host 0.0.0.0 --port 15000 --tp-size 2 --context-length 96 --max-running-requests 6 --enable-memory-saver"
+    )
+    args = started(checkpoints["qwen3"], "--rollout-kv-cache-gb", "0.5", "--deterministic", sglang=sglang)
+    spec = make_spec(args)
+    assert (args.port, spec.tp, spec.pp, spec.releasable_weights) == (15000, 2, 1, True)
+    engine = spec.engine
+    assert (engine.max_sequence_length, engine.max_requests, engine.buffer_size_gb) == (96, 6, 0.5)
+    assert engine.deterministic and not engine.return_routed_experts
+    sglang = "--ep-size 2 --tp-size 2 --enable-return-routed-experts --load-format dummy"
+    spec = make_spec(started(checkpoints["qwen3_moe"], sglang=sglang))
+    assert spec.engine.return_routed_experts and not spec.load_weights
+
+
+def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
+    sglang = "--quantization fp8 --dp-size 2 --context-length 9999 --cuda-graph-max-bs 8"
+    sglang += " --mem-fraction-static 80 --chat-template chatml"
+    with pytest.raises(ConfigError) as refused:
+        started(checkpoints["qwen3"], sglang=sglang)
+    problems = str(refused.value)
+    assert all(word in problems for word in ("--quantization: ", "--dp-size 2: ", "--context-length 9999"))
+    assert "--mem-fraction-static 80: " in problems and "--chat-template chatml: " in problems
+    assert "cuda-graph-max-bs" not in problems and "cuda-graph-max-bs has no effect" in caplog.text
+    with pytest.raises(ValueError, match="starts no sglang.launch_server but vllm serve"):
+        replace_sglang(lambda: "vllm serve", ["python"])
+
+
+def test_sglang_tuning_flags_are_accepted(checkpoints, caplog):
+    """A cell gets the engine's number of GPUs, in a layout that the model allows."""
+    tuned = "--enable-dp-attention --dp-size 8 --enable-dp-lm-head --speculative-algorithm EAGLE --kv-cache-dtype auto"
+    args = started(checkpoints["qwen3"], sglang=f"--tp-size 8 {tuned}")
+    assert (args.tp_size, args.pp_size) == (4, 2) and "TP 8 x PP 1 does not divide this model" in caplog.text
+    with pytest.raises(ConfigError, match="16 GPUs per server do not divide this model; 8 would"):
+        started(checkpoints["qwen3"], sglang="--tp-size 16")
+
+
+@pytest.mark.parametrize(("usable", "said"), [(True, "GPU 2 is not among the 2"), (False, "cannot use the 2 GPUs")])
+def test_unavailable_gpus_are_rejected(usable, said, checkpoints, monkeypatch):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: usable)
+    with pytest.raises(ConfigError, match=said):
+        run_cell(started(checkpoints["qwen3"], sglang="--base-gpu-id 1 --tp-size 2"))
+
+
+def test_a_server_decodes_as_many_samples_as_fit(checkpoints):
+    assert make_spec(started(checkpoints["qwen3"], sglang="--tp 2 --max-running-requests 7")).engine.max_requests == 6
+    model = read_architecture(checkpoints["qwen3_5_text"])
+    size = f"{40 * model.delta.state_gb(range(model.num_layers), 1)}"
+    args = started(checkpoints["qwen3_5_text"], "--rollout-kv-cache-gb", size, sglang="")
+    assert make_spec(args).engine.max_requests == 16
+
+
+def test_servers_get_a_token_only_if_the_run_asks_for_one(checkpoints, monkeypatch):
+    def token(*options, **more):
+        args = host_args(checkpoints["qwen3"], *options, **more)
+        choose_token(args)
+        return [word.partition("=")[2] for word in server_command(args) if word.startswith("MEGATRON_ROLLOUT_TOKEN=")]
+
+    monkeypatch.setenv("MEGATRON_ROLLOUT_TOKEN", "inherited")
+    assert token() == [] and token(rollout_external=True) == ["inherited"]
+    assert token("--rollout-http-token", "mine") == ["mine"]
+    assert token("--rollout-http-token", "auto") != token("--rollout-http-token", "auto")
+
+
+def test_the_rollout_layout_flags_divide_the_gpus_of_an_engine(checkpoints):
+    args = started(checkpoints["qwen3"], "--rollout-pipeline-model-parallel-size", "2", sglang="--tp 2")
+    assert (args.tp_size, args.pp_size) == (1, 2)
+    (problem,) = miles.problems(host_args(checkpoints["qwen3"], "--rollout-tensor-model-parallel-size", "4"))
+    assert "TP 4 x PP 1" in problem
+
+
+def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypatch):
+    monkeypatch.setattr("trainer_hooks.frameworks.miles.options.has_rollout_manager", lambda: True)
+    wrong = dict(sglang_dp_size=2, use_distributed_post=True, multi_lora=True, update_weight_transfer_mode="p2p")
+    wrong |= dict(multimodal_keys={"image": "images"}, rollout_http_token="secret")
+    found = miles.problems(host_args(checkpoints["qwen3"], **wrong))
+    assert [line.split()[0].strip(":") for line in found] == [
+        "--use-distributed-post", "--sglang-dp-size", "--multimodal-keys", "--update-weight-transfer-mode", "--multi-lora",
+    ]  # fmt: skip
+    assert miles.problems(host_args(checkpoints["qwen3"])) == []
+    wrong = dict(update_weight_mode="delta", rollout_top_p=0.9, update_weight_local_checkpoint_dir="/nvme")
+    wrong |= dict(use_score_centering=True, update_weight_transport="p2p")
+    found = slime.problems(host_args(checkpoints["qwen3"], **wrong))
+    assert [line.split()[0].strip(":") for line in found] == [
+        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--use-score-centering",
+        "--update-weight-transport",
+    ]  # fmt: skip
+    assert slime.problems(host_args(checkpoints["qwen3"])) == []
+
+
+def test_unsupported_sglang_settings_are_rejected_if_given_explicitly(checkpoints, monkeypatch, caplog):
+    """Only the command line counts, because the frameworks add their own values to the parsed options."""
+    argv = "train.py --sglang-quantization fp8 --sglang-cuda-graph-max-bs=8 --sglang-mem-fraction-static 0.7"
+    monkeypatch.setattr(
+        sys, "argv", [*argv.split(), "--sglang-kv_cache_dtype", "fp8", "--sglang-router-policy", "random"]
+    )
+    found = miles.problems(host_args(checkpoints["qwen3"], sglang_quantization="fp8", sglang_kv_cache_dtype="fp8"))
+    assert [line.split(":")[0] for line in found] == ["--sglang-quantization", "--sglang-kv-cache-dtype fp8"]
+    assert "cuda-graph-max-bs has no effect" in caplog.text
+
+
+def problems_in_cells(**others) -> list[str]:
+    layout = dict(actor_num_nodes=2, actor_num_gpus_per_node=8, critic_num_nodes=2, critic_num_gpus_per_node=8)
+    return trainer_cell_problems(Namespace(**{"num_trainer_cells": 4, **layout, **others}))
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        (dict(num_trainer_cells=0), "--num-trainer-cells must be >= 1, got 0"),
+        (dict(num_trainer_cells=3), "--num-trainer-cells 3: 16 GPUs of the actor .* do not make 3 cells"),
+        (dict(tensor_model_parallel_size=8), "do not make 4 cells of a multiple of 8 ranks"),
+        (dict(use_critic=True, critic_num_nodes=1, critic_num_gpus_per_node=2), "2 GPUs of the critic .* 4 cells"),
+        (
+            dict(colocate=True, rollout_num_gpus_per_engine=8),
+            "--rollout-num-gpus-per-engine 8: with --colocate an engine",
+        ),
+        (dict(release_train=True), "--release-train: trainer cells keep their processes"),
+        (dict(update_weight_mode="delta"), "--update-weight-mode delta: .* use full"),
+        (dict(rollout_data_transport="nixl"), "--rollout-data-transport nixl: .* use object-store"),
+        (dict(rollout_data_transport="straw"), "--rollout-data-transport straw: .* use object-store"),
+        (dict(update_weight_transport="p2p"), "--update-weight-transport p2p: .* use nccl"),
+        (dict(moe_router_load_balancing_type=["quantile_balancing"]), "quantile_balancing: .* use aux_loss"),
+        (dict(overlap_param_gather=True), "--overlap-param-gather: .* leave it out"),
+        (dict(use_opd=True, opd_type="megatron"), "--opd-type megatron: a teacher"),
+        (dict(moe_router_load_balancing_type="global_aux_loss"), "global_aux_loss: .* use aux_loss"),
+    ],
+)
+def test_options_unsupported_in_trainer_cells_are_rejected_by_name(wrong, message):
+    (found,) = problems_in_cells(**wrong)
+    assert re.search(message, found), found
+
+
+def test_options_supported_in_trainer_cells_are_accepted():
+    fine = dict(tensor_model_parallel_size=2, use_critic=True, colocate=True, rollout_num_gpus_per_engine=4)
+    assert (
+        problems_in_cells(**fine, use_opd=True, opd_type="sglang", release_train=False, update_weight_mode="full") == []
+    )
+
+
+@pytest.fixture
+def fake_host(monkeypatch):
+    """Provide a framework that, like slime, ignores unknown options and keeps its engines in an actor."""
+    module = types.ModuleType("fake_host")
+
+    def parse_args(add_custom_arguments=None):
+        parser = argparse.ArgumentParser()
+        if add_custom_arguments is not None:
+            add_custom_arguments(parser)
+        parser.add_argument("--lr", type=float)
+        return parser.parse_known_args()[0]
+
+    class Manager:
+        def __init__(self, args):
+            self.backend = args.rollout_backend
+
+    module.parse_args = parse_args
+    module.Manager = types.SimpleNamespace(__ray_actor_class__=Manager)
+    monkeypatch.setitem(sys.modules, "fake_host", module)
+    return module
+
+
+def make_host(**changes) -> Framework:
+    options = dict(
+        name="fake", arguments="fake_host", problems=lambda args: [], parsers=lambda: [], submit=lambda options: None,
+        use_servers=lambda args: derive_actor("fake_host", "Manager", lambda manager: type("Ours", (manager,), {})),
+    )  # fmt: skip
+    return Framework(**{**options, **changes})
+
+
+def test_launcher_replaces_the_manager_only_for_our_backend(fake_host, monkeypatch):
+    upstream = fake_host.Manager
+    install(make_host())
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "sglang", "--lr", "1"])
+    assert fake_host.parse_args().rollout_backend == "sglang" and fake_host.Manager is upstream
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend=megatron", "--lr", "1"])
+    args = fake_host.parse_args(lambda parser: parser.add_argument("--own", default=3) and parser)
+    assert (args.rollout_backend, args.own) == ("megatron", 3)
+    assert upstream.__ray_actor_class__ in fake_host.Manager.__ray_actor_class__.__mro__
+
+
+def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
+    """slime 0.4.0 also returns a restore plan from `parse_args`."""
+    parse, upstream = fake_host.parse_args, fake_host.Manager
+    fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
+    install(make_host())
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
+    args, plan = fake_host.parse_args(return_restore_plan=True)
+    assert (args.rollout_backend, plan) == ("megatron", "plan") and fake_host.Manager is not upstream
+
+
+@pytest.mark.parametrize(
+    ("newer", "external", "owner"),
+    [(False, False, "RolloutManager"), (True, False, "ServingCluster"), (True, True, "RolloutManager")],
+)
+def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, monkeypatch):
+    derived = []
+    monkeypatch.setattr(slime, "is_v0_4", lambda: newer)
+    monkeypatch.setattr(slime, "derive_actor", lambda module, name, derive: derived.append(name))
+    slime.use_servers(args := Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8))
+    assert derived == [owner]
+    assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
+
+
+def test_incompatible_framework_is_reported(fake_host, monkeypatch):
+    del fake_host.Manager
+    install(make_host(tested="1234"))
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
+    with pytest.raises(ConfigError, match="this fake is not the tested commit 1234: .* no attribute 'Manager'"):
+        fake_host.parse_args()
+
+
+def test_an_untested_framework_commit_gets_a_warning(fake_host, tmp_path, monkeypatch, caplog):
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@b", "-c", "commit.gpgsign=false"]
+    for words in ("init", "commit --allow-empty -m first", "rev-parse HEAD"):
+        commit = subprocess.check_output([*git, *words.split()], text=True).strip()
+    (tmp_path / "fake_host").mkdir()
+    fake_host.__path__ = [str(tmp_path / "fake_host")]
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    parse = fake_host.parse_args
+    for tested in (commit, "other"):
+        fake_host.parse_args = parse
+        install(make_host(name="fake_host", tested=tested))
+        fake_host.parse_args()
+    assert caplog.messages == [f"this is fake_host at {commit[:12]}; whole runs are tested with commit other only"]
+
+
+@pytest.mark.parametrize(("source", "words"), [("'ray job submit'", []), ("", ["--"])])
+def test_a_script_that_would_start_sglang_by_itself_is_rejected(source, words, tmp_path, monkeypatch):
+    (script := tmp_path / "run.py").write_text(source)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "argv", [])
+    with pytest.raises(SystemExit, match="run.py does not call execute_train; .* -m trainer_hooks.fake train.py"):
+        launch(make_host(), [str(script), *words, "--rollout-backend", "megatron"])
+
+
+def test_launcher_makes_trainer_cells_only_if_asked_to(fake_host, monkeypatch):
+    upstream = fake_host.Manager
+    used = types.ModuleType("fake_cells")
+    used.use_trainer_cells = lambda args: setattr(fake_host, "trains_in_cells", True)
+    monkeypatch.setitem(sys.modules, "fake_cells", used)
+    install(make_host(cells="fake_cells"))
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    fake_host.parse_args()
+    assert fake_host.Manager is upstream and not hasattr(fake_host, "trains_in_cells")
+    monkeypatch.setattr(sys, "argv", ["train.py", "--num-trainer-cells", "2"])
+    monkeypatch.setattr(host_launch, "trainer_cell_problems", lambda args: [])
+    assert fake_host.parse_args().output_dir.startswith("runs/fake-")
+    assert fake_host.trains_in_cells and fake_host.Manager is upstream
+
+
+def test_launcher_rejects_unknown_and_unsupported_options(fake_host, monkeypatch):
+    install(make_host(problems=lambda args: ["--lr: too low", "--x: too high"]))
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron", "--rollout-kv-cach-gb", "3"])
+    with pytest.raises(ConfigError, match="fake does not know --rollout-kv-cach-gb and would ignore it"):
+        fake_host.parse_args()
+    monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
+    with pytest.raises(ConfigError, match="--lr: too low.*--x: too high"):
+        fake_host.parse_args()
+    # This mode starts no engines.
+    fake_host.parse_args(lambda parser: parser.set_defaults(debug_train_only=True) or parser)
+
+
+def test_launcher_runs_the_frameworks_script(fake_host, tmp_path, monkeypatch, capsys):
+    script = tmp_path / "train.py"
+    script.write_text("from fake_host import parse_args\nprint(__name__, parse_args().rollout_backend)\n")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    launch(make_host(), [str(script), "--rollout-backend", "megatron"])
+    assert capsys.readouterr().out == "__main__ megatron\n"
+    starter = tmp_path / "run.py"
+    starter.write_text("import sys\nprint(sys.argv[1:], 'U.execute_train(')\n")
+    added = []
+    launch(make_host(submit=added.append), [str(starter), "train", "--", "--rollout-backend", "megatron", "--x", "a b"])
+    assert (capsys.readouterr().out, added) == (
+        "['train'] U.execute_train(\n",
+        ["--rollout-backend megatron --x 'a b'"],
+    )
+    for wrong, message in (([], "usage: python -m trainer_hooks.fake"), (["nowhere.py"], "nowhere.py: no such file")):
+        with pytest.raises(SystemExit, match=message):
+            launch(make_host(), wrong)
+
+
+#: Engine client methods that are not named after their endpoint, or that send no request.
+OTHER_NAMES = {
+    "abort_all_requests": "abort_request", "check_weights": "weights_checker", "get_parallelism_info": "parallelism_config",
+}  # fmt: skip
+NO_REQUESTS = {"get_url", "init", "shutdown", "simulate_crash"}
+
+
+def test_every_framework_request_has_an_endpoint():
+    """Check against the table of upstream signatures that tests/hosts/support/names.py generates."""
+    table = json.loads((Path(__file__).parents[2] / "hosts/support/names.json").read_text())
+    calls = [
+        re.match(r"SGLang(?:Engine|ApiClient)\.(\w+)", name)
+        for host in table.values()
+        for file in host["names"].values()
+        for name in file
+    ]
+    names = {call[1] for call in calls if call} - NO_REQUESTS
+    assert len(names) > 20
+    assert {f"/{OTHER_NAMES.get(name, name)}" for name in names} <= {
+        path for _, paths, _ in ROUTES for path in paths.split()
+    }
+
+
+@pytest.mark.parametrize("framework", [slime, miles])
+def test_multimodal_keys_are_accepted_for_images_only(tmp_path, framework):
+    from transformers import AutoConfig
+
+    AutoConfig.for_model("qwen3_vl").save_pretrained(tmp_path)
+    assert framework.problems(host_args(tmp_path, multimodal_keys={"image": "images"})) == []
+    found = framework.problems(host_args(tmp_path, multimodal_keys={"video": "clips"}))
+    assert found == ["--multimodal-keys: video is not supported, only image"]
+    partial = dict(partial_rollout=True, rollout_function_path="slime.rollout.sglang_rollout.generate_rollout")
+    for generate, rejected in ((None, True), ("own.generate", False)):
+        args = host_args(tmp_path, multimodal_keys={"image": "i"}, custom_generate_function_path=generate, **partial)
+        assert any("--partial-rollout" in line for line in framework.problems(args)) == rejected

@@ -1,0 +1,52 @@
+"""The dataset position that is saved with a slime or Miles checkpoint."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from trainer_hooks.frameworks.data_position import with_early_position
+
+
+class Manager:
+    """A rollout manager that is its own data source, and draws four prompts per rollout."""
+
+    def __init__(self, **changes):
+        defaults = dict(save="saved", save_interval=2, num_rollout=5, rollout_global_dataset=True)
+        self.args, self.data_source, self.offset, self.saved = SimpleNamespace(**defaults | changes), self, 0, {}
+
+    def _get_rollout_data(self, rollout_id):
+        self.offset += 4
+
+    def get_num_rollout_per_epoch(self):
+        return 3
+
+    def save(self, rollout_id):
+        self.saved[rollout_id] = self.offset
+
+
+class AsyncManager(Manager):
+    async def _get_rollout_data(self, rollout_id):
+        self.offset += 4
+
+
+@pytest.mark.parametrize("base", [Manager, AsyncManager])
+@pytest.mark.parametrize(
+    ("changes", "checkpoints"),
+    [
+        ({}, (1, 3, 4)),
+        ({"num_rollout": None}, (1, 2, 3)),
+        ({"save_trigger_sentinel": "save-now"}, range(5)),
+        ({"save": None}, ()),
+    ],
+)
+def test_the_position_is_saved_before_the_model_and_excludes_later_rollouts(base, changes, checkpoints):
+    manager = with_early_position(base)(**changes)
+    for rollout in range(5):
+        if pending := manager._get_rollout_data(rollout_id=rollout):
+            asyncio.run(pending)
+    expected = {rollout: 4 * (rollout + 1) for rollout in checkpoints}
+    assert manager.saved == expected
+    for rollout in checkpoints:
+        manager.data_source.save(rollout)
+    assert manager.saved == expected

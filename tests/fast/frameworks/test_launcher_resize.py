@@ -1,0 +1,64 @@
+"""Resuming a slime or Miles run on fewer GPUs."""
+
+from dataclasses import astuple
+from types import SimpleNamespace
+
+import pytest
+import ray
+
+from trainer_hooks.frameworks import resize
+
+
+def options(**changes):
+    """Four cells on a node each, and 32 rollout GPUs."""
+    defaults = dict(
+        num_trainer_cells=4, actor_num_nodes=4, actor_num_gpus_per_node=8, world_size=32, data_parallel_size=16,
+        rollout_num_gpus=32, rollout_num_gpus_per_engine=4, colocate=False, debug_train_only=False,
+        rollout_external=False, on_cell_failure="continue", restart_gpu_wait=120, cell_start_timeout=3600,
+    )  # fmt: skip
+    return SimpleNamespace(**defaults | changes)
+
+
+@pytest.mark.parametrize(
+    ("changes", "free", "expected"),
+    [
+        ({}, 56, (4, 24, 56)),
+        ({}, 32, (2, 16, 32)),
+        ({}, 12, (1, 4, 12)),
+        ({"colocate": True}, 31, (3, 24, 24)),
+        ({"colocate": True}, 8, (1, 8, 8)),
+        ({"colocate": True, "rollout_num_gpus": 48}, 40, (4, 40, 40)),
+        ({"sglang_config": "engines.yaml"}, 56, (3, 32, 56)),
+        ({"eval_num_gpus": 8}, 64, (3, 32, 64)),
+        ({"actor_num_nodes": 1, "rollout_num_gpus": 16}, 16, (2, 8, 12)),  # 3 cells would split an engine.
+        ({"rollout_external": True}, 24, (3, 32, 24)),
+        ({"debug_train_only": True, "rollout_num_gpus": None}, 16, (2, 0, 16)),
+    ],
+)
+def test_the_largest_size_that_fits(changes, free, expected):
+    assert next(astuple(size) for size in resize.sizes(options(**changes)) if size.gpus <= free) == expected
+
+
+@pytest.mark.parametrize(
+    ("free_at", "cells", "seconds"),
+    [
+        (lambda now: 32, 4, 1),
+        (lambda now: 32 if now >= 100 else 24, 4, 100),
+        (lambda now: 24, 3, 120),
+        (lambda now: 8 if now >= 500 else 0, 1, 500),
+        (lambda now: 0, 4, 3720),
+    ],
+    ids=["all", "late", "one-node-lost", "none-at-first", "none"],
+)
+def test_a_resume_waits_for_its_gpus_before_it_shrinks(free_at, cells, seconds, monkeypatch):
+    slept, requests = [], []
+    monkeypatch.setattr(resize, "time", SimpleNamespace(sleep=slept.append, monotonic=lambda: len(slept)))
+    monkeypatch.setattr(resize.GpuRequest, "granted", lambda self: free_at(len(slept)) >= len(self.group))
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "available_resources", lambda: {"GPU": free_at(len(slept))})
+    monkeypatch.setattr(ray.util, "placement_group", lambda bundles: requests.append(bundles) or bundles)
+    monkeypatch.setattr(ray.util, "remove_placement_group", requests.remove)
+    resize.fit_to_cluster(args := options(colocate=True))
+    assert (args.num_trainer_cells, args.actor_num_nodes, sum(slept), requests) == (cells, cells, seconds, [])
+    assert (args.rollout_num_gpus, args.world_size, args.data_parallel_size) == (8 * cells, 8 * cells, 4 * cells)
+    assert getattr(args, "gpus_to_grow", 0) == (8 if cells < 4 else 0)

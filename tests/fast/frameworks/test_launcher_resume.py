@@ -1,0 +1,256 @@
+"""Resuming and restarting a slime or Miles run from the framework's checkpoint."""
+
+import os
+import subprocess
+import sys
+from copy import copy
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import ray
+from dist_utils import wait_for
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.audit import audit
+from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.frameworks import restart, resume
+from trainer_hooks.frameworks import run as host_run
+from trainer_hooks.frameworks.resume import prepare_resume
+from trainer_hooks.log import EventLog, read_events
+
+LOSS = NoLiveCells("no cell is left")
+
+
+@pytest.fixture
+def args(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_run, "StoreServer", lambda host: None)
+    monkeypatch.setattr(ray.util, "get_node_ip_address", lambda: "127.0.0.1")
+    (tmp_path / "saved").mkdir()
+    return SimpleNamespace(
+        output_dir=str(tmp_path), save=str(tmp_path / "saved"), save_interval=2, load="initial", finetune=True,
+        start_rollout_id=0, no_load_optim=True, no_save_optim=False, no_save_rng=False, max_run_restarts=2,
+    )  # fmt: skip
+
+
+def drive(args, rollouts):
+    """Log what a driver with one cell logs when it trains these rollouts."""
+    run = host_run.Run(args.output_dir, 1, False, ())
+    with run.log as log:
+        quorum = run.arbiter.quorum_ids.get("actor", 0) + 1
+        run.roll_back(rollouts[0])
+        log.append("heal", cell=0, incarnation=1, source=None, version=0)
+        log.append("quorum", role="actor", quorum_id=quorum, members=[[0, 1]])
+        for rollout in rollouts:
+            samples = [f"{rollout}.0"]
+            log.append("accepted", rollout_id=rollout, samples=samples, roles=["actor"])
+            attempt = run.arbiter.begin(Step("actor", rollout, 0), quorum, [0])
+            log.append("trained", **attempt.to_dict(), cell=0, samples=samples)
+            run.arbiter.decide(attempt, {0: ""})
+            log.append("committed", **attempt.to_dict(), samples=samples)
+    return log.path
+
+
+def save(args, rollout, mtime=4e9):
+    with open(f"{args.save}/latest_checkpointed_iteration.txt", "w") as tracker:
+        tracker.write(str(rollout))
+    metadata = Path(args.save, f"iter_{rollout:07d}", "metadata.json")
+    metadata.parent.mkdir(exist_ok=True)
+    metadata.touch()
+    for path in (tracker.name, metadata):
+        os.utime(path, (mtime, mtime))
+
+
+@pytest.fixture
+def critic(args, tmp_path, monkeypatch):
+    """The options of a critic that saves to a directory of its own."""
+    vars(args).update(use_critic=True, num_critic_only_steps=0, ref_load="initial", ref_ckpt_step=None)
+    (tmp_path / "critic").mkdir()
+    critic = SimpleNamespace(**vars(args) | {"save": str(tmp_path / "critic")})
+    monkeypatch.setattr(resume, "_roles", lambda args: {"actor": copy(args), "critic": copy(critic)})
+    return critic
+
+
+def loaded(args, role):
+    """Return the rollout of the checkpoint that Megatron would load for a role."""
+    resume.load_own_checkpoint(own := copy(args), role)
+    return "initial" if own.finetune else int(Path(own.load, "latest_checkpointed_iteration.txt").read_text())
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize(
+    ("of_actor", "of_critic", "critic_only", "expected"),
+    [
+        ((1, 3), (1, 3), 0, (3, 3)),
+        ((1, 3), (1,), 0, (1, 1)),
+        ((1,), (1, 3), 0, (1, 1)),
+        ((1, 5), (1, 3), 0, (1, 1)),  # An asynchronous save died with its cell.
+        ((), (1,), 2, ("initial", 1)),
+        ((3,), (1,), 2, ("initial", 1)),
+    ],
+)
+def test_actor_and_critic_resume_from_one_rollout(args, critic, of_actor, of_critic, critic_only, expected, in_place):
+    args.num_critic_only_steps = critic_only
+    drive(args, range(6))
+    for own, rollouts in ((args, of_actor), (critic, of_critic)):
+        for rollout in rollouts:
+            save(own, rollout)
+            if in_place:
+                own.load, own.finetune = own.save, False
+    assert prepare_resume(args)
+    assert (loaded(args, "actor"), loaded(critic, "critic")) == expected
+    assert args.load == args.save, "the dataset position is there"
+    assert args.start_rollout_id in (None, expected[1] + 1)
+
+
+def test_both_roles_return_to_the_checkpoint_that_the_run_started_from(args, critic):
+    for own in (args, critic):
+        own.load, own.finetune = own.save, False
+        save(own, 1, mtime=0)
+    drive(args, (2, 3))
+    save(args, 3)
+    prepare_resume(args)
+    assert (loaded(args, "actor"), loaded(critic, "critic")) == (1, 1)
+
+
+def test_a_critic_does_not_resume_from_the_actors_checkpoint(args, critic):
+    drive(args, (0, 1))
+    save(args, 1)
+    critic.load, critic.finetune = args.save, False
+    with pytest.raises(ConfigError, match="no checkpoint of the same rollout"):
+        prepare_resume(args)
+
+
+def test_roles_that_save_to_one_directory_are_warned_and_not_resumed(args, critic, caplog):
+    critic.save = args.save
+    assert not prepare_resume(args)
+    assert "will not be able to resume" in caplog.text
+    drive(args, (0, 1))
+    save(args, 1)
+    with pytest.raises(ConfigError, match="critic overwrites the actor's checkpoints"):
+        prepare_resume(args)
+
+
+def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
+    args.num_critic_only_steps, args.num_rollout = 0, 6
+    run = host_run.Run(args.output_dir, 1, False, ())
+    run.groups, run._growth = dict.fromkeys(("actor", "critic")), SimpleNamespace(granted=lambda: bool(synchronous))
+    synchronous = []
+    with run.log, pytest.raises(host_run.MoreGpus, match="after rollout 3"):
+        for role, rollout in (("actor", 1), ("critic", 1), ("actor", 3), ("critic", 3)):
+            with run.saving(args, role, rollout) as restarts:
+                synchronous.append(restarts)
+    assert synchronous == [False, False, True, True]
+
+
+@pytest.mark.parametrize("drivers", [[(0, 1, 2), (2, 3), (2, 3, 4), (4, 5)], [(4, 5), (4,), (4, 5)]])
+def test_one_audit_spans_restarts(args, drivers):
+    for rollouts in drivers:
+        path = drive(args, rollouts)
+    with EventLog(path) as log:
+        log.append("run_finished", rollouts=6)
+    report = audit(read_events(path))
+    assert report.problems == []
+    assert report.counts["samples committed"] == 6 - drivers[0][0]
+
+
+def test_the_same_output_directory_loads_the_whole_checkpoint(args):
+    drive(args, (0, 1, 2))
+    save(args, 1)
+    prepare_resume(args)
+    assert (args.load, args.finetune, args.no_load_optim, args.start_rollout_id) == (args.save, False, False, None)
+
+
+@pytest.mark.parametrize(("rollout", "mtime"), [(1, 0), (7, 4e9)])
+def test_another_runs_checkpoint_is_not_loaded(args, rollout, mtime):
+    before = (path := drive(args, (0, 1, 2))).read_bytes()
+    save(args, rollout, mtime)
+    with pytest.raises(ConfigError, match="no checkpoint of this run.*name a new directory"):
+        prepare_resume(args)
+    assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize(
+    ("parent", "ckpt_step", "rollouts", "own", "expected"),
+    [
+        ({5: 0}, None, range(7), (1, 3), 3),  # --start-rollout-id 0
+        ({3: 0, 9: 0}, 3, range(4, 10), (5, 7), 7),
+        ({3: 0, 9: 0}, 3, range(4, 6), (), 3),
+        ({3: 0}, None, range(4, 6), (), 3),
+        ({3: 0, 5: 4e9}, None, range(4, 7), (), None),  # Megatron would load what the parent has saved since.
+    ],
+)
+def test_a_run_that_branches_off_another_resumes_from_its_own_history(
+    args, tmp_path, parent, ckpt_step, rollouts, own, expected
+):
+    (tmp_path / "parent").mkdir()
+    args.load, args.ckpt_step, args.finetune = str(tmp_path / "parent"), ckpt_step, False
+    for rollout, mtime in parent.items():
+        save(SimpleNamespace(save=args.load), rollout, mtime)
+    for rollout in own:
+        save(args, rollout)
+    assert resume.History(read_events(drive(args, rollouts))).resume_point(args) == expected
+
+
+def test_a_job_that_is_requeued_before_its_first_checkpoint_starts_over(args, tmp_path, caplog):
+    before = (path := drive(args, (0, 1))).read_bytes()
+    assert not prepare_resume(args) and not path.exists()
+    assert [old.read_bytes() for old in tmp_path.glob("events*")] == [before]
+    assert "rollouts 0 to 1 is lost. Lower --save-interval" in caplog.text
+
+
+def test_an_active_run_is_not_resumed(args):
+    with EventLog(drive(args, (0,))), pytest.raises(ConfigError, match="another process"):
+        prepare_resume(args)
+
+
+def test_without_a_checkpoint_one_message_names_the_loss_and_the_options(args):
+    drive(args, (0, 1, 2))
+    args.save = None
+    with pytest.raises(SystemExit, match="no cell is left.*rollouts 0 to 2 is lost. Set --save .* --save-interval"):
+        restart.restart(args, LOSS)
+
+
+def test_restarts_from_one_checkpoint_are_bounded(args, monkeypatch):
+    commands = []
+
+    def replace_process(command, variables):
+        commands.append(command)
+        monkeypatch.setenv(*variables.popitem())
+
+    monkeypatch.setattr(restart, "_replace_process", replace_process)
+    drive(args, (0, 1, 2, 3))
+    for checkpoint in (1, 1, 3, 3):
+        save(args, checkpoint)
+        restart.restart(args, LOSS)
+    assert commands[0][-2:] == ["--output-dir", args.output_dir]
+    with pytest.raises(SystemExit, match="restarted 2 times from the checkpoint of rollout 3"):
+        restart.restart(args, LOSS)
+
+
+def test_only_lost_processes_cause_a_restart():
+    assert restart.fatal_loss(ray.exceptions.RayTaskError("train", "", LOSS)) == "no cell is left"
+    assert "rollout manager" in restart.fatal_loss(ray.exceptions.ActorDiedError())
+    assert restart.fatal_loss(ray.exceptions.RayTaskError("reward", "", KeyError("label"))) == ""
+    assert restart.fatal_loss(StepFailed("a gradient is not finite")) == ""
+    lost = first_line(ray.exceptions.OwnerDiedError("00", None, ""))
+    assert "rollout manager" in restart.fatal_loss(StepFailed(f"a step fails whenever it is tried: cell 0: {lost}"))
+
+
+def test_a_forked_checkpoint_writer_dies_with_its_rank():
+    code = """
+import os, time
+from megatron_rollout.process import kill_group_on_exit
+kill_group_on_exit()
+if child := os.fork():
+    print(child, flush=True)
+time.sleep(120)
+"""
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, start_new_session=True) as rank:
+        writer = int(rank.stdout.readline())
+        assert process_stat(writer) is not None
+        rank.kill()
+    wait_for(lambda: process_stat(writer) is None, 120)

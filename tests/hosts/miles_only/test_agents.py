@@ -1,0 +1,151 @@
+"""An agent that calls a tool, through Miles' own session server on our rollout server.
+
+The servers run in the project's environment, as in `test_rollouts.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import string
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import torch
+import transformers
+from framework_runs import PYTHON
+
+from megatron_rollout.distributed.ports import bind_socket
+from trainer_hooks.chaos.testbed.job import make_job, options
+from trainer_hooks.chaos.testbed.no_gpu import framework_module
+from trainer_hooks.chaos.testbed.train_host import live_options, servers
+from trainer_hooks.frameworks.args import add_launcher_arguments
+
+TOOL = {
+    "type": "function",
+    "function": {
+        "name": "add",
+        "parameters": {"type": "object", "properties": {name: {"type": "integer"} for name in "ab"}},
+    },
+}
+CALL = {"type": "function", "function": {"name": "add", "arguments": {"a": 2, "b": 40}}}
+CONVERSATION: list[dict[str, Any]] = [
+    {"role": "user", "content": "2+40?"},
+    {"role": "assistant", "content": "", "tool_calls": [CALL]},
+    {"role": "tool", "content": "42"},
+    {"role": "assistant", "content": "It is 42."},
+]
+TEMPLATE = """
+{%- for message in messages -%}
+    {%- if message.role == "assistant" -%}
+        {{ "a:" + message.content }}
+        {%- for call in message.tool_calls or [] -%}
+            <tool_call>{"name": "{{ call.function.name }}", "arguments": {{ call.function.arguments | tojson }}}</tool_call>
+        {%- endfor -%}
+        {{ "<eos>" }}
+    {%- else -%}
+        {{ message.role[0] + ":" + message.content + ";" }}
+    {%- endif -%}
+{%- endfor -%}
+{{ "a:" if add_generation_prompt else "" }}"""
+
+
+async def agent(base_url: str, prompt: str, request_kwargs: dict[str, Any], **_: Any) -> dict[str, Any]:
+    """Run the agent, with the signature that --custom-agent-function-path requires."""
+    messages: list[dict[str, Any]] = [{"role": "user", "content": prompt}]
+    async with httpx.AsyncClient(base_url=base_url, timeout=120) as client:
+        while messages[-1]["role"] != "assistant" or messages[-1].get("tool_calls"):
+            request = {"messages": messages, "tools": [TOOL], **request_kwargs}
+            answer = await client.post("/v1/chat/completions", json=request)
+            assert answer.status_code == 200, answer.text
+            messages.append(answer.json()["choices"][0]["message"])
+            for call in messages[-1].get("tool_calls") or []:
+                numbers = json.loads(call["function"]["arguments"])
+                messages.append({"role": "tool", "tool_call_id": call["id"], "content": str(sum(numbers.values()))})
+    return {"messages": len(messages)}
+
+
+async def reward(args: Any, sample: Any, **_: Any) -> float:
+    return float("42" in sample.response)
+
+
+def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
+    """Overfit the model to the conversation, and return its tokens and their logprobs from the second on."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(checkpoint)
+    tokens = tokenizer.encode(tokenizer.apply_chat_template(CONVERSATION, tokenize=False), add_special_tokens=False)
+    model = transformers.AutoModelForCausalLM.from_pretrained(checkpoint)
+    optimizer = torch.optim.Adam(model.parameters(), lr=3e-3)
+    inputs = torch.tensor([tokens])
+    for _ in range(1000):
+        logprobs = model(inputs).logits[0, :-1].log_softmax(-1).gather(-1, inputs[0, 1:, None])[:, 0]
+        if logprobs.min() > -0.1:
+            model.save_pretrained(checkpoint)
+            return tokens, logprobs.detach()
+        optimizer.zero_grad()
+        (-logprobs.mean()).backward()
+        optimizer.step()
+    raise AssertionError(f"the model did not learn {len(tokens)} tokens")
+
+
+@contextlib.contextmanager
+def serving(module: str, make_config: Callable[..., Any], args: Any, **settings: Any) -> Iterator[str]:
+    """Start one of Miles' own servers from its command line, and yield its URL."""
+    with bind_socket("127.0.0.1") as free:
+        port = free.getsockname()[1]
+    config = make_config(args, host="127.0.0.1", port=port, **settings)
+    words = framework_module("utils.workers.argv_utils").config_to_argv(config)
+    process = subprocess.Popen([sys.executable, "-m", module, *words])
+    try:
+        framework_module("utils.http_utils").wait_for_server_ready("127.0.0.1", port, process, timeout=120)
+        yield f"http://127.0.0.1:{port}"
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextlib.contextmanager
+def session_server(args: Any, engines: Sequence[str]) -> Iterator[str]:
+    """Start the session server with Miles' router, because sglang-router drops a chat's `input_ids`."""
+    router, session = framework_module("router.config"), framework_module("rollout.session.config")
+    with serving("miles.router.router", router.compute_miles_router_config, args) as url:
+        for engine in engines:
+            httpx.post(f"{url}/add_worker", params={"url": engine}).raise_for_status()
+        more = dict(instance_id="0", backend_url=url)
+        with serving("miles.rollout.session.server", session.compute_session_server_config, args, **more) as found:
+            yield found
+
+
+@pytest.mark.only("miles")
+@pytest.mark.timeout(600)
+def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")  # Miles' agents require it.
+    job = make_job(tmp_path / "job", characters=string.printable, chat_template=TEMPLATE)
+    tokens, logprobs = learn(job / "hf")
+    agentic = f"""--use-session-server --custom-agent-function-path {__name__}.agent --custom-rm-path {__name__}.reward
+        --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
+        --rollout-temperature 0 --rollout-max-response-len 100 --num-gpus-per-node 3"""
+    argv = ["train.py", *options(job, *live_options(job), *agentic.split(), generates=True)]
+    monkeypatch.setattr(sys, "argv", argv)
+    args = framework_module("utils.arguments").parse_args(add_launcher_arguments)
+    with servers(PYTHON, job / "hf") as engines, session_server(args, engines) as url:
+        args.session_server_addrs = [url.removeprefix("http://")]
+        framework_module("utils.http_utils").init_http_client(args)
+        common = framework_module("rollout.inference_rollout.inference_rollout_common")
+        state = common.GenerateState(args)
+        sample = framework_module("utils.types").Sample(index=0, prompt=CONVERSATION[0]["content"])
+        sample = asyncio.run(common.generate_and_rm(state, sample, state.sampling_params))
+
+    assert sample.status == sample.Status.COMPLETED and sample.reward == 1.0
+    assert sample.metadata["messages"] == len(CONVERSATION)
+    assert sample.tokens == tokens
+    assert sample.metadata["tito_session_mismatch"] == []
+    written = torch.tensor(sample.loss_mask, dtype=torch.bool)
+    assert state.tokenizer.decode(torch.tensor(sample.tokens[-len(written) :])[~written]) == "t:42;a:"
+    found, expected = torch.tensor(sample.rollout_log_probs), logprobs[-len(written) :]
+    assert (found - expected)[written].abs().max() < 1e-4

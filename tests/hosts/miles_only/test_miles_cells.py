@@ -1,0 +1,79 @@
+"""Test trainer cells in Miles' own `train.py` on a real Ray cluster."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from framework_runs import LIMIT_S, break_in_update, breakable, running, wait_until
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import DISTANCE, MOVED, distance, weights
+from trainer_hooks.chaos.testbed.job import ROLLOUTS
+from trainer_hooks.log import read_events
+
+
+def train(job: Path, output: Path, *more: str) -> list[dict[str, Any]]:
+    """Run Miles' script on synthetic samples, and return the weights after each rollout."""
+    saves = ["--save", f"{output}/saved", "--save-interval", "1", "--save-hf", f"{output}/{{rollout_id}}"]
+    output.mkdir()
+    given = ["--num-rollout", str(ROLLOUTS), "--disable-rollout-global-dataset", *saves, *more]
+    with running(job, output / "log", *given) as run:
+        assert run.wait(LIMIT_S) == 0, (output / "log").read_text()[-4000:]
+    return [weights(output / str(rollout)) for rollout in range(ROLLOUTS)]
+
+
+@pytest.mark.only("miles", "miles-0.1")
+@pytest.mark.timeout(2 * LIMIT_S)
+@pytest.mark.parametrize(
+    ("job", "asked", "moment", "more"),
+    [
+        (
+            "dense",
+            "--trainer-cell-size 2 --use-fault-tolerance --ft-components train",
+            "before_vote",
+            [],
+        ),  # 2 GPUs in all
+        ("experts", "--num-trainer-cells 2", "after_step", ["--use-routing-replay"]),
+    ],
+    ids=["dense", "experts"],
+)
+def test_cells_match_a_single_rank_despite_a_death(
+    job: str, asked: str, moment: str, more: list[str], tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    directory = request.getfixturevalue(job)
+    kill = ["--inject-fault", f"{moment}:SIGKILL:trainer:1@1", "--output-dir", f"{tmp_path}/events"]
+    cells = train(directory, tmp_path / "cells", *asked.split(), *kill, *more)
+    report = audit(read_events(tmp_path / "events" / "events.jsonl"))
+    assert report.problems == []
+    assert report.counts["cell_dead"] == 1
+    one = train(directory, tmp_path / "one", *more)
+    assert distance(one[0], one[-1]) > MOVED, "the run trains"
+    assert max(map(distance, one, cells)) < DISTANCE
+
+
+@pytest.mark.only("miles")
+@pytest.mark.timeout(LIMIT_S + 60)
+@pytest.mark.parametrize(("killed", "more"), [(0, ""), (1, "--colocate")], ids=["apart", "colocated"])
+def test_a_cell_and_a_server_die_in_weight_updates(killed: int, more: str, tmp_path: Path) -> None:
+    """Trainer cell `killed` dies after the first rollout, and a server dies after the second."""
+    saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
+    options = f"""--num-rollout {ROLLOUTS} --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 2
+        --inject-fault refit:SIGKILL:trainer:{killed}@0 --output-dir {tmp_path}/events
+        --save-debug-rollout-data {saved}/{{rollout_id}} --save-debug-train-data {saved}/{{rollout_id}}.trained"""
+    with running(tmp_path / "job", log, *options.split()) as run:
+        wait_until((saved / "1").exists, run, log, deadline)
+        break_in_update(run, log, deadline)
+        assert run.wait(deadline - time.monotonic()) == 0, log.read_text()[-4000:]
+    trained = list(saved.glob("*.trained"))
+    assert len(trained) == 2 * ROLLOUTS
+    for path in trained:
+        data = torch.load(path, weights_only=False)["rollout_data"]
+        apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
+        assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
+    report = audit(read_events(tmp_path / "events" / "events.jsonl"))
+    assert report.problems == []
+    assert report.counts["cell_dead"] == 1

@@ -1,0 +1,140 @@
+"""Test every call of Miles' engine client, and the requests of a whole run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import re
+from collections import defaultdict
+from pathlib import Path
+
+import httpx
+import pytest
+import torch
+import torch.distributed as dist
+from framework_runs import LIMIT_S, PYTHON, running, versions
+from transformers import AutoModelForCausalLM
+
+from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.no_gpu import framework_module
+from trainer_hooks.chaos.testbed.train_host import servers
+
+pytestmark = pytest.mark.only("miles")
+
+# The expected errors of rejected calls. The first two are unsupported, and the others have no sender here.
+REFUSED = {
+    "pull_weights": "not supported",
+    "get_remote_instance_transfer_engine_info": "not supported",
+    "init_weights_update_group": "rank_offset: 1 is not below",
+    "update_weights_from_distributed": "was not joined",
+    "load_lora_adapter_from_distributed": "was not joined",
+    "update_weights_from_tensor": "0 payloads",
+    "load_lora_adapter_from_tensors": "0 payloads",
+    "end_weight_update": "the weight update ended, without",
+}
+
+
+@pytest.mark.timeout(600)
+def test_each_call_of_miles_client_is_answered_or_rejected(dense: Path) -> None:
+    values = dict(
+        rank=0, action="checksum", model_path=str(dense / "hf"), weight_version="1", lora_name="a", config_dict={},
+        names=[], dtypes=[], shapes=[], serialized_named_tensors=[], group_name="g", backend="gloo", rank_offset=1,
+        world_size=1, master_address="127.0.0.1", master_port=9, target_version=1, local_checkpoint_dir="", source_dir="",
+    )  # fmt: skip
+
+    async def refusals(url: str) -> dict[str, str]:
+        client, said = framework_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url), {}
+        for name, call in vars(type(client)).items():
+            if inspect.iscoroutinefunction(call) and not name.startswith("_"):
+                try:
+                    await call(
+                        client, **{key: values[key] for key in values.keys() & inspect.signature(call).parameters}
+                    )
+                except httpx.HTTPStatusError as error:
+                    assert error.response.status_code == httpx.codes.BAD_REQUEST, name
+                    said[name] = error.response.text
+        return said
+
+    with servers(PYTHON, dense / "hf") as urls:
+        said = asyncio.run(refusals(urls[0]))
+    assert said.keys() == REFUSED.keys(), said
+    assert all(REFUSED[name] in said[name] for name in said), said
+
+
+@pytest.mark.timeout(600)
+def test_an_adapter_from_miles_own_sender_is_applied(dense: Path) -> None:
+    """The second adapter must replace the first, and each must match transformers with merged weights."""
+    sender = framework_module("backends.megatron_utils.update_weight.update_weight_from_tensor")
+    model, name = (
+        AutoModelForCausalLM.from_pretrained(dense / "hf", dtype=torch.float32),
+        "model.layers.1.self_attn.v_proj",
+    )
+    weight, prompt = model.get_submodule(name).weight.detach(), [5, 6, 7, 8]
+    base = weight.clone()
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    with contextlib.ExitStack() as stack:
+        stack.callback(dist.destroy_process_group)
+        url, _ = stack.enter_context(servers(PYTHON, dense / "hf"))
+        for _ in range(2):
+            a, b = torch.randn(4, weight.shape[1]) / 4, torch.randn(len(weight), 4) / 4
+            sent, _kept = sender._send_to_colocated_engine(
+                [(f"{name}.lora_A.weight", a), (f"{name}.lora_B.weight", b)],
+                ipc_engine=framework_module("backends.sglang_utils.sglang_api_client").SGLangApiClient(url),
+                ipc_gather_src=0,
+                ipc_gather_group=dist.group.WORLD,
+                lora_config={"peft_type": "LORA", "r": 4, "lora_alpha": 8},
+                lora_name=sender.LORA_ADAPTER_NAME,
+            )
+            sent[0].result(60)
+            asked = {"input_ids": prompt, "return_logprob": True, "lora_path": sender.LORA_ADAPTER_NAME}
+            asked["sampling_params"] = {"max_new_tokens": 1}
+            answer = httpx.post(f"{url}/generate", json=asked, timeout=60, trust_env=False).json()
+            [(logprob, token, _)] = answer["meta_info"]["output_token_logprobs"]
+            weight.copy_(base + 2 * b @ a)
+            expected = model(torch.tensor([prompt])).logits[0, -1].log_softmax(-1)[token]
+            assert logprob == pytest.approx(expected.item(), abs=1e-4)
+
+
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_fully_asynchronous_run_generates_through_its_updates(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MILES_EXPERIMENTAL_ROLLOUT_REFACTOR", "1")
+    options = f"""--script train_async.py --fully-async --max-weight-staleness 1 --num-rollout 5
+        --rollout-python {PYTHON} --save-debug-rollout-data {tmp_path}/{{rollout_id}}.pt"""
+    with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    samples = torch.load(tmp_path / "4.pt", weights_only=False)["samples"]
+    assert len(samples) == 16 and all(len(s["rollout_log_probs"]) == s["response_length"] for s in samples)
+    assert min(map(int, set.union(*map(versions, samples)))) > 1
+
+
+UPDATE = (
+    "pause_generation flush_cache begin_weight_update (update_weights_from_distributed )+"
+    "update_weight_version end_weight_update continue_generation "
+)
+# These routes are read-only, and their timing varies.
+LOOKS = ("health_generate", "server_info", "model_info")
+
+
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_a_run_replays_the_servers_routing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Enable Miles' --ci-test assertions on experts, logprobs and versions, and check the request order."""
+    monkeypatch.setenv("REQUEST_LOG", str(requests := tmp_path / "requests"))
+    monkeypatch.setenv("MILES_TEST_R3_THRESHOLD", "0")  # This is the fraction of tokens whose experts may differ.
+    # The trainer and the servers start from different weights.
+    options = f"""--num-rollout 2 --rollout-python {PYTHON} --use-rollout-routing-replay --global-batch-size 16
+        --ci-test --ci-disable-weight-update-checker --save-debug-train-data {tmp_path}/{{rollout_id}}.trained"""
+    with running(make_job(tmp_path / "job", experts=8, rollouts=0), log := tmp_path / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
+    for rollout in range(2):
+        data = torch.load(tmp_path / f"{rollout}.trained", weights_only=False)["rollout_data"]
+        assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().max() < 1e-4
+    asked: dict[str, str] = defaultdict(str)
+    for port, path, status in map(str.split, requests.read_text().splitlines()):
+        if path[1:] not in LOOKS:
+            asked[port] += f"{path[1:]} " if status.startswith("2") else f"{path[1:]}:{status} "
+    order = f"destroy_weights_update_group:400 init_weights_update_group {UPDATE}(abort_request {UPDATE}){{2}}"
+    assert sum(bool(re.fullmatch(order, calls)) for calls in asked.values()) == 2, asked
+    assert sum(calls.split().count("generate") for calls in asked.values()) == 2 * 16

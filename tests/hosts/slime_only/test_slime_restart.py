@@ -1,0 +1,44 @@
+"""slime's `train_async.py` with a critic restarts after a failure between the two roles' checkpoints."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from framework_runs import LIMIT_S
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
+from trainer_hooks.chaos.testbed.nodes import local_nodes
+from trainer_hooks.log import read_events
+
+
+def generate_rollout(args, rollout_id, data_source, evaluation=False):
+    """Draw a batch of prompts and fail unless it is this rollout's. Return the job's synthetic samples."""
+    from slime.observability.rollout_data_utils import load_debug_rollout_data
+
+    assert data_source.get_samples(PROMPTS)[0][0].index == rollout_id * PROMPTS * ANSWERS
+    return load_debug_rollout_data(str(Path(args.hf_checkpoint).parent / "{rollout_id}.pt"), rollout_id=rollout_id)
+
+
+@pytest.mark.only("slime")
+@pytest.mark.timeout(LIMIT_S + 60)
+def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path):
+    import slime
+
+    job, log, roles = make_job(tmp_path / "job"), tmp_path / "log", tmp_path / "roles.yaml"
+    critic = {"load": f"{job}/iter_0000000", "save": f"{tmp_path}/critic"}
+    roles.write_text(json.dumps({"megatron": [{"role": "critic", "overrides": critic}]}))
+    more = f"""--num-trainer-cells 1 --advantage-estimator ppo --megatron-config-path {roles} --debug-train-only
+        --rollout-function-path {__name__}.generate_rollout --save {tmp_path}/actor --save-interval 2
+        --output-dir {tmp_path} --inject-fault checkpoint:SIGKILL:critic:0@2"""
+    script = Path(next(iter(slime.__path__))).with_name("train_async.py")
+    command = [sys.executable, "-m", "trainer_hooks.slime", script, *options(job, *more.split(), generates=True)]
+    with local_nodes(gpus=1) as nodes, log.open("w") as output:
+        run = subprocess.run(command, env=nodes.environment, stdout=output, stderr=output, timeout=LIMIT_S)
+    assert run.returncode == 0, log.read_text()[-4000:]
+    events = read_events(tmp_path / "events.jsonl")
+    assert audit(events).problems == []
+    assert [event["lost_rollouts"] for event in events if event.kind == "restored"] == [[2]]
+    assert f"from {tmp_path}/actor at iteration 1" in log.read_text()

@@ -1,0 +1,197 @@
+"""Run the framework's own trainer in real trainer cells, with forked processes as actors."""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import forked
+import ray
+import torch
+from megatron.core.transformer.moe import moe_utils
+from worlds import Harness, TrainActor, Weights, bare_manager
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.testbed.job import ROLLOUTS
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.log import read_events
+
+
+@dataclass
+class Run:
+    """The result of a run with trainer cells: each cell's final weights and each rank's logged metrics."""
+
+    weights: list[Weights] = field(default_factory=list)
+    metrics: list[list[dict[str, Any]]] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    counts: dict[str, int] = field(default_factory=dict)
+
+
+class Engine:
+    """A fake engine handle that stores the received weights in `path`, where any process can read them."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._actor_id = SimpleNamespace(hex=lambda: path.name)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return SimpleNamespace(remote=self._update if name == "update_weights_from_tensor" else lambda *_, **__: None)
+
+    def _update(self, serialized_named_tensors: list[str], weight_version: str, **_: Any) -> None:
+        """Receive a bucket. Without tensor parallelism, the first rank's payload holds all of it."""
+        sglang = framework_module("backends.megatron_utils.sglang")
+        bucket = sglang.MultiprocessingSerializer.deserialize(serialized_named_tensors[0])
+        found = sglang.FlattenedTensorBucket(**bucket).reconstruct_tensors()
+        held = torch.load(self.path) if self.path.exists() else {}
+        held |= {name: (weight_version, tensor.clone()) for name, tensor in found}
+        torch.save(held, self.path)
+
+
+@dataclass
+class Manager:
+    """A fake slime rollout manager for weight updates. Each engine is (handle, GPU count, first GPU)."""
+
+    engines: list[tuple[Engine, int, int]]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        handles, counts, offsets = map(list, zip(*self.engines, strict=True))
+        found = (handles, None, len(handles), counts, offsets, [{}] * len(handles))
+        answer = found if name == "get_updatable_engines_and_lock" else {}
+        return SimpleNamespace(remote=lambda *_, **__: answer)
+
+
+def train_in_cells(
+    directory: Path,
+    output: Path,
+    *more: str,
+    rollouts: int = ROLLOUTS,
+    start_rollout_id: int = 0,
+    manager: Manager | None = None,
+    **options: Any,
+) -> Run:
+    """Train the job in `directory` with `cells_of`, updating the engines of `manager` after each rollout."""
+    run = Run()
+    with cells_of(directory, output, *more, rollouts=rollouts, manager=manager, **options) as groups:
+        group, *critics = groups
+        assert start_rollout_id in (0, group.args.start_rollout_id), "the host finds out where a checkpoint ends"
+        for rollout in range(start_rollout_id, rollouts):
+            data = [SimpleNamespace(inner=whole_batch(group, rollout))]
+            values = [critic.async_train(rollout, data) for critic in critics]
+            group.async_train(rollout, data, *values)
+            if manager:
+                group.update_weights()
+            for one in groups:
+                one.cells.gather(wait=True)  # The run would otherwise end before a replacement has started.
+        if group.args.save:
+            group.save_model(rollouts - 1, force_sync=True)
+        found = group.cells.on_all(lambda a: a.weights.remote(), 60.0)
+        run.weights = [{n: t for rank in ranks for n, t in rank.items()} for _, ranks in sorted(found.items())]
+        run.metrics = group._all("metrics")
+    report = audit(read_events(output / "events.jsonl"))
+    run.problems, run.counts = report.problems, dict(report.counts)
+    return run
+
+
+@contextmanager
+def cells_of(
+    directory: Path,
+    output: Path,
+    *more: str,
+    cells: int = 2,
+    size: int = 1,
+    faults: Sequence[str] = (),
+    without: str = "",
+    rollouts: int = ROLLOUTS,
+    wait: bool = False,
+    manager: Manager | None = None,
+    actor: type | None = None,
+) -> Iterator[list[Any]]:
+    """Provide the framework's train groups for the job in `directory`, with the actor's first.
+
+    Args:
+        output: The directory of the event log.
+        cells: The number of cells.
+        size: The data-parallel ranks per cell.
+        faults: Faults in the format of --inject-fault.
+        without: A hook to disable (see `_without`).
+        wait: Whether training waits for dead cells to be replaced.
+    """
+    host = Harness(directory, *more, "--actor-num-gpus-per-node", str(cells * size))
+    args = host.args
+    parser = add_launcher_arguments(argparse.ArgumentParser())
+    injected = [word for fault in faults for word in ("--inject-fault", fault)]
+    given = ["--num-trainer-cells", str(cells), "--output-dir", str(output), *injected]
+    given += ["--on-cell-failure", "wait"] if wait else []
+    for name, value in vars(parser.parse_args(given)).items():
+        setattr(args, name, value)
+    args.data_parallel_size = args.world_size = cells * size
+    args.num_rollout = rollouts
+    args.debug_train_only = manager is None
+    module: Any = importlib.import_module(forked.CELLS_MODULE)
+    module.use_trainer_cells(args)
+    kind = {"slime": "SlimeCells", "miles": "PypiCells"}[FRAMEWORK]
+    places = (None, list(range(cells * size)), list(range(cells * size)))
+    groups: list[Any] = []
+    with forked.cluster(str(directory / "ranks.log")):
+        try:
+            for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
+                given = dict(role=role, with_ref=args.use_kl_loss and role == "actor", actor_cls=actor or TrainActor)
+                group = getattr(module, kind)(host.args_of(role), 1, cells * size, places, **given)
+                if without:
+                    group.actor_class = _without(without, group.actor_class)
+                group.args.start_rollout_id = group.create(manager)[0]
+                groups.append(group)
+            yield groups
+        finally:
+            for group in reversed(groups):
+                group._end()
+
+
+def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
+    """Return the unsplit batch that the rollout manager builds for a rollout, using `host.args`."""
+    manager = bare_manager(framework_module("ray.rollout").RolloutManager.__ray_actor_class__, host.args)
+    with mock.patch.object(ray, "put", lambda value, **options: value):
+        samples, _ = manager._get_rollout_data(rollout)
+        batch: dict[str, Any] = manager._convert_samples_to_train_data(samples)
+    batch.setdefault("rollout_ids", list(range(len(batch["tokens"]))))
+    return batch
+
+
+def _without(hook: str, actor: Any) -> type:
+    """Return an actor class with one hook disabled, to show that the weights depend on that hook."""
+
+    class Incomplete(actor):
+        def init(self, *arguments: Any, **options: Any) -> Any:
+            start = super().init(*arguments, **options)
+            if hook == "whitening":
+                framework_module("utils.distributed_utils").dist = torch.distributed
+            if hook == "bias":  # Update router biases from each cell's own token counts.
+                finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
+                finalizing.get_updated_expert_bias = moe_utils.get_updated_expert_bias
+            return start
+
+        def sum_over_cells(self, tensors: Any) -> None:
+            if hook != "tokens" or tensors[0].dtype != torch.int32:
+                super().sum_over_cells(tensors)
+
+        def _first_policy(self) -> Any:
+            return nullcontext() if hook == "first policy" else super()._first_policy()
+
+        def take_step(self, *arguments: Any) -> Any:
+            if hook == "parts":  # Each cell averages auxiliary losses over its own micro-batches.
+                self.data = replace(self.data, parts=[1.0] * len(self.data.parts))
+            return super().take_step(*arguments)
+
+    return Incomplete

@@ -1,0 +1,74 @@
+"""Run the framework's own training script as a subprocess."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import importlib
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+
+LIMIT_S = 900.0
+#: The interpreter of the rollout servers.
+PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+@contextlib.contextmanager
+def running(job: Path, log: Path, *options: str, program: str = "train_host") -> Iterator[subprocess.Popen[str]]:
+    """Run the testbed's `program` on `job`, with its output in `log`.
+
+    Leftover processes are killed on exit, because Miles' router outlives a failed run.
+    """
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
+    this = psutil.Process()
+    others = set(this.children(recursive=True))
+    checkout = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
+    command = [sys.executable, "-m", f"trainer_hooks.chaos.testbed.{program}", str(job), str(checkout), *options]
+    with log.open("w") as output:
+        run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True)
+    try:
+        yield run
+    finally:
+        for process in {*this.children(recursive=True)} - others:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        run.wait()
+
+
+def versions(sample: dict[str, Any]) -> set[str]:
+    """Return the weight versions that generated `sample`."""
+    if FRAMEWORK == "slime":
+        return set(sample["weight_versions"])
+    return {span["version"] for call in sample["weight_versions"] for span in call}
+
+
+def breakable(directory: Path) -> Path:
+    """Write an interpreter wrapper for the servers, through which `break_in_update` injects a fault."""
+    os.mkfifo(directory / "fault")
+    python = directory / "python"
+    router = f'[ "$2" = sglang_router ] && exec {PYTHON} "$@"'
+    python.write_text(f'#!/bin/sh\n{router}\nexec {PYTHON} "$@" --faults-from-stdin <>{directory}/fault\n')
+    python.chmod(0o755)
+    return python
+
+
+def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
+    """Kill a server during Miles' next weight update, and wait until the update reports it."""
+    (log.parent / "fault").write_text("refit SIGKILL\n")
+    wait_until(lambda: "died while the servers got weights" in log.read_text(), run, log, deadline)
+
+
+def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path, deadline: float) -> None:
+    while not there():
+        assert run.poll() is None and time.monotonic() < deadline, log.read_text()[-4000:]
+        time.sleep(0.1)

@@ -1,0 +1,42 @@
+"""Run a framework through the real launcher, and check what it trained on."""
+
+import random
+from pathlib import Path
+
+import httpx
+import torch
+from framework_runs import LIMIT_S, PYTHON, running
+
+from trainer_hooks.chaos.testbed.no_gpu import PACKAGED, framework_module
+
+PROTECTED = f"--rollout-http-token auto --custom-rm-path {__name__}.reward_if_protected"
+
+
+async def reward_if_protected(args, sample):
+    """Runs in the rollout manager. Fails the run unless the servers require the token and the framework sends it."""
+    if sample.index == 0:
+        async with httpx.AsyncClient(trust_env=False, timeout=60) as client:
+            listed = await client.get(f"http://{args.sglang_router_ip}:{args.sglang_router_port}/workers")
+            url = listed.json()["workers"][0]["url"]
+            assert (await client.get(f"{url}/model_info")).status_code == 401
+            token = {"Authorization": f"Bearer {args.rollout_http_token}"}
+            assert (await client.get(f"{url}/model_info", headers=token)).status_code == 200
+        await framework_module("utils.http_utils").post(f"{url}/abort_request", {"rid": "none"}, max_retries=1)
+        Path(args.prompt_data).with_name("protected").touch()
+    return random.random()
+
+
+def train(directory, options, rollouts):
+    """Run the launcher, and check that every trained sample was generated with the trainer's weights."""
+    options += f" --num-rollout {rollouts} --rollout-python {PYTHON} --heartbeat-misses 120"
+    options += f" --save-debug-train-data {directory}/trained/{{rollout_id}}.pt --output-dir {directory}/events"
+    if PACKAGED:
+        options += f" --script {Path(__file__).with_name('miles_rl_train.py')}"
+    with running(directory / "job", directory / "log", *options.split()) as run:
+        assert run.wait(LIMIT_S) == 0, (directory / "log").read_text()[-4000:]
+    trained = list((directory / "trained").iterdir())
+    assert {int(path.name[0]) for path in trained} == set(range(rollouts))
+    for path in trained:
+        saved, columns = torch.load(path, weights_only=False), ("log_probs", "rollout_log_probs")
+        data = saved.get("rollout_data") or {name: [sample[name] for sample in saved["samples"]] for name in columns}
+        assert (torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])).abs().mean() < 1e-5

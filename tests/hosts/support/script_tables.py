@@ -1,0 +1,111 @@
+"""Estimate the rollout memory of example scripts, and render docs/scripts_FRAMEWORK.md."""
+
+from dataclasses import dataclass
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.cache_size import kv_bytes_per_token
+from megatron_rollout.model.fp8_layout import with_fp8
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import layout
+from megatron_rollout.serve.memory import weight_bytes
+
+#: Approximate device memory in bytes, as CUDA reports it.
+GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
+
+
+@dataclass(frozen=True)
+class Memory:
+    """The memory of one rollout server. Sizes are bytes per GPU, and `fraction` is --mem-fraction-static."""
+
+    gpus: int
+    weights: float
+    kv_per_token: float
+    kv_share: float
+    fraction: float | None
+    response_length: int
+
+    def kv_tokens(self, total):
+        """Return the capacity of the KV cache on GPUs of `total` bytes, or 0 if it cannot hold one response."""
+        cache = self.fraction * total - self.weights if self.fraction else EngineConfig.buffer_size_gb * 2**30
+        tokens = int(cache * self.kv_share / self.kv_per_token)
+        return tokens if tokens >= self.response_length and self.weights + cache <= total else 0
+
+
+@dataclass(frozen=True)
+class Example:
+    """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked."""
+
+    script: str
+    model_type: str
+    problems: list[str]
+    failure: str = ""
+    memory: Memory | None = None
+
+
+def estimate_memory(args):
+    """Return the `Memory` for a framework's parsed options, or None if the script starts no rollout server."""
+    if args.debug_train_only:
+        return None
+    model, gpus = read_architecture(args.hf_checkpoint), args.rollout_num_gpus_per_engine
+    stages = getattr(args, "sglang_pp_size", None) or 1
+    tp, pp = layout(model, max(1, gpus // stages), stages)
+    model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
+    return Memory(
+        gpus=gpus,
+        weights=weight_bytes(model, tp, pp),
+        kv_per_token=kv_bytes_per_token(model, tp=tp, pp=pp),
+        kv_share=0.5
+        if model.delta
+        else 1.0,  # Gated DeltaNet states and their snapshots take up to about half of the cache.
+        fraction=getattr(args, "sglang_mem_fraction_static", None),
+        response_length=args.rollout_max_response_len or 1,
+    )
+
+
+def render(examples, framework, commit):
+    accepted = [one for one in examples if not one.problems and not one.failure]
+    serving = [one.memory for one in accepted if one.memory]
+    fitting = " and ".join(
+        f"**{sum(bool(m.kv_tokens(size)) for m in serving)}** on {gpu}" for gpu, size in GPUS.items()
+    )
+    text = f"""\
+# {framework} example scripts with Megatron rollouts
+
+With `--rollout-backend megatron` added, the options of **{len(accepted)} of {len(examples)}** scripts are accepted.
+Of the {len(serving)} that start rollout servers, the estimate below fits {fitting}.
+
+`tests/hosts/support/scripts.py` generates this page for commit `{commit[:12]}`. It passes each script's options through the
+launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
+
+## Accepted
+
+Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
+KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
+batch size. Activations, the trainer's memory and per-group settings in `--sglang-config` are not included.
+
+[INT4 checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
+If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
+
+"""
+    header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
+    text += _table(header, [[one.script, one.model_type, *_memory_columns(one.memory)] for one in accepted])
+    if rows := [[one.script, one.model_type, "; ".join(one.problems)] for one in examples if one.problems]:
+        text += "\n## Unsupported\n\n" + _table(["Script", "Model type", "Reason"], rows)
+    if rows := [[one.script, one.failure] for one in examples if one.failure]:
+        text += "\n## Not checked\n\nThese scripts failed in the generator before their options were checked.\n\n"
+        text += _table(["Script", "Error"], rows)
+    return text
+
+
+def _memory_columns(memory):
+    if memory is None:
+        return ["no rollouts", "", *[""] * len(GPUS)]
+    fits = [f"yes ({n // 1000:,}k tokens)" if n else "**no**" for n in map(memory.kv_tokens, GPUS.values())]
+    return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits]
+
+
+def _table(header, rows):
+    cells = [
+        [" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in [header, ["---"] * len(header), *rows]
+    ]
+    return "".join(f"| {' | '.join(row)} |\n" for row in cells)

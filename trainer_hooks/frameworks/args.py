@@ -1,0 +1,232 @@
+"""The options that the launcher adds to slime and Miles, and the validation of theirs.
+
+All unsupported options are reported in one error, so that none is silently ignored.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import sys
+from typing import Any
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.model.vision.config import read_vision_config
+from megatron_rollout.serve.args import model_problems, option_problems
+from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
+from trainer_hooks.frameworks.auth import NO_TOKEN, token_problems
+
+BACKEND = "megatron"
+
+#: The --sglang-* options that the frameworks read themselves.
+_READ_BY_FRAMEWORKS = ("config", "server-concurrency", "router-")
+
+
+def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
+    """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
+    add_engine_arguments(parser)
+    add_cell_arguments(parser)
+    if "--rollout-python" not in parser._option_string_actions:
+        parser.add_argument(
+            "--rollout-python",
+            help="Python interpreter of the rollout servers, which may need a different megatron-core "
+            "(default: the trainer's)",
+        )
+        parser.add_argument(
+            "--rollout-request-timeout",
+            type=positive,
+            help="Seconds after which a rollout server aborts a generation call (default: 3600)",
+        )
+        parser.add_argument(
+            "--rollout-http-token",
+            default=NO_TOKEN,
+            help="bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",
+        )
+        group = parser.add_argument_group("Trainer cells in this trainer")
+        group.add_argument(
+            "--output-dir",
+            help="Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)",
+        )
+        group.add_argument(
+            "--max-run-restarts",
+            type=natural,
+            default=3,
+            help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager",
+        )
+        group.add_argument(
+            "--restart-gpu-wait",
+            type=natural,
+            default=120,
+            help="Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and engines",
+        )
+        group.add_argument(
+            "--cell-start-timeout",
+            type=positive,
+            default=3600.0,
+            help="Seconds that a cell or engine may take to start",
+        )
+        group.add_argument(
+            "--cell-progress-timeout",
+            type=positive,
+            default=1200.0,
+            help="Seconds without a finished micro-batch after which a working cell counts as hung",
+        )
+    # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
+    given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
+    parser.set_defaults(given_sglang_options=tuple(dict.fromkeys(given)))
+    return parser
+
+
+def smallest_cell(args: Any) -> int:
+    """Return the number of ranks in one model replica."""
+    layout = {name: getattr(args, f"{name}_model_parallel_size", None) or 1 for name in ("tensor", "pipeline")}
+    ranks = layout["tensor"] * layout["pipeline"] * (getattr(args, "context_parallel_size", None) or 1)
+    experts = (getattr(args, "expert_model_parallel_size", None) or 1) * layout["pipeline"]
+    experts *= getattr(args, "expert_tensor_parallel_size", None) or layout["tensor"]
+    return math.lcm(ranks, experts)
+
+
+def trainer_cell_problems(args: Any) -> list[str]:
+    """Return one message for each option that trainer cells do not support."""
+    cells, ranks = args.num_trainer_cells, smallest_cell(args)
+    if problems := out_of_range(add_launcher_arguments(argparse.ArgumentParser()), args):
+        return problems
+    for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
+        gpus = getattr(args, f"{role}_num_nodes") * getattr(args, f"{role}_num_gpus_per_node")
+        if gpus % cells or (gpus // cells) % ranks:
+            problems.append(
+                f"--num-trainer-cells {cells}: {gpus} GPUs of the {role} (--{role}-num-nodes, --{role}-num-gpus-per-node) "
+                f"do not make {cells} cells of a multiple of {ranks} ranks (TP x PP x CP, EP x ETP x PP)"
+            )
+    engine = getattr(args, "rollout_num_gpus_per_engine", 1) or 1
+    if (
+        getattr(args, "colocate", False)
+        and not problems
+        and (args.actor_num_nodes * args.actor_num_gpus_per_node // cells) % engine
+    ):
+        problems.append(
+            f"--rollout-num-gpus-per-engine {engine}: with --colocate an engine must lie within one trainer cell"
+        )
+    for name, unsupported, hint in (
+        ("release_train", True, "trainer cells keep their processes; leave it out"),
+        ("update_weight_mode", "delta", "any cell must be able to send the complete weights; use full"),
+        ("rollout_data_transport", "nixl", "the driver splits batches; use object-store"),
+        ("rollout_data_transport", "straw", "the driver splits batches; use object-store"),
+        ("update_weight_transport", "p2p", "any cell may have to push to any engine; use nccl"),
+        (
+            "overlap_param_gather",
+            True,
+            "a step cannot be retried while a parameter all-gather is pending; leave it out",
+        ),
+    ):
+        if getattr(args, name, None) == unsupported:
+            value = "" if unsupported is True else f" {unsupported}"
+            problems.append(f"{_flag(name)}{value}: {hint}")
+    if getattr(args, "keep_old_actor", False) and getattr(args, "update_weight_transport", None) == "disk":
+        problems.append(
+            "--keep-old-actor: with --update-weight-transport disk only one cell would update its old actor"
+        )
+    if getattr(args, "use_opd", False) and getattr(args, "opd_type", None) == "megatron":
+        problems.append("--opd-type megatron: a teacher in the trainer's processes is not supported in trainer cells")
+    if getattr(args, "check_weights", False) and not wants_megatron(args):
+        problems.append("--check-weights: SGLang has no checksums to compare; use --rollout-backend megatron")
+    if getattr(args, "check_weights", False) and (
+        args.colocate or getattr(args, "update_weight_transport", None) == "disk"
+    ):
+        problems.append("--check-weights: only weights that are broadcast are compared; leave it out")
+    if "global_aux_loss" in str(getattr(args, "moe_router_load_balancing_type", "")):
+        problems.append(
+            "--moe-router-load-balancing-type global_aux_loss: it reduces inside the forward pass; use aux_loss"
+        )
+    if "quantile_balancing" in str(getattr(args, "moe_router_load_balancing_type", "")):
+        problems.append("--moe-router-load-balancing-type quantile_balancing: cells would drift apart; use aux_loss")
+    return problems
+
+
+def wants_megatron(args: Any) -> bool:
+    """Return whether the run uses `--rollout-backend megatron`."""
+    return getattr(args, "rollout_backend", None) == BACKEND
+
+
+def common_problems(args: Any) -> list[str]:
+    """Return one message for each option of both frameworks that Megatron rollouts do not support."""
+
+    def given(name: str, *nothing: object) -> bool:
+        return getattr(args, name, None) not in (None, False, 0, "", *nothing)
+
+    problems = token_problems(args)
+    if given("sglang_dp_size", 1) and not given("sglang_enable_dp_attention"):
+        hint = "a rollout cell is one replica; more GPUs (--rollout-num-gpus) make more cells"
+        problems.append(f"--sglang-dp-size {args.sglang_dp_size}: {hint}")
+    for name, hint in (
+        ("prefill_num_servers", "prefill-decode disaggregation is not supported"),
+        ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
+        ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
+        ("multimodal_token_space_processing", "it depends on SGLang's processor; leave it out"),
+    ):
+        if given(name):
+            problems.append(f"{_flag(name)}: {hint}")
+    if given("multimodal_keys", {}):
+        problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
+    names = [option.removeprefix("--sglang-") for option in getattr(args, "given_sglang_options", ())]
+    settings = {name: getattr(args, f"sglang_{name.replace('-', '_')}", None) for name in names}
+    theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
+    problems += [f"--sglang-{line}" for line in option_problems(theirs)]
+    gpus, pp = getattr(args, "rollout_num_gpus_per_engine", None) or 1, getattr(args, "sglang_pp_size", None) or 1
+    pp = getattr(args, "rollout_pipeline_model_parallel_size", None) or pp
+    if (tp := getattr(args, "rollout_tensor_model_parallel_size", None) or max(1, gpus // pp)) * pp != gpus:
+        problems.append(f"--rollout-num-gpus-per-engine {gpus}: the rollout layout TP {tp} x PP {pp} needs {tp * pp}")
+    return problems + model_problems(
+        args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
+    )
+
+
+def _image_problems(args: Any) -> list[str]:
+    problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
+    default_rollout = getattr(args, "rollout_function_path", None) == "slime.rollout.sglang_rollout.generate_rollout"
+    if default_rollout and args.partial_rollout and not args.custom_generate_function_path:
+        problems.append(
+            "with --partial-rollout, slime resumes a sample that has images without its partial response; "
+            "use a --custom-generate-function-path that sends input_ids"
+        )
+    try:
+        read_vision_config(args.hf_checkpoint)
+    except ValueError as error:
+        problems.append(str(error))
+    return problems
+
+
+def group_problems(args: Any, group: Any) -> list[str]:
+    """Validate one server group of --sglang-config, after the framework has filled in its defaults."""
+    kind = getattr(group.worker_type, "value", group.worker_type)
+    if kind == "placeholder":
+        return []
+    if kind != "regular":
+        return [f"worker_type {kind}: prefill-decode disaggregation is not supported; use regular"]
+
+    def setting(name: str) -> Any:
+        return group.overrides.get(name, getattr(args, f"sglang_{name}", None))
+
+    problems = setting_problems(group.overrides)
+    if (setting("dp_size") or 1) > 1 and not setting("enable_dp_attention"):
+        problems.append(f"dp_size {setting('dp_size')}: a rollout cell is one replica; more num_gpus make more cells")
+    if os.path.isdir(path := group.overrides["model_path"]):  # The path may exist only on the engines' nodes.
+        pp = setting("pp_size") or 1
+        problems += model_problems(path, max(1, group.num_gpus_per_engine // pp), pp, setting("context_length"))
+    return problems
+
+
+def setting_problems(settings: dict[str, Any]) -> list[str]:
+    """Validate settings that are named like the fields of SGLang's `ServerArgs`."""
+    return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
+
+
+def _flag(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
+def raise_if(problems: list[str], what: str = f"--rollout-backend {BACKEND}") -> None:
+    """Raise a ConfigError that lists `problems`, if there are any."""
+    if problems:
+        raise ConfigError(f"{what} cannot run this: {line}" for line in problems)

@@ -1,0 +1,375 @@
+"""Trainer cells behind the interface of slime's or Miles' own train group (`RayTrainGroup`).
+
+Each cell is one of the framework's train groups on a part of the GPUs, so the framework builds, trains and saves the
+model as usual.
+"""
+
+from __future__ import annotations
+
+import atexit
+import copy
+import functools
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import isfinite
+from numbers import Real
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import ray
+
+from megatron_rollout.ray_utils import kill_actors
+from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
+from trainer_hooks.cells.early_stop import count_stop_points
+from trainer_hooks.cells.fleet import Cell, RestartPolicy
+from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.memory import report_memory
+from trainer_hooks.cells.quorum import Step
+from trainer_hooks.cells.spares import WarmSpares
+from trainer_hooks.cells.train_group import Share, TrainGroup
+from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
+from trainer_hooks.frameworks.resume import load_own_checkpoint
+from trainer_hooks.frameworks.run import Run, run_of
+from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, with_filler
+from trainer_hooks.frameworks.tracking import finish_wandb_on_ranks
+from trainer_hooks.frameworks.train_actor import CellData, CellPlace
+
+logger = logging.getLogger(__name__)
+
+
+class FrameworkCells:
+    """The base class of the frameworks' cell groups. A subclass starts the actors and builds the micro-batches.
+
+    It takes the arguments of the framework's own train group.
+    """
+
+    def __init__(
+        self, args: Any, num_nodes: int, num_gpus_per_node: int, pg: tuple[Any, Any, Any], **options: Any
+    ) -> None:
+        self.args = args
+        self.role = options.get("role", "actor")
+        self.size = num_nodes * num_gpus_per_node // args.num_trainer_cells
+        self.side = "trainer" if self.role == "actor" else self.role
+        self._pg = pg
+        self._options = options
+        self._manager: Any = None
+        self._config: dict[str, Any] = {}
+        framework_timeout_s = 60.0 * getattr(args, "distributed_timeout_minutes", 10)
+        self.timeouts = CellTimeouts(
+            last_cell_s=framework_timeout_s,
+            attempt_s=max(CellTimeouts.attempt_s, framework_timeout_s),
+            heartbeat_s=args.heartbeat_interval,
+            heartbeat_misses=args.heartbeat_misses,
+            collective_s=args.cross_cell_timeout,
+            start_s=args.cell_start_timeout,
+            progress_s=args.cell_progress_timeout,
+            configure_s=args.cell_progress_timeout,
+            transfer_stall_s=args.cell_progress_timeout,
+            heal_s=max(args.cell_start_timeout, args.cell_progress_timeout),
+            checkpoint_s=max(args.cell_start_timeout, framework_timeout_s),
+        )
+        RayWithThreads.limit_s = self.timeouts.start_s
+        self._starts: dict[int, list[Any]] = {}
+        self._places: dict[int, list[Slot]] = {}
+        self._saver: Cell | None = None
+        self.next_rollout = 0
+
+    def create(self, rollout_manager: Any = None) -> list[Any]:
+        """Start all cells, and return the first rollout ID of each rank."""
+        self._manager = rollout_manager
+        args = self.args
+        self.run: Run = run_of(args.output_dir, args.num_trainer_cells, args.check_weights, tuple(args.inject_fault))
+        load_own_checkpoint(args, self.role)  # A role may have its own --load and --save.
+        self.run.may_start[self.role].set()
+        replaceable = args.num_trainer_cells > 1 and args.max_cell_restarts > 0 and self._pg[0] is not None
+        self._spares = WarmSpares(enabled=replaceable and not getattr(args, "no_warm_spares", False))
+        self.cells = TrainGroup(
+            self.role,
+            self._start,
+            num_cells=args.num_trainer_cells,
+            split=self.split,
+            arbiter=self.run.arbiter,
+            store=self.run.store.address,
+            timeouts=self.timeouts,
+            log=self.run.log,
+            restarts=RestartPolicy(max_restarts=args.max_cell_restarts),
+            wait=args.on_cell_failure == "wait",
+            rebalance=not args.deterministic,
+            hardware=self._hardware(),
+        )
+        self.run.groups[self.role] = self.cells
+        self.cells.on_split = functools.partial(self.run.faults.point, "split")
+        self.cells.on_heal = functools.partial(self.run.faults.healing, self.side)
+        self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
+        atexit.register(self._end)
+        if self.role == "actor" and args.control_port is not None:
+            self.run.steer(args)
+        self._config = self._one("parallel_config")[0]
+        report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
+        self._give_gpus_back()
+        starts = [start for index in sorted(self._starts) for start in self._starts[index]]
+        self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
+        if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
+            self.run.roll_back(self.next_rollout)
+            self.run.request_gpus(args)
+        return starts
+
+    def _stop_if_state_is_lost(self) -> None:
+        """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
+        if not self.cells.live:
+            self.cells.close()
+
+    def _hardware(self) -> Hardware:
+        group, bundles, gpus = self._pg
+        if group is None:
+            return Hardware()
+        if self.run.slots is None:  # The critic runs on the actor's GPUs.
+            slots = [Slot(group, bundle, gpu=int(gpu)) for bundle, gpu in zip(bundles, gpus, strict=True)]
+            self.run.slots = SlotTable(slots, self.size)
+        return SharedHardware(self.run.slots, self._places)
+
+    def _lost_place(self, index: int) -> bool:
+        """Return whether the GPUs on which a cell was started have since been lost or excluded."""
+        slots = self.run.slots
+        return slots is not None and (not slots.available(index) or slots.of_cell(index) != self._places[index])
+
+    def _start(self, index: int) -> list[Any]:
+        """Start one cell and return its actors. If the start fails, they are killed."""
+        args = copy.deepcopy(self.args)
+        args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl")
+        args.actor_num_nodes, args.actor_num_gpus_per_node = 1, self.size
+        args.world_size = self.size
+        args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
+        if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
+            path = Path(args.save_debug_train_data)
+            args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
+        self.run.may_start[self.role].wait()
+        part = slice(index * self.size, (index + 1) * self.size)
+        pg, bundles, gpus = self._pg
+        places = pg, bundles[part], gpus[part]
+        if self.run.slots is not None:
+            self._places[index] = slots = self.run.slots.of_cell(index)
+            places = slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
+
+        def check_place() -> None:
+            if self._lost_place(index):
+                raise RuntimeError("its node was lost")
+
+        made: list[Any] = []
+        try:
+            with starting(made, check_place, self._spares, self.size):
+                self._starts[index] = self.start_host(index, args, places, made)
+        except BaseException:
+            kill_actors(made, [])
+            raise
+        return made
+
+    def async_train(self, rollout_id: int, rollout_data_ref: Any, external_data: Any = None) -> list[Any]:
+        """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
+        self.run.may_start[self.role].set()
+        self.run.begin(rollout_id)
+        self.run.faults.point("idle")
+        for cell in self.cells.live:
+            if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
+                self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
+        self.cells.gather()
+        batch = self.store(self.fetch(rollout_data_ref))
+        self.run.faults.point("convert")
+        steps = plan_steps(self.args, _counted(batch))
+        if (rollout_id, self.role) not in self.run.accepted:
+            self._accept(rollout_id, [row for rows in steps for row in rows], batch)
+        if self.args.offload_train:  # Offloaded ranks have left the cross-cell process group.
+            self.cells.disconnect()
+        self.cells.train(
+            [Step(self.role, rollout_id, index) for index in range(len(steps))],
+            (rollout_id, batch),
+            lambda actor, data, number: actor.train_cell.remote(number, rollout_id, data, external_data),
+        )
+        self.run.tracker.report(self.cells, rollout_id)
+        self.next_rollout = rollout_id + 1
+        self._give_gpus_back()
+        return _by_rank(self.cells.results, *filler_rows(batch))
+
+    def fetch(self, rollout_data_ref: Any) -> dict[str, Any]:
+        """Fetch the batch from the rollout manager, which has normally stored its samples already."""
+        batch: dict[str, Any] = ray.get(rollout_data_ref[0].inner)
+        return batch
+
+    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+        """Return the batch as `build_micro_batches` reads it. The subclasses use `stored_batch.store_batch`."""
+        return batch
+
+    def _give_gpus_back(self) -> None:
+        """Finish starting replacements before colocated engines or the other role take over the GPU memory."""
+        args = self.args
+        shared = getattr(args, "colocate", False) or (getattr(args, "use_critic", False) and args.offload_train)
+        while shared and self.run.may_start[self.role].is_set():
+            self.cells.gather(wait=True, soon=True)
+            with self.cells.changed:
+                if not self.cells.coming(soon=True):
+                    self.run.may_start[self.role].clear()
+
+    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Mapping[str, Any]) -> None:
+        roles = ["actor"]
+        if getattr(self.args, "use_critic", False):
+            roles = ["critic"] if rollout_id < self.args.num_critic_only_steps else ["actor", "critic"]
+        columns = {"reward": batch.get("raw_reward", ()), "response_length": batch["response_lengths"]}
+        # Custom rewards need not be numbers.
+        numbers = {name: [x for x in column if isinstance(x, Real) and isfinite(x)] for name, column in columns.items()}
+        means = {name: fmean(column) for name, column in numbers.items() if column}
+        self.run.log.append("accepted", rollout_id=rollout_id, samples=_ids(rollout_id, rows), roles=roles, **means)
+        if dropped := sorted(set(range(len(batch["tokens"]))) - set(rows)):
+            cause = "the framework drops rollouts that fill no step"
+            self.run.log.append("abandoned", rollout_id=rollout_id, samples=_ids(rollout_id, dropped), cause=cause)
+        self.run.accepted.update((rollout_id, role) for role in roles)
+
+    def split(
+        self, data: tuple[int, dict[str, Any]], cells: int, weights: Sequence[float] | None = None
+    ) -> list[Share]:
+        """Split a rollout among cells by token count, equally or in proportion to `weights`."""
+        rollout_id, batch = data[0], self.store(data[1])
+        options = copy.copy(self.args)
+        options.balance_data = True
+        shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights)
+        ranks = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
+        batch, filler = (batch, len(batch["tokens"])) if STORED in batch else with_filler(batch)
+        steps = [[[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]] for shard in shards]
+        parts = []
+        for mine in steps:
+            full = [rows + [filler] * (ranks - len(rows)) for rows in mine]
+            parts.append(self.build_micro_batches(batch, full, shards[0]["global_batch_sizes"], filler))
+        totals = [sum(part.counts[step] for part in parts) for step in range(len(steps[0]))]
+        weighed = [
+            replace(part, parts=[count * cells / total for count, total in zip(part.counts, totals, strict=True)])
+            for part in parts
+        ]
+        tokens = [sum(len(batch["tokens"][row]) for row in shard[PARTITION]) for shard in shards]
+        return [
+            Share(part, [_ids(rollout_id, rows) for rows in mine], count, count_stop_points(self.args, part.counts))
+            for part, mine, count in zip(weighed, steps, tokens, strict=True)
+        ]
+
+    def build_micro_batches(
+        self,
+        batch: dict[str, Any],
+        steps: Sequence[Sequence[int]],
+        global_batch_sizes: Sequence[int],
+        filler: int,
+    ) -> CellData:
+        """Build one cell's micro-batches with the framework's own schedule.
+
+        Args:
+            steps: The rows of `batch` that the cell trains in each step.
+            global_batch_sizes: The size of each step across all cells.
+            filler: The row of the padding sample, which is used when a step has fewer samples than ranks.
+        """
+        raise NotImplementedError
+
+    def _pairs(self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int]) -> dict[int, list[int]]:
+        """Assign engines to live cells: colocated engines to the cell on their GPUs, and the rest round-robin.
+
+        `counts` and `offsets` describe each engine's GPUs. Each cell's list starts with its colocated engines.
+        """
+        places = dict(enumerate(zip(counts, offsets, strict=True)))
+        mine = {cell: [i for i, place in places.items() if self._offset(cell, *place) < self.size] for cell in live}
+        left = sorted(places.keys() - {i for engines in mine.values() for i in engines})
+        for turn, number in enumerate(left):
+            mine[live[turn % len(live)]].append(number)
+        return mine
+
+    def _offset(self, cell: int, count: int, offset: int) -> int:
+        """Return an engine's GPU offset within a cell, or the cell's size, which marks it as remote for the
+        framework.
+        """
+        begin = offset - cell * self.size
+        inside = self.args.colocate and begin >= 0 and begin + count <= self.size
+        return begin if inside else self.size
+
+    def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
+        with self.run.saving(self.args, self.role, rollout_id) as restarts:
+            return self._save(rollout_id, force_sync or restarts)
+
+    def _save(self, rollout_id: int, force_sync: bool) -> Any:
+        def save(actor: Any) -> Any:
+            return actor.save_model.remote(rollout_id, force_sync=force_sync)
+
+        # A cell finalizes an asynchronous save only at its next one. After a change of cells, that stale save could
+        # move the checkpoint tracker backward.
+        previous = [cell for cell in self.cells.live if cell is self._saver and getattr(self.args, "async_save", False)]
+        if found := self.cells.work(previous, lambda _, actor: save(actor), self.timeouts.checkpoint_s):
+            return found[previous[0].index]
+        self._saver, results = self.cells.on_one(save, self.timeouts.checkpoint_s)
+        return results
+
+    def onload(self) -> Any:
+        return self._all("wake_up")
+
+    def offload(self) -> Any:
+        return self._all("sleep")
+
+    def clear_memory(self) -> Any:
+        return self._all("clear_memory")
+
+    def set_rollout_manager(self, rollout_manager: Any) -> Any:
+        self._manager = rollout_manager
+        return self._all("set_rollout_manager", rollout_manager)
+
+    def _all(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
+        """Call a method on every live cell, and return the results in order of cell and rank."""
+        found = self.cells.on_all(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)
+        return [answer for cell in sorted(found) for answer in found[cell]]
+
+    def _one(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
+        """Call a method on the first live cell, and return the results by rank."""
+        return self.cells.on_one(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)[
+            1
+        ]
+
+    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+        """Start the framework's train actors on `places`, and return the first rollout ID of each.
+
+        The actors must be put into `made` as soon as they exist, so that a failed start can kill them.
+        """
+        raise NotImplementedError
+
+    def _end(self) -> None:
+        """Shut down at the end of the training script."""
+        atexit.unregister(self._end)
+        self._spares.close()
+        self.cells.close()
+        if self.role == "actor":  # The actor's group ends the run.
+            if self.next_rollout == self.args.num_rollout and self.cells.live:
+                self.run.log.append("run_finished", rollouts=self.args.num_rollout)
+            self.run.close()
+        if ray.is_initialized():  # Otherwise the cells ended with Ray.
+            if getattr(self.args, "use_wandb", False):
+                finish_wandb_on_ranks(self.cells)
+            self.cells.shutdown()
+
+
+def _counted(batch: dict[str, Any]) -> dict[str, Any]:
+    """Return the columns that determine how a batch is split."""
+    return {"rollout_ids": batch["rollout_ids"], "total_lengths": [len(tokens) for tokens in batch["tokens"]]}
+
+
+def _ids(rollout_id: int, rows: Sequence[int]) -> list[str]:
+    """Return sample IDs for the event log. The framework's own indices repeat for multi-segment rollouts."""
+    return [f"{rollout_id}.{row}" for row in rows]
+
+
+def _by_rank(results: dict[int, list[Any]], filler: int, copied: int) -> list[Any]:
+    """Merge a critic's values across cells, and return one reference to {row: value} per rank.
+
+    The padding sample always gets a value, because the actor may need it even if the critic did not.
+    """
+    found: list[dict[int, Any]] = [{} for _ in next(iter(results.values()))]
+    for ranks in results.values():
+        for merged, result in zip(found, ranks, strict=True):
+            merged.update(result or {})
+    for merged in found:
+        if copied in merged:
+            merged.setdefault(filler, merged[copied])
+    return [ray.put(merged) for merged in found]

@@ -1,0 +1,121 @@
+"""Patches shared by slime and Miles that extend gradients, losses and MoE router biases across cells.
+
+Both frameworks look these functions up at each call, so users' scripts, models and losses need no changes.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from megatron_rollout.patches import patch
+from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
+from trainer_hooks.frameworks.tracking import RankTracker
+from trainer_hooks.frameworks.train_actor import FrameworkRank
+
+
+def install(rank: FrameworkRank, model: ModuleType) -> None:
+    """Patch the framework's `model` module in this rank's process, before the model is built."""
+    use_ordered_grad_norm()
+    _gradients(rank, model)
+    _losses(rank, model)
+    _steps(rank, model)
+
+
+def _gradients(rank: FrameworkRank, model: Any) -> None:
+    """Reduce gradients across cells, and defer the router bias update until the step is committed."""
+    from megatron.core import parallel_state as mpu
+    from megatron.core.utils import get_model_config
+
+    # A plain import would return the function of the same name.
+    finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
+    name = "finalize_model_grads" if hasattr(model, "finalize_model_grads") else "megatron_finalize_model_grads"
+    new_bias: list[torch.Tensor] = []  # The current step's biases, held back until the vote.
+
+    def finalize_over_cells(chunks: Any, num_tokens: torch.Tensor | None = None, **options: Any) -> None:
+        new_bias.clear()
+        if num_tokens is not None and rank.data is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
+            # The frameworks count one token for each fully masked sample, which includes padding samples.
+            num_tokens -= rank.data.fillers[rank.step[1]][mpu.get_data_parallel_rank(with_context_parallel=False)]
+        rank.finalize(finalize, chunks, num_tokens, **options)
+        if new_bias:
+            finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
+
+    def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float, **group: Any) -> torch.Tensor:
+        """Return the old biases before the vote, and the updated ones when called again after it."""
+        if new_bias:
+            return new_bias[0]
+        rank.sum_over_cells([counts])
+        new_bias.append(updated_bias(counts, bias, rate, **group))
+        return bias
+
+    finalize = patch(model, name, finalize_over_cells, reason="All-reduce gradients across cells and vote on the step.")
+    updated_bias = patch(
+        finalizing,
+        "get_updated_expert_bias",
+        bias_over_cells,
+        reason="Update MoE router biases from the token counts of all cells, and only after the vote.",
+    )
+
+
+def _losses(rank: FrameworkRank, model: Any) -> None:
+    """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches."""
+    from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
+    from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
+
+    def loss_over_cells(args: Any, *rest: Any, **options: Any) -> Any:
+        value, normalizer, log = loss(args, *rest, **options)
+        return value if args.calculate_per_token_loss else value * rank.num_cells, normalizer, log
+
+    def scale_over_cells(scaler: Any) -> None:
+        def over_cells(scale: torch.Tensor) -> None:
+            if rank.in_step and rank.data is not None and not model.get_args().calculate_per_token_loss:
+                scale = scale * rank.data.parts[rank.step[1]]
+            set_scale(scale)
+
+        set_scale = patch(
+            scaler,
+            "set_loss_scale",
+            staticmethod(over_cells),
+            reason="Average auxiliary losses over the micro-batches of all cells.",
+        )
+
+    loss = patch(model, "loss_function", loss_over_cells, reason="Scale the loss by the number of cells.")
+    for scaler in (MoEAuxLossAutoScaler, MTPLossAutoScaler):
+        scale_over_cells(scaler)
+
+
+def _steps(rank: FrameworkRank, model: Any) -> None:
+    """Skip steps that are already committed."""
+
+    def step_over_cells(*arguments: Any, **options: Any) -> Any:
+        given = inspect.signature(step).bind(*arguments, **options).arguments
+        position = given["rollout_id"], given["step_id"]
+        return rank.take_step(
+            lambda: step(*arguments, **options), position, given["data_iterator"], given["num_microbatches"]
+        )
+
+    step = patch(
+        model,
+        "train_one_step",
+        step_over_cells,
+        reason="Skip the steps that an earlier attempt has committed.",
+        params=("rollout_id", "step_id", "data_iterator", "num_microbatches"),
+    )
+
+
+def log_once(rank: FrameworkRank, trackers: Any) -> None:
+    """Let only the first cell call `trackers.log`, and not for skipped steps."""
+
+    def log_over_cells(args: Any, metrics: dict[str, Any], step_key: str) -> None:
+        if not rank.passes_over:
+            rank.tracker.record(rank.step[0], metrics, step_key)
+        if rank.leads and not rank.passes_over:
+            log(args, metrics, step_key)
+
+    log = patch(trackers, "log", log_over_cells, reason="Log each step once, from the first cell.")
+    rank.tracker = RankTracker(log)

@@ -1,0 +1,180 @@
+"""Trainer cells in place of the `RayTrainGroup` of Miles v0.1.0 and miles-rl. This is the part that both share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import ray
+from miles.ray import placement_group
+from miles.ray.utils import Lock
+
+from megatron_rollout.patches import patch
+from trainer_hooks.cells.hardware import near_driver
+from trainer_hooks.frameworks.actor_start import RayWithThreads
+from trainer_hooks.frameworks.args import wants_megatron
+from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
+from trainer_hooks.frameworks.miles.rollout_manager.server_pool import Engine, MilesEnginePool
+from trainer_hooks.frameworks.restart import NoLiveEngines
+
+#: A server needs up to 130 s to leave a broadcast whose sender has died.
+_LEAVE_S = 150.0
+
+
+class Engines(NamedTuple):
+    """The engines of a weight update. Miles v0.1.0 reads these fields by name, and miles-rl by position."""
+
+    rollout_engines: list[Any]
+    rollout_engine_lock: Any
+    has_new_engines: bool
+    engine_gpu_counts: list[int]
+    engine_gpu_offsets: list[int]
+
+
+class RayWithActorClass(RayWithThreads):
+    """Replaces `ray` where Miles creates its train actors, so that they are instances of `actor_class`."""
+
+    def __init__(self, actor_class: type) -> None:
+        self._actor_class = actor_class
+
+    def remote(self, **options: Any) -> Any:
+        decorate = super().remote(**options)
+        return lambda _: decorate(self._actor_class)
+
+
+class ManagedCells(FrameworkCells):
+    """Trainer cells that get their batches and engines from a `RolloutManager`."""
+
+    _version = 0
+    _lock: Any = None
+    #: Which cell incarnation sent to which engines in the last update.
+    _connected: Any = None
+
+    def set_rollout_manager(self, rollout_manager: Any) -> None:
+        """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
+        self._manager = rollout_manager
+        self._pool = MilesEnginePool(self.args, rollout_manager, self.run)
+        self._version = max(self._version, self.run.history.version)
+        ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
+        self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
+
+    def update_weights(self) -> None:
+        """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
+
+        If a cell or an engine dies meanwhile, the update is repeated without it.
+        """
+        args = self.args
+        if args.debug_train_only:
+            return
+        while not self._push(self._pool.repair(self.next_rollout)):  # The restart budgets bound the number of deaths.
+            if not wants_megatron(args):
+                raise NoLiveEngines("a cell or an engine died during a weight update, and SGLang may hang in it")
+        self._version = self.cells.version = self._version + 1
+        self.run.begin(self.next_rollout)
+
+    def _push(self, engines: Sequence[Engine]) -> bool:
+        """Try to update these live engines once, and return whether all participants survived it."""
+        handles = [engine.handle for engine in engines]
+        counts, offsets = [engine.gpu_count for engine in engines], [engine.gpu_offset for engine in engines]
+        self.cells.gather(wait=False)
+        cells = self.cells.live if self.args.colocate else self.cells.live[:1]
+        pairs = self._pairs([cell.index for cell in cells], counts, offsets)
+        plan = [(cell.index, cell.incarnation, [handles[i] for i in pairs[cell.index]]) for cell in cells]
+        if reconnect := plan != self._connected:
+            if self._connected is not None:
+                self._disconnect(handles)
+            self._connected = plan
+            # A dead cell may still hold the previous lock.
+            self._lock = Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
+
+        def push(cell: Any, actor: Any) -> Any:
+            mine = pairs[cell.index]
+            places = [self._offset(cell.index, counts[i], offsets[i]) for i in mine]
+            part = Engines([handles[i] for i in mine], self._lock, reconnect, [counts[i] for i in mine], places)
+            return actor.push.remote(self._version, part, self._manager)
+
+        try:
+            if len(self.cells.work(cells, push, self.timeouts.checkpoint_s)) < len(cells):
+                return False
+        except ray.exceptions.RayError:
+            if not self._pool.await_death():
+                raise
+            return False
+        self.run.log_refits(self._version + 1, {cell: [engines[i].number for i in own] for cell, own in pairs.items()})
+        return True
+
+    def _disconnect(self, engines: Sequence[Any]) -> None:
+        """Destroy the broadcast groups at both ends. Every cell uses the same group names."""
+        stages = range(self.args.pipeline_model_parallel_size)
+        names = ["miles"] if self.args.colocate else [f"miles-pp_{stage}" for stage in stages]
+        calls = [actor.leave_engines.remote() for cell in self.cells.live for actor in cell.actors]
+        calls += [engine.destroy_weights_update_group.remote(name) for engine in engines for name in names]
+        limit = self.args.cross_cell_timeout + _LEAVE_S
+        if hanging := ray.wait(calls, num_returns=len(calls), timeout=limit)[1]:
+            raise NoLiveEngines(
+                f"{len(hanging)} ranks or engines did not leave their broadcast group within {limit:g} s"
+            )
+
+
+class AsyncGroup:
+    """The coroutines that Miles' training scripts await. Each blocks the driver until its work is done."""
+
+    def __init__(self, cells: ManagedCells, rollout_manager: Any) -> None:
+        self.cells, self.args, self.rollout_manager = cells, cells.args, rollout_manager
+
+    async def init(self) -> list[Any]:
+        return self.cells.create()
+
+    async def set_rollout_manager(self, rollout_manager: Any = None) -> None:
+        self.rollout_manager = rollout_manager or self.rollout_manager
+        self.cells.set_rollout_manager(self.rollout_manager)
+
+    async def train(self, rollout_id: int, rollout_data: Any) -> None:
+        self.cells.async_train(rollout_id, rollout_data)
+
+    async def update_weights(self, rollout_id: int | None = None) -> None:
+        self.cells.update_weights()
+
+    async def save_model(self, rollout_id: int, force_sync: bool = False) -> None:
+        self.cells.save_model(rollout_id, force_sync=force_sync)
+
+    async def export_hf(self, rollout_id: int, path: str) -> None:
+        self.cells._one("export_hf", rollout_id, path)
+
+    async def onload(self) -> None:
+        self.cells.onload()
+
+    async def offload(self) -> None:
+        self.cells.offload()
+
+    async def clear_memory(self) -> None:
+        self.cells.clear_memory()
+
+
+def use_group(cells: type[ManagedCells]) -> None:
+    """Make Miles' `create_training_models` create `cells`, and prepare its rollout manager for them."""
+
+    def allocate(
+        args: Any, num_nodes: int, num_gpus_per_node: int, pg: Any, rollout_manager: Any = None, **options: Any
+    ) -> AsyncGroup:
+        group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
+        return AsyncGroup(group, rollout_manager)
+
+    def near(**given: Any) -> Any:
+        return manager_options(**{"scheduling_strategy": near_driver(), **given})
+
+    for derive in (with_early_position, with_replaceable_engines):
+        derive_actor("miles.ray.placement_group", "RolloutManager", derive)
+    manager_options = patch(
+        placement_group.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager."
+    )
+    patch(
+        placement_group,
+        "allocate_train_group",
+        allocate,
+        reason="Train in independent cells.",
+        params=("args", "num_nodes", "num_gpus_per_node", "pg"),
+    )

@@ -1,0 +1,154 @@
+"""Trainer cells for the PyPI package miles-rl 0.0.2."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import ray
+import torch
+from miles.ray import actor_group, rollout
+
+from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
+from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks import hooks
+from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.miles.push import PushingRank
+from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
+from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
+
+
+def install(rank: FrameworkRank) -> None:
+    """Patch Miles in the process of `rank`. Call this before the model is built."""
+    from megatron.core import parallel_state as mpu
+    from miles.backends.megatron_utils import actor, model
+    from miles.backends.training_utils import log_utils
+    from miles.backends.training_utils.data import DataIterator
+    from miles.utils import distributed_utils, tracking_utils
+
+    gather_log_data = log_utils.gather_log_data
+
+    def micro_batches_of_cell(args: Any, model: Any, rollout_data: Any) -> Any:
+        """Miles would build the microbatches here, assuming that all ranks have equally many samples."""
+        if rank.data is None:
+            raise RuntimeError("a rollout came to this cell without its micro-batches")
+        mine = rank.data.micro_batches[mpu.get_data_parallel_rank(with_context_parallel=False)]
+        stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
+        return [DataIterator(rollout_data, None, mine) for _ in range(stages)], list(rank.data.counts)
+
+    def gather_over_cells(name: str, args: Any, rollout_id: int, log: dict[str, Any]) -> Any:
+        values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
+        rank.add_metrics([values])
+        means = (values / rank.num_cells).tolist()
+        return gather_log_data(name, args, rollout_id, dict(zip(log, means, strict=True)))
+
+    hooks.install(rank, model)
+    read_shards(rank, "miles.backends.training_utils.data")
+    hooks.log_once(rank, tracking_utils)
+    patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
+    patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
+    patch(log_utils, "dist", OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
+    patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
+
+
+class PypiRank(PushingRank):
+    """The mixin that makes miles-rl's train actor a rank of a trainer cell."""
+
+    install = install
+
+    def push(self, version: int, engines: Engines, rollout_manager: Any) -> None:
+        """Send the weights as `version + 1`. Miles asks its manager for the engines, so it gets one that has only these."""
+        self.rollout_manager = SimpleNamespace(
+            get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(engines)),
+            clear_updatable_num_new_engines=rollout_manager.clear_updatable_num_new_engines,
+        )
+        with self.pushing(version):
+            self.update_weights()
+
+
+class PypiCells(ManagedCells):
+    """Replaces miles-rl's `RayTrainGroup`."""
+
+    def __init__(self, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
+        from miles.backends.megatron_utils.actor import MegatronTrainRayActor
+
+        super().__init__(*arguments, **options)
+        self.actor_class = cell_actor(PypiRank, actor_cls or MegatronTrainRayActor)
+
+    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+        args.use_fault_tolerance = False  # The driver replaces the engines.
+        patch(
+            actor_group, "ray", RayWithActorClass(self.actor_class), reason="Create the train actors as ranks of cells."
+        )
+        group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options)
+        made[:] = group._actor_handles
+        calls = [one.init.remote(args, self.role, with_ref=self._options["with_ref"]) for one in made]
+        starts: list[Any] = actor_group.ray.get(calls)
+        return starts
+
+    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+        return store_batch(batch, _package)
+
+    def build_micro_batches(
+        self,
+        batch: dict[str, Any],
+        steps: Sequence[Sequence[int]],
+        global_batch_sizes: Sequence[int],
+        filler: int,
+    ) -> CellData:
+        lengths = batch[STORED].lengths
+        ranks = self._config["dp_size"]
+        rows: list[list[int]] = [[] for _ in range(ranks)]
+        micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
+        counts, fillers = [], []
+        for step in steps:
+            by_rank = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
+            counts.append(len(by_rank[0]))
+            fillers.append([sum(filler in (one or [filler]) for one in own) for own in by_rank])
+            for mine, own, batches in zip(rows, by_rank, micro_batches, strict=True):
+                for one in own:
+                    start = len(mine)
+                    mine.extend(one or [filler])
+                    batches.append(list(range(start, len(mine))))
+        boxes = [batch[STORED].shard(mine) for mine in rows]
+        return CellData(boxes, counts, fillers, micro_batches=micro_batches)
+
+    def _packed(self, rows: Sequence[int], lengths: Sequence[int]) -> list[list[int]]:
+        """Split `rows` into micro-batches by --max-tokens-per-gpu or --micro-batch-size."""
+        if not self.args.use_dynamic_batch_size:
+            size = self.args.micro_batch_size
+            return [list(rows[at : at + size]) for at in range(0, len(rows), size)]
+        cap = self.args.max_tokens_per_gpu * self.args.context_parallel_size
+        return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
+
+
+def _package(batch: dict[str, Any], put: Put) -> None:
+    """Split `batch` into one shard per sample with Miles' own function."""
+    split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
+    with redirected_puts(rollout, put):
+        split(SimpleNamespace(args=SimpleNamespace(balance_data=False)), batch, len(batch["tokens"]))
+
+
+def _with_whole_batches(manager: Any) -> Any:
+    require(manager, "_split_train_data_by_dp", reason="Only the driver knows which cells are alive.")
+
+    class Manager(manager):
+        def _split_train_data_by_dp(self, data: dict[str, Any], dp_size: int) -> list[Any]:
+            batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
+            return [rollout.Box(ray.put(store_batch(batch, _package)))]
+
+    return Manager
+
+
+def use_trainer_cells(_: Any) -> None:
+    """Make Miles train in cells. Call this in the driver."""
+    require(
+        "miles.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
+    derive_actor("miles.ray.placement_group", "RolloutManager", _with_whole_batches)
+    use_group(PypiCells)

@@ -1,0 +1,106 @@
+"""Megatron rollout servers for Miles v0.1.0 and miles-rl, whose `RolloutManager` starts an actor for each engine."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import httpx
+from miles.backends.sglang_utils import sglang_engine
+
+from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks.actor_start import use_engine_spares
+from trainer_hooks.frameworks.auth import authorize_engine_actor, authorize_rollout_functions
+from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server
+from trainer_hooks.frameworks.slime.server_watch import probe_generation
+
+require(
+    sglang_engine.SGLangEngine,
+    "_get_current_node_ip_and_free_port",
+    params=("start_port", "consecutive"),
+    reason="Engines claim their ports, so that no other job on the node chooses them.",
+)
+
+
+class _Options(sglang_engine.ServerArgs):
+    """The options exactly as Miles gives them. SGLang would adapt them to its kernels and look for a GPU."""
+
+    def __post_init__(self) -> None: ...
+
+
+class MegatronEngine(ServerActor, sglang_engine.SGLangEngine):
+    """Miles' engine actor, which starts a Megatron server instead of SGLang."""
+
+    def init(self, *given: Any, **named: Any) -> Any:
+        authorize_engine_actor(self.args)
+        patch(sglang_engine, "ServerArgs", _Options, reason="SGLang must not adapt the options to its own kernels.")
+        patch(
+            sglang_engine,
+            "launch_server_process",
+            self._start,
+            reason="Start the Megatron server instead of SGLang.",
+        )
+        return super().init(*given, **named)
+
+    def _start(self, options: Any) -> Server:
+        gpus = self.num_gpus_per_engine or self.args.rollout_num_gpus_per_engine
+        options.tp_size = gpus // options.pp_size  # Miles sets TP to the GPU count even with several stages.
+        return start_server(self.args, options)
+
+
+def prepare_manager(args: Any) -> None:
+    """Patch the rollout manager's process before it starts its engines."""
+    if is_package():
+        patch("miles.ray.rollout", "SGLangEngine", MegatronEngine, reason="Start Megatron servers in miles-rl.")
+    else:
+        patch("miles.ray.rollout.server_group", "SGLangEngine", MegatronEngine, reason="Start Megatron servers.")
+    use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
+    authorize_rollout_functions(args)
+
+    async def send(client: Any, request: httpx.Request, **options: Any) -> httpx.Response:
+        try:
+            return await original(client, request, **options)
+        except httpx.ConnectError:
+            if request.url.path != "/abort_request":
+                raise
+            return httpx.Response(200, json={}, request=request)
+
+    original = patch(httpx.AsyncClient, "send", send, reason="Miles ends the run if it cannot abort on a dead server.")
+
+
+def stop_dead_engines(manager: Any) -> None:
+    """Run the health checks now, so that a server that died during training is replaced before the weight update."""
+    manager.health_monitoring_pause()
+    probe_generation(manager._health_monitors)
+
+
+def _with_megatron_servers(base: Any) -> Any:
+    class Manager(base):
+        def __init__(self, args: Any, pg: Any) -> None:
+            prepare_manager(args)
+            super().__init__(args, pg)
+
+    class SyncManager(Manager):
+        def recover_updatable_engines(self) -> Any:
+            stop_dead_engines(self)
+            return super().recover_updatable_engines()
+
+    class AsyncManager(Manager):
+        async def recover_updatable_engines(self) -> Any:
+            await asyncio.to_thread(stop_dead_engines, self)
+            return await super().recover_updatable_engines()
+
+    return SyncManager if is_package() else AsyncManager
+
+
+def use_servers() -> None:
+    """Make the rollout manager that this driver creates start Megatron servers."""
+    require(sglang_engine, "launch_server_process", reason="Start the Megatron server instead of SGLang.")
+    require(
+        "miles.utils.health_monitor.RolloutHealthMonitor",
+        "_check_engine_health",
+        reason="Miles checks its engines only while they generate.",
+    )
+    derive_actor("miles.ray.placement_group", "RolloutManager", _with_megatron_servers)

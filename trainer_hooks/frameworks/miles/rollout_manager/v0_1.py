@@ -1,0 +1,51 @@
+"""Trainer cells for Miles v0.1.0."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from miles.backends.megatron_utils.actor import MegatronTrainRayActor
+from miles.ray.train import actor_factory
+from miles.utils.ft_utils.indep_dp import IndepDPInfo
+
+from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.miles.actor import MilesRank
+from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
+from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.miles.store import with_stored_samples
+
+
+class CellActor(MilesRank, MegatronTrainRayActor):
+    """The train actor of a trainer cell."""
+
+    def push(self, version: int, info: Any, rollout_manager: Any = None) -> int:
+        self.rollout_manager = rollout_manager
+        super().push(version, info)
+        return version + 1
+
+
+class ReleaseCells(ManagedCells, ObjectStoreCells):
+    """Replaces Miles' `RayTrainGroup`, the driver's handle on the train actors, with one such group per cell."""
+
+    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+        args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
+        args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
+        share = self._options["num_gpus_per_actor"]
+        made[:] = actor_factory.allocate_gpus_for_actor(args, self.size, places, share, None, self.role, index)
+        options = dict(with_ref=self._options["with_ref"], indep_dp_info=IndepDPInfo.create_trivial())
+        return actor_factory.ray.get([actor.init.remote(args, self.role, **options) for actor in made])
+
+
+def use_trainer_cells(args: Any) -> None:
+    """Make Miles train in cells. Call this in the driver."""
+    require(
+        "miles.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
+    args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
+    patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
+    derive_actor("miles.ray.placement_group", "RolloutManager", with_stored_samples)
+    use_group(ReleaseCells)

@@ -1,0 +1,76 @@
+"""Store and read samples by reference in Miles v0.1.0 and later. See `stored_batch`."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+from miles.ray.rollout import train_data_conversion
+from miles.utils import object_store
+
+from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
+
+if TYPE_CHECKING:
+    from trainer_hooks.cells.rank import CellRank
+
+
+def store(args: Any, batch: dict[str, Any]) -> dict[str, Any]:
+    """Store the samples of `batch` with the columns that Miles' own split selects."""
+    package_shards = require(
+        train_data_conversion,
+        "_package_shards",
+        params=("args", "data", "partitions"),
+        reason="Store each sample as a separate object.",
+    )
+
+    def package(padded: dict[str, Any], put: Put) -> None:
+        for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
+            put(shard)
+
+    return store_batch(batch, package)
+
+
+def store_samples_separately(args: Any) -> None:
+    """Patch the process that builds batches. Mooncake cannot hold Ray's references, so there the driver calls `store`."""
+
+    def put_stored(backend: Any, value: Any, value_spec: Any = None) -> Any:
+        is_batch = isinstance(value, dict) and "tokens" in value
+        return put(backend, store(args, value) if is_batch else value, value_spec)
+
+    put = patch(
+        object_store.RayObjectStore,
+        "put",
+        put_stored,
+        params=("value", "value_spec"),
+        reason="The driver receives only the lengths and references of the samples.",
+    )
+
+
+def with_stored_samples(manager: Any) -> Any:
+    """Derive the rollout manager class of Miles v0.1.0."""
+
+    class Manager(manager):
+        def __init__(self, args: Any, *rest: Any, **options: Any) -> None:
+            store_samples_separately(args)
+            super().__init__(args, *rest, **options)
+
+    return Manager
+
+
+def read_shards(rank: CellRank) -> None:
+    """Let Miles' trainer accept one `Shard` per data-parallel rank."""
+
+    def process_shard(args: Any, rollout_data_ref: Any, dp_rank: int, *rest: Any, **options: Any) -> Any:
+        if not isinstance(shard := rollout_data_ref[dp_rank], Shard):
+            return process(args, rollout_data_ref, dp_rank, *rest, **options)
+        header, columns = shard.load(rank.timeouts.progress_s)
+        return train_data_conversion.process_rollout_data_shard(args, header | columns), nullcontext()
+
+    process = patch(
+        "miles.backends.training_utils.data",
+        "process_rollout_data",
+        process_shard,
+        params=("args", "rollout_data_ref", "dp_rank"),
+        reason="Each rank fetches its own samples from the object store.",
+    )

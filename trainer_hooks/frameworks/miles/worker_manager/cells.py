@@ -1,0 +1,160 @@
+"""Trainer cells for the development version of Miles, whose worker manager starts the train actors."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, cast
+
+import ray
+from miles.ray.specs import train
+from miles.utils import object_store
+from miles.utils.ft_utils.indep_dp import IndepDPInfo
+from miles.utils.workers.naming import compute_cell_id
+from miles.utils.workers.ray_worker_manager import RayWorkerManager
+from miles.utils.workers.worker_spec import MASTER_PORT_NAME
+
+from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.hardware import Hardware, SlotTable
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.rank import CONCURRENCY
+from trainer_hooks.frameworks.args import wants_megatron
+from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
+from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
+
+
+class WorkerCells(ObjectStoreCells):
+    """Replaces Miles' `TrainerController`, the Ray actor that its training script calls."""
+
+    def __init__(self, *, trainer_id: str, deployment_identity: Any, role: str, with_ref: bool, **_: Any) -> None:
+        """Take the arguments of Miles' controller. The cells start in `init`, which receives the options."""
+        self._pool = train.compute_trainer_pool_id(trainer_id)
+        self._identity = deployment_identity
+        self._wanted = dict(role=role, with_ref=with_ref)
+        self._started: set[int] = set()
+        self._numbers: dict[str, int] = {}
+        self._version = 0
+        self.cells: Any = None
+
+    def is_initialized(self) -> bool:
+        return self.cells is not None
+
+    def get_deployment_identity(self) -> Any:
+        return self._identity
+
+    def init(self, args: Any) -> list[Any]:
+        object_store.init_instance(args, contribute_segment=False)
+        places = ray.get(RayWorkerManager.get_handle().all_gpus.remote(), timeout=args.cell_start_timeout)
+        super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
+        starts = self.create()
+        self._version = self.run.history.version
+        return starts
+
+    def _hardware(self) -> Hardware:
+        super()._hardware()
+        self._gpus = ReportedHardware(cast(SlotTable, self.run.slots), self._places)
+        return self._gpus
+
+    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+        manager, cell = RayWorkerManager.get_handle(), compute_cell_id(pool_id=self._pool, cell_index=index)
+        ray.get(self._gpus.report(), timeout=self.timeouts.start_s)
+        if index in self._started:  # Miles itself starts the first incarnation.
+            ray.get(manager.stop_cells.remote([cell]), timeout=self.timeouts.start_s)
+            ray.get(manager.start_cells.remote([cell]), timeout=self.timeouts.start_s)
+        self._started.add(index)
+        if not (workers := ray.get(manager.get_worker_infos.remote(cell))):
+            raise RuntimeError("its node was lost")
+        made[:] = ray.get([manager.get_actor_handle.remote(w.name, expected_generation=w.generation) for w in workers])
+        master = workers[0].self_addrs[MASTER_PORT_NAME]
+        address = dict(master_addr=master.host.strip("[]"), master_port=master.port)
+        args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
+        alone = dict(indep_dp_info=IndepDPInfo.create_trivial(), indep_dp_store_addr=None)
+        calls = []
+        for actor in made:
+            actor.configure_master_addr_and_port.remote(**address)
+            calls.append(actor.init.remote(args, self.role, with_ref=self._options["with_ref"], **alone))
+        starts: list[Any] = ray.get(calls, timeout=self.timeouts.start_s)
+        return starts
+
+    def train(self, rollout_id: int, rollout_data_pack: Any, external_data: None = None) -> list[Any]:
+        self.async_train(rollout_id, rollout_data_pack)
+        return []
+
+    def update_weights(self, info: Any, rollout_id: int | None = None) -> int | None:
+        """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
+
+        The engines of a dead cell receive a broadcast. If this raises, Miles restarts the engines and retries.
+        """
+        if self.args.debug_train_only:
+            return None
+        named = sorted(info.snapshot_cell_id_to_hashes.items())  # Miles names its servers in the order of their GPUs.
+        servers = {self._numbers.setdefault(name, len(self._numbers)): incarnation for name, incarnation in named}
+        self.run.tracker.compare_servers(servers)
+        while True:
+            self.wait_until_update_weights_ready()
+            cells = self.cells.live if self.args.colocate else self.cells.live[:1]
+            live = [cell.index for cell in cells]
+            pairs = self._pairs(live, info.engine_gpu_counts, info.engine_gpu_offsets)
+            parts = {cell: self._part(info, cell, engines) for cell, engines in pairs.items()}
+            results = self.cells.work(
+                cells,
+                lambda cell, actor: actor.push.remote(self._version, parts[cell.index]),  # noqa: B023
+                self.timeouts.checkpoint_s,
+            )
+            if len(results) == len(cells):
+                break
+            if not wants_megatron(self.args):
+                raise RuntimeError("a trainer cell died, and SGLang's engines may hang in its broadcast")
+        self._version = self.cells.version = results[live[0]][0]
+        numbers = list(servers)
+        self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
+        self.run.begin(self.next_rollout)
+        return self._version
+
+    def _part(self, info: Any, cell: int, engines: Sequence[int]) -> Any:
+        """Narrow `info` to the engines that `cell` updates."""
+        counts, offsets = info.engine_gpu_counts, info.engine_gpu_offsets
+        return replace(
+            info,
+            rollout_engines=[info.rollout_engines[i] for i in engines],
+            engine_gpu_counts=[counts[i] for i in engines],
+            engine_gpu_offsets=[self._offset(cell, counts[i], offsets[i]) for i in engines],
+            # Miles reconnects when these change.
+            snapshot_cell_id_to_hashes={**info.snapshot_cell_id_to_hashes, "fed by this cell": str(engines)},
+        )
+
+    def wait_until_update_weights_ready(self) -> None:
+        """Heal waiting replacements. Raise NoLiveCells if no cell has the weights."""
+        self.cells.gather(wait=False)
+        if not self.cells.live:
+            raise NoLiveCells("no trainer cell holds the run's weights any more")
+
+    def get_train_parallel_config(self) -> dict[str, Any]:
+        return self._config
+
+    def export_hf(self, rollout_id: int, path: str) -> None:
+        self._one("export_hf", rollout_id=rollout_id, path=path)
+
+    def dispose(self) -> None:
+        self._end()
+
+
+def use_trainer_cells(args: Any) -> None:
+    """Make Miles train in cells. Call this in the driver."""
+    args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
+    args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
+    patch(train, "TRAINER_CONTROLLER_WORKER_CLASS", f"{__name__}.WorkerCells", reason="Train in independent cells.")
+    patch("miles.ray.wiring", "RayWorkerManager", WorkerManager, reason="Do not wait for the GPUs of a lost node.")
+    patch(
+        "miles.ray.specs.rollout",
+        "ROLLOUT_EXECUTOR_WORKER_CLASS",
+        "trainer_hooks.frameworks.miles.worker_manager.executor.RolloutExecutor",
+        reason="Store samples by reference, and save the dataset position after generation.",
+    )
+    actor = "trainer_hooks.frameworks.miles.worker_manager.actor.MilesActor"
+    patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Create the train actors as ranks of cells.")
+    require(train, "TRAINER_CONCURRENCY_GROUPS", reason="Ranks answer heartbeats while they train.").update(CONCURRENCY)
+    patch(
+        train, "compute_trainer_num_cells", lambda args, *, role: args.num_trainer_cells, reason="Set the cell count."
+    )

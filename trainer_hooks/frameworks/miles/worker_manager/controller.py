@@ -1,0 +1,118 @@
+"""Inference controllers that check the servers around each weight update. Miles imports them by name."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import httpx
+from miles.ray import placement_group
+from miles.ray.rollout.inference_controller import InferenceController
+
+from trainer_hooks.frameworks.restart import NoLiveEngines
+from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends
+
+#: Seconds that Miles itself waits for its servers.
+_RESTART_S = 3600.0
+
+
+class CheckingController(InferenceController):
+    """Verifies that the engines are Megatron servers. Miles 0.2.0 and later use only this check."""
+
+    _known_as_ours = False
+
+    async def start_update_weights(self, *given: Any, **named: Any) -> Any:
+        """Start a weight update. Raise RuntimeError if the engines are not Megatron rollout servers."""
+        engines = await super().start_update_weights(*given, **named)
+        try:
+            for client in () if self._known_as_ours else engines.rollout_engines:
+                await asyncio.to_thread(check_backend, client.server_url, client.api_key, self.args)
+        except Exception:  # Miles needs the update lock to shut down.
+            await self._give_up()
+            raise
+        self._known_as_ours = True
+        return engines
+
+    async def _give_up(self) -> None:
+        await self.abort_update_weights()
+
+
+class Controller(CheckingController):
+    """Also removes dead servers. Miles polls only every ten seconds, and its trainer fails on an unresponsive one."""
+
+    async def start_update_weights(self, model_id: str | None = None) -> Any:
+        """Drop dead servers and start a weight update. Raise RuntimeError if none is left or will restart."""
+        await self._remove_dead()
+        return await super().start_update_weights(model_id)
+
+    async def _give_up(self) -> None:
+        await self.abort_update_weights({})
+
+    async def end_update_weights(self, snapshot_cell_id_to_hashes: dict[str, str]) -> None:
+        """Make Miles retry if a server died meanwhile, because the others may have incomplete weights."""
+        died, _ = await self._dead()
+        await super().end_update_weights({} if died else snapshot_cell_id_to_hashes)
+        if died:
+            raise placement_group._RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
+
+    async def wait_expected_num_cells(self, **options: Any) -> None:
+        """Wait only at startup. Later the run continues with the surviving servers."""
+        if not await self.is_initialized():
+            await super().wait_expected_num_cells(**options)
+
+    async def offload(self, tags: list[str] | None = None) -> None:
+        await self._by_living(super().offload, tags)
+
+    async def onload_weights(self) -> None:
+        await self._by_living(super().onload_weights)
+
+    async def onload_kv(self) -> None:
+        await self._by_living(super().onload_kv)
+
+    async def _by_living(self, call: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+        """Make a call to all servers, and repeat it without those that die during it."""
+        await self._remove_dead()
+        try:
+            await call(*arguments)
+        except (httpx.HTTPError, TimeoutError):
+            if not await one_ends([cell.server_url for cell in self._cells().values()]):
+                raise
+            await self._by_living(call, *arguments)
+
+    def _cells(self) -> dict[str, Any]:
+        """Return Miles' cells whose servers have started, by id."""
+        return {
+            cell_id: cell
+            for server in self.servers.values()
+            for cell_id, cell in server.server_cells.items()
+            if cell.is_pending_weights_or_serving
+        }
+
+    async def _dead(self) -> tuple[dict[str, Any], bool]:
+        """Return the cells whose servers have exited, and whether any server is still alive."""
+        cells = self._cells()
+        alive = await asyncio.gather(*(listens(cell.server_url) for cell in cells.values()))
+        return {cell_id: cells[cell_id] for cell_id, lives in zip(cells, alive, strict=True) if not lives}, any(alive)
+
+    async def _remove_dead(self) -> None:
+        dead, others = await self._dead()
+        if dead:
+            # Stop only these incarnations, because Miles may have replaced one meanwhile.
+            incarnations = {cell_id: cell.meta.workers_hash for cell_id, cell in dead.items()}
+            await self._engine_provider.stop_cells(cell_ids=list(dead), expected_workers_hashes=incarnations)
+            for cell_id in dead:
+                await self._reconcile(cell_id, None)
+        if "rollout" in self.args.ft_components:
+            await self._await_any_server()
+        elif dead and not others:
+            raise NoLiveEngines("all rollout servers have died; with --use-fault-tolerance Miles starts new ones")
+
+    async def _await_any_server(self) -> None:
+        """Wait until Miles has begun to restart a server. Others may never return, because their node is lost."""
+        deadline = time.monotonic() + _RESTART_S
+        while self.servers and not any(server.server_cells for server in self.servers.values()):
+            if time.monotonic() > deadline:
+                raise NoLiveEngines(f"all rollout servers have died, and none restarted within {_RESTART_S:g} s")
+            await asyncio.sleep(1.0)

@@ -1,0 +1,138 @@
+"""Weight updates that survive a server's death, for the development version of Miles.
+
+In Miles, the first failing server ends the trainer. Here every rank finishes the update, so that none waits for
+another. `miles/worker_manager/controller.py` then finds the dead server and makes Miles retry.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from typing import Any
+
+import torch
+from miles.backends.megatron_utils.actor import MegatronTrainRayActor
+from miles.backends.megatron_utils.update_weight import update_weight_from_tensor
+from miles.backends.megatron_utils.update_weight.update_weight_from_distributed import broadcast
+from miles.ray.rollout.inference_controller import UpdatableEngines
+from miles.utils import async_utils
+
+from megatron_rollout.device import on_gpu
+from megatron_rollout.distributed.cross_world import in_thread, outlives_peers, survive_peer_failures
+from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.args import wants_megatron
+from trainer_hooks.frameworks.servers.process import one_ends
+
+#: The timeout for the rendezvous and for each bucket. It equals the servers' timeout.
+_TIMEOUT_S = 120.0
+#: How long NCCL may take to abort before its communicator is abandoned.
+_ABORT_S = 5.0
+
+survive_peer_failures()  # Each train actor imports this module before Miles creates its world.
+
+
+class Actor(MegatronTrainRayActor):
+    """Miles' train actor, with weight updates that can be retried after a server's death."""
+
+    _servers: Servers | None = None
+    #: The rollout after which the last weight update ran.
+    _given_after: Any = "none"
+
+    def update_weights(self, info: UpdatableEngines) -> int | None:
+        if self.args.debug_rollout_only:  # This mode builds no model.
+            return super().update_weights(info)
+        if self._servers is None:
+            self._servers = Servers(self.weight_updater, ours=wants_megatron(self.args))
+        self._servers.begin([engine.server_url for engine in info.rollout_engines])
+        kept, again = self.args.keep_old_actor, self._given_after == self._last_rollout_id
+        self.args.keep_old_actor = kept and not again  # A retry must not rotate the old-actor backups again.
+        self._given_after = self._last_rollout_id
+        try:
+            return super().update_weights(info)
+        finally:
+            self.args.keep_old_actor = kept
+
+
+class Servers:
+    """Wraps the functions through which Miles' `updater` reaches the servers.
+
+    A death is tolerated only with `ours`, which says that they are Megatron servers and not SGLang.
+    """
+
+    def __init__(self, updater: Any, *, ours: bool) -> None:
+        self._updater = updater
+        self._urls: Sequence[str] = ()
+        self._one_is_dead = False
+        self._connect = patch(updater, "connect_rollout_engines", self.connect, reason="Reconnect to replaced servers.")
+        self._gather = {name: value for name, value in vars(updater).items() if name.startswith("_ipc_gather_")}
+        self._join = broadcast.init_process_group
+        if ours:
+            patch(async_utils, "wait_futures", self.wait, reason="Ignore the failed calls of a dead server.")
+            patch(broadcast, "init_process_group", self.join, reason="Bound the rendezvous with the servers.")
+            send = functools.partial(self.send, broadcast.update_weights_from_distributed)
+            patch(broadcast, "update_weights_from_distributed", send, reason="Stop sending once a server is dead.")
+            patch(
+                update_weight_from_tensor,
+                "update_weights_from_distributed",
+                send,
+                reason="Stop sending once a server is dead.",
+            )
+            if adapter := getattr(updater, "_update_lora_weight_implementation", None):
+                send = functools.partial(self.send, adapter)
+                patch(updater, "_update_lora_weight_implementation", send, reason="Stop sending once a server is dead.")
+
+    def begin(self, urls: Sequence[str]) -> None:
+        self._urls, self._one_is_dead = urls, False
+
+    def connect(self, servers: Sequence[Any], **places: Any) -> None:
+        # Miles drops the gather group of a missing colocated server, and recreating it on some ranks would hang.
+        vars(self._updater).update(self._gather)
+        self._connect(servers, **places)
+        # Otherwise servers on other GPUs are not told when an update begins and ends.
+        self._updater.rollout_engines = servers
+
+    def wait(self, futures: Sequence[Future[Any]]) -> list[Any]:
+        """Return the responses of the surviving servers."""
+        if errors := [error for future in futures if (error := future.exception())]:
+            self._outlive(errors[0])
+        return [future.result() for future in futures if not future.exception()]
+
+    def join(self, **group: Any) -> Any:
+        """Create the broadcast group. Return None if a server died before joining it."""
+        try:
+            with outlives_peers():
+                return self._join(**group, timeout=timedelta(seconds=_TIMEOUT_S))
+        except RuntimeError as error:
+            self._outlive(error)
+            return None
+
+    def send(self, call: Callable[..., Any], *weights: Any, **options: Any) -> Any:
+        """Send a bucket or a LoRA adapter, unless a server has died.
+
+        The group is gone then, and torch would broadcast to the trainer's own ranks instead.
+        """
+        if self._one_is_dead:
+            return []
+        try:
+            return call(*weights, **options)
+        except RuntimeError as error:
+            self._outlive(error)
+            return []
+
+    def _outlive(self, error: BaseException) -> None:
+        """Abandon the broadcast group if a server has died. Otherwise raise `error`."""
+        if self._one_is_dead:
+            return
+        if not async_utils.run(one_ends(self._urls)):
+            raise error
+        self._one_is_dead = True
+        group, self._updater._model_update_groups = self._updater._model_update_groups, None
+        if group is None:
+            return
+        if on_gpu():  # A broadcast without a receiver would block the GPU forever.
+            wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
+        with contextlib.suppress(ValueError):  # Miles may have destroyed it already.
+            torch.distributed.destroy_process_group(group)

@@ -1,0 +1,141 @@
+"""The state that all train groups of a slime or Miles driver share."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from trainer_hooks.cells.collectives import StoreServer
+from trainer_hooks.cells.hardware import SlotTable
+from trainer_hooks.cells.quorum import Arbiter
+from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.faults import FaultPlan, parse_fault
+from trainer_hooks.frameworks.resize import GpuRequest, MoreGpus
+from trainer_hooks.frameworks.resume import History
+from trainer_hooks.frameworks.tracking import RunTracker
+from trainer_hooks.log import EventLog
+
+
+class Run:
+    """Holds the rendezvous store, the event log, the GPUs and the injected faults. An existing log is continued."""
+
+    def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
+        path = Path(directory) / "events.jsonl"
+        self.store = StoreServer(ray.util.get_node_ip_address())
+        self.log = EventLog(path)
+        self.history = History(self.log.recovered)
+        self.slots: SlotTable | None = None
+        first = self.history.first
+        self.arbiter = Arbiter(self.log)
+        self.tracker = RunTracker(self.log)
+        self.log.append(
+            "run_started",
+            run=uuid.uuid4().hex[:12] if first is None else first["run"],
+            resumed=first is not None,
+            trainer_cells=trainer_cells,
+            rollout_cells=0,
+            checksums=checksums,
+            generates=False,
+        )
+        self.accepted: set[tuple[int, str]] = set()
+        self.groups: dict[str, TrainGroup] = {}
+        self.engines: Callable[[], Sequence[Any]] = lambda: []
+        self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
+        # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
+        self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
+        self.steering: Any = None
+        self._rollout_id = 0
+        self._growth: GpuRequest | None = None
+        self._grows_after: int | None = None
+
+    def request_gpus(self, args: Any) -> None:
+        """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
+        if gpus := getattr(args, "gpus_to_grow", 0):
+            self._growth = GpuRequest(gpus)
+
+    @contextlib.contextmanager
+    def saving(self, args: Any, role: str, rollout_id: int) -> Iterator[bool]:
+        """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
+
+        Raises:
+            MoreGpus: The requested GPUs have arrived, and all roles have saved.
+        """
+        is_first = role == "actor" or rollout_id < args.num_critic_only_steps
+        if is_first and self._growth is not None and rollout_id + 1 < args.num_rollout and self._growth.granted():
+            self._grows_after = rollout_id
+        yield self._grows_after == rollout_id
+        if self._grows_after == rollout_id and (role == "critic" or "critic" not in self.groups):
+            raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")
+
+    def roll_back(self, next_rollout: int) -> None:
+        """In a resumed run, log that the steps from `next_rollout` on are void and will be taken again."""
+        history = self.history
+        if history.first is None:
+            return
+        steps = {role: history.last_step(role, next_rollout) for role in (*self.groups, *self.arbiter.committed)}
+        checkpoint = f"iter_{next_rollout - 1:07d}" if next_rollout else None
+        if checkpoint is not None:  # The framework may save asynchronously. Loading has proved this one complete.
+            self.log.append("checkpoint", checkpoint=checkpoint, steps=steps, version=history.version)
+        lost = sorted(rollout for rollout in history.accepted if rollout >= next_rollout)
+        self.arbiter.restore(checkpoint, steps, history.version, lost)
+
+    def log_refits(self, version: int, engines_by_cell: Mapping[int, Sequence[int]]) -> None:
+        """Log a weight update that has succeeded."""
+        for cell, engines in engines_by_cell.items():
+            for engine in engines:
+                self.log.append("refit", version=version, trainer_cell=cell, rollout_cell=engine, ok=True)
+
+    def steer(self, args: Any) -> None:
+        """Start the control server."""
+        from trainer_hooks.control import ControlServer  # Imported late because it needs httptools.
+
+        def owner(side: str) -> TrainGroup:
+            if side == "rollout":
+                raise ValueError("the framework replaces its engines itself")
+            return self.groups["actor"]
+
+        def facts() -> dict[str, Any]:
+            return {
+                "rollout_id": self._rollout_id,
+                "num_rollout": args.num_rollout,
+                "version": self.groups["actor"].version,
+                "tokens_per_s": None,
+                "rollout": [],
+            }
+
+        self.steering = ControlServer(args, self.faults, self.groups, owner, facts)
+
+    def begin(self, rollout_id: int) -> None:
+        """Start a rollout. With fault injection, wait for replacements and then arm the rollout's faults."""
+        self._rollout_id = rollout_id
+        if not self.faults.faults:
+            return
+        for role, group in self.groups.items():
+            group.gather(wait=self.may_start[role].is_set(), soon=True)
+        self.faults.rollout = rollout_id
+        self.faults.arm()
+
+    def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
+        """Return the actors of a cell, or [] if it is down."""
+        if side == "rollout":
+            engines = self.engines()
+            return [engines[cell]] if cell < len(engines) and engines[cell] is not None else []
+        group = self.groups.get({"trainer": "actor"}.get(side, side))
+        found = None if group is None else group.cells.get(cell)
+        return found.actors if found is not None and found.alive else []
+
+    def close(self) -> None:
+        steering, self.steering = self.steering, None
+        if steering is not None:
+            steering.close()
+
+
+run_of = functools.cache(Run)

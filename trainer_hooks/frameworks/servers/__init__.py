@@ -1,0 +1,1 @@
+"""Rollout servers inside any RL framework: how they are started, found and supervised."""

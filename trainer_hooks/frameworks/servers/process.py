@@ -1,0 +1,260 @@
+"""Start and check `megatron-rollout-server` where an RL framework would start `sglang.launch_server`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import shlex
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import httpx
+
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.servers.port_claims import claim_free_port
+
+logger = logging.getLogger(__name__)
+
+_MODULE = "megatron_rollout.serve"
+_POLL_S = 0.05
+_CONNECT_S = 10.0
+#: A server exits within this many seconds after one of its ranks has died.
+_FOLLOWS_S = 10
+
+
+def server_command(args: Any) -> list[str]:
+    """Return the server's command line up to SGLang's flags: environment, interpreter and `--rollout-*` flags."""
+    python = getattr(args, "rollout_python", None)
+    unset = [TOKEN_VARIABLE]
+    unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
+    command = ["env", *(word for name in unset for word in ("-u", name))]
+    command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
+    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent"]
+    command += [
+        "--rollout-kv-mode",
+        args.rollout_kv_mode,
+        "--rollout-attention-backend",
+        args.rollout_attention_backend,
+    ]
+    for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
+        if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
+            command += [option, str(value)]
+    if noise := getattr(args, "rollout_sampling_noise", None):
+        command += ["--rollout-sampling-noise", noise]
+    if (fp8 := getattr(args, "rollout_fp8_weights", "auto")) != "auto":
+        command += ["--rollout-fp8-weights", fp8]
+    if timeout := getattr(args, "rollout_request_timeout", None):
+        command += ["--request-timeout", str(timeout)]
+    command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
+    return command
+
+
+def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
+    """Build the framework's shell command for an engine, with `command` in place of SGLang's launcher.
+
+    Raises:
+        ValueError: The framework does not start `sglang.launch_server`.
+    """
+    words = shlex.split(launch_command(*given, **named))
+    if "sglang.launch_server" not in words:
+        raise ValueError(
+            f"--rollout-backend megatron: the framework starts no sglang.launch_server but {shlex.join(words)}"
+        )
+    return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
+
+
+def check_backend(url: str, api_key: str | None = None, args: Any = None) -> None:
+    """Raise RuntimeError unless the engine at `url` is a Megatron server that can receive the trainer's weights.
+
+    NCCL cannot connect different versions of itself. A mismatch is an error if the framework's options `args` broadcast
+    every weight update, and otherwise a warning.
+    """
+    from megatron_rollout.device import nccl_version  # The framework must import torch first.
+
+    headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
+    answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
+    backend = answer.json().get("backend", "sglang")
+    if backend != "megatron":
+        raise RuntimeError(
+            f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
+        )
+    ours, theirs = nccl_version(), answer.json().get("nccl_version")
+    if ours and theirs and ours != theirs:
+        problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
+        remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
+        if args is not None and getattr(args, "update_weight_transport", "nccl") == "nccl":
+            if not args.colocate and not getattr(args, "debug_rollout_only", False):
+                raise RuntimeError(f"{problem}. {remedy}")
+            if getattr(args, "num_trainer_cells", None):
+                problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
+        logger.warning("%s. %s", problem, remedy)
+
+
+async def listens(url: str) -> bool:
+    """Return whether the server accepts connections. Unlike a health check, this is quick on a busy server."""
+    address = httpx.URL(url)
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            _, writer = await asyncio.open_connection(address.host, address.port)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+async def one_ends(urls: Sequence[str]) -> bool:
+    """After a failed call, wait briefly and return whether one of these servers has exited."""
+    for _ in range(_FOLLOWS_S):
+        if not all(await asyncio.gather(*map(listens, urls))):
+            return True
+        await asyncio.sleep(1.0)
+    return False
+
+
+def _spawn(words: Sequence[str], **options: Any) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a process, and return it with a socket that is connected to its standard input."""
+    ours, theirs = socket.socketpair()
+    with theirs:
+        return subprocess.Popen(words, stdin=theirs.fileno(), **options), ours
+
+
+class StandbyServer:
+    """The warm spare of a server. It exits with this process.
+
+    Args:
+        args: The framework's options.
+        ranks: The number of ranks on this node.
+        **options: Passed to `subprocess.Popen`.
+    """
+
+    def __init__(self, args: Any, ranks: int, **options: Any) -> None:
+        command = server_command(args)
+        self._launcher, self._environment = command[: command.index(_MODULE) + 1], dict(os.environ)
+        words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
+        self.process, self.channel = _spawn(words, **options)
+
+    def become(self, words: Sequence[str]) -> bool:
+        """Turn the spare into the server with the command line `words`. If it cannot be, stop it and return False."""
+        launcher, flags = list(words[: len(self._launcher)]), words[len(self._launcher) :]
+        if changed := sorted({name for name, _ in set(os.environ.items()) ^ set(self._environment.items())}):
+            logger.warning("The warm spare is not used, because these variables have changed: %s", ", ".join(changed))
+        elif launcher == self._launcher and self.process.poll() is None:
+            with contextlib.suppress(OSError):
+                self.channel.sendall(json.dumps(flags).encode() + b"\n")
+                return True
+        self.channel.close()
+        self.process.kill()
+        self.process.wait()
+        return False
+
+
+class Server:
+    """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
+
+    def __init__(self, command: Sequence[str], options: dict[str, Any], standby: StandbyServer | None = None) -> None:
+        """`options` has the fields of SGLang's `ServerArgs` that differ from their defaults."""
+        words = [*command, "--faults-from-stdin"]
+        for name, value in options.items():
+            values = value if isinstance(value, list | tuple) else [] if value is True else [value]
+            words += [f"--{name.replace('_', '-')}", *map(str, values)]
+        warm = standby is not None and standby.become(words)
+        self._process, self._channel = (standby.process, standby.channel) if standby and warm else _spawn(words)
+        self._answers = self._channel.makefile()
+        self.pid = self._process.pid
+
+    def is_alive(self) -> bool:
+        return self._process.poll() is None
+
+    def wait_until_healthy(self, url: str, api_key: str | None) -> None:
+        """Wait until the server generates. Raise RuntimeError if it exits first, as it does after its startup timeout."""
+        headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
+        with httpx.Client(base_url=url, headers=headers, timeout=30.0, trust_env=False) as client:
+            while self.is_alive():
+                try:
+                    if client.get("/health_generate").status_code == httpx.codes.OK:
+                        return
+                except httpx.TransportError:
+                    pass  # It is not listening yet.
+                time.sleep(_POLL_S)
+        raise RuntimeError(
+            f"the rollout server for {url} ended with status {self._process.returncode}; its output says why"
+        )
+
+    def arm_fault(self, moment: str, how: str) -> None:
+        """Arm a fault at the injection point `moment`, for chaos tests."""
+        self._channel.sendall(f"{moment} {how}\n".encode())
+
+    def call(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+        """Run `RolloutRank.do_<command>` on all ranks, and return the leader's result.
+
+        Raises:
+            RuntimeError: The command failed or exceeded `deadline_s`.
+            OSError: The server does not answer.
+        """
+        self._channel.settimeout(deadline_s + _CONNECT_S)
+        self._channel.sendall(json.dumps({"command": command, "deadline_s": deadline_s, **arguments}).encode() + b"\n")
+        if not (line := self._answers.readline()):
+            raise ConnectionError(f"the rollout server exited during {command}")
+        if "error" in (answer := json.loads(line)):
+            raise RuntimeError(answer["error"])
+        return answer["result"]
+
+
+class ServerActor:
+    """A mixin for a framework's engine actor whose `process` is a Megatron server."""
+
+    process: Any
+    #: The spare server of this process, if the actor is a warm spare.
+    standby: StandbyServer | None = None
+
+    @staticmethod
+    def stand_by(args: Any, *_: Any, num_gpus_per_engine: int | None = None, **__: Any) -> None:
+        ranks = min(num_gpus_per_engine or args.rollout_num_gpus_per_engine, args.num_gpus_per_node)
+        ServerActor.standby = StandbyServer(args, ranks)
+
+    def _get_current_node_ip_and_free_port(
+        self, start_port: int | None = None, consecutive: int = 1
+    ) -> tuple[str, int]:
+        """Override the framework's port search, so that no other job on this node chooses the same port.
+
+        Return the node's address and the first of `consecutive` free ports, which is claimed. Without `start_port`, the
+        framework wants only the address, and nothing is claimed.
+        """
+        find = super()._get_current_node_ip_and_free_port  # type: ignore[misc]
+        address, port = find()
+        if start_port is not None:
+            port = claim_free_port(lambda start: find(start, consecutive)[1], start_port)
+        return address, port
+
+    def arm_fault(self, moment: str, how: str) -> None:
+        """Arm an injected fault in the server."""
+        self.process.arm_fault(moment, how)
+
+    def call_server(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+        """See `Server.call`."""
+        return self.process.call(command, deadline_s, **arguments)
+
+
+def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
+    """Start a server from SGLang's `ServerArgs` and further `flags`. On its first node, wait until it generates."""
+    defaults = type(options)(model_path="")
+    # In SGLang 0.5.21, the options are not a dataclass.
+    names = getattr(options, "__struct_fields__", None) or vars(options)
+    asked = {
+        name: value
+        for name in names
+        if (value := getattr(options, name)) not in (None, False, [], getattr(defaults, name))
+    }
+    asked["host"] = str(options.host).strip("[]")
+    server = Server([*server_command(args), *flags], asked, ServerActor.standby)
+    if options.node_rank == 0:
+        server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
+    return server

@@ -1,0 +1,1 @@
+"""The adapters for slime. `trainer_hooks.slime` is their launcher."""

@@ -1,0 +1,113 @@
+"""In slime without trainer cells, repeat a weight update in which a rollout server has died.
+
+With --use-fault-tolerance, slime restarts dead servers at the beginning of each update, and so also of the repeated one.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import ray
+from slime.ray import actor_group, placement_group
+
+from megatron_rollout.distributed.cross_world import survive_peer_failures
+from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.health import first_line
+from trainer_hooks.frameworks.slime.weights import EngineGuard, EngineProxy
+
+logger = logging.getLogger(__name__)
+
+#: How often one weight update is tried.
+_TRIES = 3
+
+
+class GuardedActor:
+    """A mixin for slime's train actor. All of its ranks complete an update even if a server dies in it."""
+
+    args: Any
+    weight_updater: Any
+    _repeats = False
+
+    def init(self, *args: Any, **kwargs: Any) -> Any:
+        def connect_proxies(engines: Any, *more: Any, **named: Any) -> None:
+            connect([EngineProxy(engine) for engine in engines], *more, **named)
+
+        survive_peer_failures()
+        start = super().init(*args, **kwargs)  # type: ignore[misc]
+        self._guard = EngineGuard(self.weight_updater)
+        self._guard.install()
+        connect = patch(
+            self.weight_updater,
+            "connect_rollout_engines",
+            connect_proxies,
+            reason="Servers stay paused until the driver knows that the update is complete.",
+        )
+        return start
+
+    def update_weights(self) -> str:
+        """Run slime's update. Return the first failure of a server, or ""."""
+        kept, self._guard.error = self.args.keep_old_actor, None
+        self.args.keep_old_actor = kept and not self._repeats  # The first try has rotated the backups.
+        try:
+            super().update_weights()  # type: ignore[misc]
+        finally:
+            self.args.keep_old_actor, self._repeats = kept, False
+        return "" if self._guard.error is None else first_line(self._guard.error)
+
+    def repeat_update(self) -> None:
+        """Make the next update send the same version again."""
+        self.weight_updater.weight_version -= 1
+        self._repeats = True
+
+
+class RetryingGroup(actor_group.RayTrainGroup):
+    """Replaces slime's `RayTrainGroup`."""
+
+    _disk_weight_version: int
+
+    def __init__(self, *args: Any, actor_cls: Any = None, **kwargs: Any) -> None:
+        from slime.backends.megatron_utils.actor import MegatronTrainRayActor
+
+        if kwargs.get("role", "actor") == "actor":
+            base = actor_cls or MegatronTrainRayActor
+            actor_cls = type(base.__name__, (GuardedActor, base), {})
+        super().__init__(*args, actor_cls=actor_cls, **kwargs)
+
+    def update_weights(self) -> None:
+        """Update all servers. Raise RuntimeError if that fails without a server's death, or `_TRIES` times."""
+        version, tries = self._disk_weight_version, 1
+        while failure := self._try_update():
+            if tries == _TRIES or not ray.get(self._rollout_manager.await_dead_engine.remote()):
+                raise RuntimeError(f"the rollout servers did not accept the weights: {failure}")
+            logger.warning("A server died while the servers got weights, so the update is repeated: %s", failure)
+            ray.get([actor.repeat_update.remote() for actor in self._actor_handlers])
+            self._disk_weight_version, tries = version, tries + 1
+
+    def _try_update(self) -> str:
+        self._failure = ""
+        if failure := next(filter(None, super().update_weights() or ()), self._failure):
+            return failure
+        engines, *_ = ray.get(self._rollout_manager.get_updatable_engines_and_lock.remote())
+        try:
+            ray.get([engine.continue_generation.remote() for engine in filter(None, engines)])
+        except ray.exceptions.RayError as error:
+            return first_line(error)
+        return ""
+
+    def _reload_rollout_weights_from_disk(self, *args: Any) -> None:
+        try:
+            super()._reload_rollout_weights_from_disk(*args)
+        except ray.exceptions.RayError as error:
+            self._failure = first_line(error)
+
+
+def use_update_retries(args: Any) -> None:
+    """Patch slime in the driver, if it restarts dead servers and keeps its train actors."""
+    if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
+        require(
+            actor_group.RayTrainGroup,
+            "_reload_rollout_weights_from_disk",
+            reason="A weight update from disk is repeated if a server dies in it.",
+        )
+        patch(placement_group, "RayTrainGroup", RetryingGroup, reason="Survive a server's death in a weight update.")

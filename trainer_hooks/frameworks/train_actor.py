@@ -1,0 +1,486 @@
+"""A trainer cell's rank that wraps the `MegatronTrainRayActor` of slime or Miles.
+
+`cell_actor` mixes `FrameworkRank` into the framework's class. The patches in `hooks.py`, `slime/actor.py` and
+`miles/worker_manager/actor.py` then extend the framework's gradient, metric and whitening reductions across cells.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import ray
+import torch
+import torch.distributed as dist
+from megatron.core import parallel_state as mpu
+from megatron.core.distributed.finalize_model_grads import reset_model_temporary_tensors
+from megatron.core.distributed.param_and_grad_buffer import shard_buffer
+
+from megatron_rollout.device import preload, synchronize
+from megatron_rollout.distributed.cross_world import survive_peer_failures
+from megatron_rollout.fault_injection import fault_point
+from trainer_hooks.cells.collectives import GroupError
+from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.memory import RankMemory, measure_rank
+from trainer_hooks.cells.quorum import Position
+from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.state import (
+    live_optimizer_state,
+    load_model_state,
+    load_optimizer_state,
+    load_random_states,
+    load_raw_tensor,
+    model_state,
+    random_states,
+    raw_tensor,
+)
+from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class CellPlace:
+    """The cell's settings, passed to its ranks as `args.trainer_cell`. `over_nccl` selects the cross-cell backend."""
+
+    index: int
+    timeouts: CellTimeouts
+    over_nccl: bool
+
+
+@dataclass(frozen=True)
+class CellData:
+    """One cell's share of a rollout.
+
+    Attributes:
+        boxes: One `stored_batch.Shard` per data-parallel rank, which the framework's `train` receives.
+        counts: The number of micro-batches per rank in each step.
+        fillers: The number of padding samples, by step and data-parallel rank.
+        parts: For each step, the cell's fraction of all micro-batches times the number of cells. This weights auxiliary
+            losses, which are averaged over micro-batches.
+        micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
+    """
+
+    boxes: Sequence[Any]
+    counts: Sequence[int]
+    fillers: Sequence[Sequence[int]]
+    parts: Sequence[float] = ()
+    micro_batches: Sequence[Sequence[Sequence[int]]] = ()
+
+
+class FrameworkRank(CellRank):
+    """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
+
+    install: Any
+    tracker: RankTracker
+    # Attributes of the framework's actor.
+    args: Any
+    model: Any
+    optimizer: Any
+    opt_param_scheduler: Any
+    weights_backuper: Any
+    weight_updater: Any
+    role: str
+    _active_model_tag: str
+    _switch_model: Any
+    rollout_manager: Any
+    train_parallel_config: Any
+    train: Any
+    update_weights: Any
+
+    #: The framework's current optimizer step.
+    step: Position = (-1, -1)
+    #: What `train_one_step` returns for a skipped step: metrics and the gradient norm.
+    passed: tuple[Any, ...] = ({}, float("nan"))
+    in_step = False
+    #: Whether the current step is skipped, because an earlier attempt committed it.
+    passes_over = False
+    data: CellData | None = None
+    rows: Sequence[int] = ()
+    #: Whether an attempt has started and not completed.
+    _unfinished = False
+    #: Whether this attempt resumes a rollout that already has committed steps.
+    _goes_on = False
+    _awake = True
+    _must_be_finite = False
+
+    @staticmethod
+    def preload() -> None:
+        """Import what the optimizer and the tokenizer would import during `init`. Warm spares call this."""
+        preload("torch._dynamo", "transformers.models.auto.tokenization_auto")
+
+    def _get_current_node_ip_and_free_port(self, start_port: int = 0) -> tuple[str, int]:
+        """Reserve the cell's rendezvous port. The framework only looks for a free one, so cells could pick the same."""
+        address, _ = super()._get_current_node_ip_and_free_port(start_port)  # type: ignore[misc]
+        self._reserved_port = socket.socket()
+        self._reserved_port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # torch's store can still bind it.
+        self._reserved_port.bind(("", 0))
+        return address, self._reserved_port.getsockname()[1]
+
+    def init(self, args: Any, role: str, **options: Any) -> Any:
+        """Initialize the framework's actor and prepare it for cross-cell training."""
+        place: CellPlace = args.trainer_cell
+        self.begin_process()
+        survive_peer_failures()
+        type(self).install(self)
+        start = super().init(args, role, **options)  # type: ignore[misc]
+        device = torch.device("cuda", torch.cuda.current_device()) if place.over_nccl else None
+        if device is not None:
+            _set_cpu_affinity(device.index)
+        host = ray.util.get_node_ip_address()
+        self.join_cells(role, place.index, dist.get_rank(), place.timeouts, host=host, device=device)
+        for chunk in self.model:
+            self._must_be_finite |= chunk.ddp_config.check_for_nan_in_grad
+            chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
+            self.watch_model(chunk, lockstep=True)
+        return start
+
+    def train_cell(self, number: int, rollout_id: int, data: Sequence[Any], external_data: Any = None) -> None:
+        """Run the framework's `train` on this cell's share, as attempt `number`.
+
+        Args:
+            data: A list with one reference to a `CellData`.
+            external_data: With a critic, one reference per rank to its values by row.
+        """
+
+        def work() -> None:
+            with self.phase("train"):
+                self.data = ray.get(data[0], timeout=self.timeouts.progress_s)
+                if self._unfinished:
+                    self.forget_attempt()
+                elif self.role == "critic":
+                    self.weights_backuper.backup("actor")
+                self.model[0].config.no_sync_func = None  # The framework asserts this before it sets it.
+                self._unfinished = True
+                external = {} if external_data is None else {"external_data": _Values(self, external_data)}
+                with self._going_on(rollout_id):
+                    self.train(rollout_id, self.data.boxes, **external)
+                self._unfinished = False
+
+        try:
+            with contextlib.suppress(GroupError):  # The vote has reported it. Ray would print a traceback per rank.
+                self.attempt(number, work)
+        finally:
+            self.data = None  # Its references would keep the samples in the object store.
+
+    def _get_rollout_data(self, *arguments: Any) -> Any:
+        data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
+        self.rows = data["partition"]
+        if "raw_reward" in data:  # --log-passrate groups the whole batch's rewards, so drop the padding sample.
+            data["raw_reward"] = data["raw_reward"][:-1]
+        return data
+
+    def parallel_config(self) -> dict[str, int]:
+        """Return the parallel sizes on which the framework's micro-batch schedule depends."""
+        config: dict[str, int] = self.train_parallel_config
+        return config
+
+    def forget_attempt(self) -> None:
+        """Clear what an incomplete attempt left in the model."""
+        for chunk in self.model:
+            chunk.zero_grad_buffer()
+        reset_model_temporary_tensors(self.model[0].config, self.model)  # The routers' token counts.
+
+    @contextlib.contextmanager
+    def _going_on(self, rollout_id: int) -> Iterator[None]:
+        """Resume after the rollout's committed steps, if any, without resetting the optimizer again."""
+        self._goes_on = self.applied is not None and self.applied[0] == rollout_id
+        resets = self.args.reset_optimizer_states
+        self.args.reset_optimizer_states = resets and not self._goes_on
+        try:
+            with self._first_policy() if self._goes_on and self.role == "actor" else contextlib.nullcontext():
+                yield
+        except GroupError:  # The attempt may have stopped while the reference model computed logprobs.
+            if self.role == "actor" and self._active_model_tag != "actor":
+                self._switch_model("actor")
+            raise
+        finally:
+            self.args.reset_optimizer_states = resets
+
+    @contextlib.contextmanager
+    def _first_policy(self) -> Iterator[None]:
+        """Compute old logprobs with the weights from the start of the rollout, by way of --keep-old-actor."""
+        backups, kept = self.weights_backuper, self.args.keep_old_actor
+        if not kept:
+            backups.backup("old_actor")
+            backups.copy(src_tag="actor", dst_tag="old_actor")
+        backups.backup("actor")
+        self.args.keep_old_actor = True
+        try:
+            yield
+        except BaseException:
+            if self._active_model_tag != "actor":
+                self._switch_model("actor")
+            if not kept:  # The next attempt needs the old policy too.
+                backups.copy(src_tag="old_actor", dst_tag="actor")
+            raise
+        finally:
+            self.args.keep_old_actor = kept
+            if not kept:
+                backups._backups.pop("old_actor")
+
+    def critic_values(self, compute: Callable[[], Mapping[str, Any]]) -> Mapping[str, Any]:
+        """Call `compute` with the critic's weights from the start of the rollout.
+
+        The values go to the driver with the next vote, because the policy needs them even if this cell dies.
+        """
+        if not self._goes_on:
+            found = compute()
+        else:
+            self.weights_backuper.backup("now")
+            self.weights_backuper.restore("actor")
+            try:
+                found = compute()
+            finally:
+                self.weights_backuper.restore("now")
+                self.weights_backuper._backups.pop("now")
+        if "values" in found:
+            self.result = dict(zip(self.rows, [value.cpu() for value in found["values"]], strict=True))
+        return found
+
+    def save_model(self, *arguments: Any, **options: Any) -> Any:
+        with self.phase("checkpoint"):
+            fault_point("checkpoint")
+            return super().save_model(*arguments, **options)  # type: ignore[misc]
+
+    def sleep(self, *arguments: Any) -> Any:
+        """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
+        if not self._awake:
+            return None
+        if self.cells is not None:
+            self.cells.close()
+        self._awake = False
+        return super().sleep(*arguments)  # type: ignore[misc]
+
+    def wake_up(self, *arguments: Any) -> Any:
+        if self._awake:
+            return None
+        self._awake = True
+        return super().wake_up(*arguments)  # type: ignore[misc]
+
+    def in_order(self, work: Callable[[], Any]) -> Any:
+        """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
+        self.wake_up()
+        return work()
+
+    def heal(self, *arguments: Any) -> int:
+        """Heal, then offload again, except in the middle of a rollout, when the current weights have no backup."""
+        slept = not self._awake
+        try:
+            return super().heal(*arguments)
+        finally:
+            if slept and not self._unfinished:
+                self.sleep()
+
+    def state(self) -> dict[str, Any]:
+        """Return everything that this rank's next step depends on.
+
+        The backup "actor" normally equals the model and is left out. In the middle of a rollout it holds the old
+        policy.
+        """
+        state: dict[str, Any] = {
+            "model": [model_state(chunk) for chunk in self.model],
+            "optimizer": live_optimizer_state(self.optimizer),
+            "scheduler": self.opt_param_scheduler.state_dict(),
+            "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
+            "random_cuda": torch.cuda.get_rng_state(),
+            "unfinished": self._unfinished,
+        }
+        state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
+        if self.role == "actor":
+            state["weight_version"] = self.weight_updater.weight_version
+        return state
+
+    def heal_buffers(self) -> dict[str, Any]:
+        return self.state() | {"backups": self._backups()}
+
+    def _backups(self) -> dict[str, dict[str, Any]]:
+        backups = self.weights_backuper
+        return {tag: {name: raw_tensor(t) for name, t in backups.get(tag).items()} for tag in backups.backup_tags}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        for chunk, saved in zip(self.model, state["model"], strict=True):
+            load_model_state(chunk, saved)
+        load_optimizer_state(self.optimizer, state["optimizer"])
+        self.opt_param_scheduler.num_steps = 0  # megatron-core adds the saved count to this.
+        self.opt_param_scheduler.load_state_dict(state["scheduler"])
+        torch_state, tracker, python_state, numpy_state = state["random"]
+        torch.set_rng_state(torch_state)
+        torch.cuda.set_rng_state(state["random_cuda"])
+        load_random_states(tracker)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        self._unfinished = state["unfinished"]
+        if "actor" not in state["backups"]:
+            self.weights_backuper.backup("actor")
+        for tag, saved in state["backups"].items():
+            self._load_backup(tag, saved)
+        if self.role == "actor":
+            self.weight_updater.weight_version = state["weight_version"]
+
+    def _load_backup(self, tag: str, saved: Mapping[str, Any]) -> None:
+        if tag not in self.weights_backuper.backup_tags:
+            self.weights_backuper.backup(tag)
+        own = self.weights_backuper.get(tag)
+        for name, tensor in saved.items():
+            if isinstance(tensor, torch.Tensor) and tensor.dtype != own[name].dtype:  # See `load_model_state`.
+                own[name] = tensor
+            load_raw_tensor(own[name], tensor)
+
+    def memory_use(self) -> RankMemory:
+        """Estimate the memory that this rank's training state needs."""
+        return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
+
+    @property
+    def num_cells(self) -> int:
+        """The number of cells in the current quorum."""
+        return max(1, self._group().world)
+
+    def add_metrics(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Sum metrics across cells in place. A failure leaves them unchanged and does not abort the committed step."""
+        sums = [tensor.clone() for tensor in tensors]
+        with contextlib.suppress(GroupError):
+            self._all_reduce(sums)
+            for tensor, total in zip(tensors, sums, strict=True):
+                tensor.copy_(total)
+
+    def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
+        """Log the run's health to the framework's trackers, and return the rollout's mean training metrics."""
+        return self.tracker.exchange(self.args, rollout_id, health)
+
+    def finish_wandb(self) -> None:
+        """Write out the metrics that W&B has buffered in this process."""
+        finish_wandb()
+
+    @property
+    def leads(self) -> bool:
+        """Whether this cell logs to the trackers on behalf of all cells."""
+        return self.cells is None or self.cells.rank == 0
+
+    def finalize(
+        self, finalize: Callable[..., Any], model: Any, num_tokens: torch.Tensor | None, **options: Any
+    ) -> None:
+        """Run `finalize_model_grads`, all-reduce across cells, and vote. Raise Discarded if the vote fails."""
+        if num_tokens is not None:  # --calculate-per-token-loss divides by the token count of all cells.
+            self.sum_over_cells([num_tokens])
+        if not self.args.fp16:  # With loss scaling, overflows are expected.
+            buffers = [buffer for chunk in model for buffer in (*chunk.buffers, *chunk.expert_parallel_buffers)]
+            self.check_own_gradients(buffer.grad_data for buffer in buffers)
+        finalize(model, num_tokens, **options)
+        synchronize()  # A rank that is stuck waiting for a failed rank of its cell must not vote.
+        self.point("before_reduce")
+        summed = gradients(model)
+        self.sum_over_cells(summed)
+        if self._must_be_finite and not all(gradient.norm().isfinite() for gradient in summed):
+            self.fail(RuntimeError("a gradient is not finite"))
+        if num_tokens is None:  # Average across cells, as megatron-core does across data-parallel ranks.
+            for gradient in summed:
+                gradient.mul_(1 / self.num_cells)
+        self.point("after_reduce")
+        self.commit(self.step, summed)
+
+    def take_step(
+        self, take: Callable[[], Any], step: Position, iterators: Sequence[Any], num_microbatches: int
+    ) -> Any:
+        """Run the framework's `train_one_step`, or skip it if the step is already committed."""
+        self.step = step
+        self.passes_over = self.applied is not None and step <= self.applied
+        if self.passes_over:
+            self.pass_over(iterators, num_microbatches)
+            return self.passed
+        self.in_step = True
+        try:
+            answer = take()
+        finally:
+            self.in_step = False
+        fault_point("after_step")
+        self.applied = step  # Set last, so that a rank that fails during the step is healed.
+        return answer
+
+    def pass_over(self, iterators: Sequence[Any], num_microbatches: int) -> None:
+        """Advance the data iterators past a skipped step."""
+        for iterator in iterators:
+            iterator.offset += num_microbatches
+
+
+def _set_cpu_affinity(gpu: int) -> None:
+    """Bind to the CPUs near this GPU. The frameworks choose them by rank, but ranks start at 0 in every cell."""
+    try:
+        import pynvml
+    except ImportError:
+        return
+    try:
+        pynvml.nvmlInit()
+        pynvml.nvmlDeviceSetCpuAffinity(pynvml.nvmlDeviceGetHandleByIndex(gpu))
+    except pynvml.NVMLError as error:
+        logger.warning("Could not set the CPU affinity for GPU %d, which may slow down training: %s", gpu, error)
+
+
+class OverCells:
+    """A stand-in for `torch.distributed` that extends a framework module's data-parallel all-reduce across cells.
+
+    With `metrics`, a failed all-reduce does not abort the step.
+    """
+
+    def __init__(self, rank: FrameworkRank, *, metrics: bool) -> None:
+        self._rank = rank
+        self._metrics = metrics
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(dist, name)
+
+    def get_world_size(self, *arguments: Any) -> int:
+        return dist.get_world_size(*arguments) * (self._rank.num_cells if self._rank.cells else 1)
+
+    def all_reduce(self, tensor: torch.Tensor, *arguments: Any, **options: Any) -> None:
+        dist.all_reduce(tensor, *arguments, **options)
+        if self._metrics:
+            self._rank.add_metrics([tensor])
+        else:
+            self._rank.sum_over_cells([tensor])
+
+
+def gradients(model: Sequence[Any]) -> list[torch.Tensor]:
+    """Return the gradients that this rank's optimizer reads. The distributed optimizer reads one shard per bucket."""
+    found = []
+    for chunk in model:
+        for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
+            for bucket in group.buckets:
+                if chunk.ddp_config.use_distributed_optimizer:
+                    size = group.intra_distributed_optimizer_instance_size
+                    rank = group.intra_distributed_optimizer_instance_rank
+                    found.append(shard_buffer(bucket.grad_data, size)[rank])
+                else:
+                    found.append(bucket.grad_data)
+    return found
+
+
+def tensors(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    """Return the entries of `state` that are tensors."""
+    return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
+
+
+class _Values:
+    """The critic's values for this rank's samples, gathered from whichever critic ranks computed them."""
+
+    def __init__(self, rank: FrameworkRank, by_rank: Sequence[Any]) -> None:
+        self._rank = rank
+        self._by_rank = by_rank
+
+    def get(self, name: str) -> Any:
+        alike = dist.get_process_group_ranks(mpu.get_data_parallel_group(with_context_parallel=False))
+        found: dict[int, Any] = {}
+        for values in ray.get([self._by_rank[rank] for rank in alike], timeout=self._rank.timeouts.progress_s):
+            found.update(values)
+        return [found[row] for row in self._rank.rows]
+
+
+def cell_actor(rank: type[FrameworkRank], host: type) -> type:
+    """Return a subclass of the framework's train actor `host` with the mixin `rank`."""
+    return type(f"Cell{host.__name__}", (rank, host), {})

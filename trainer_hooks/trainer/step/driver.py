@@ -1,0 +1,183 @@
+"""The driver's handle to the built-in trainer's actor or critic cells, and their configuration."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from megatron_rollout.ray_utils import get, start_actors
+from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
+from megatron_rollout.types import RolloutSpec
+from trainer_hooks.cells.fleet import Cell, State
+from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.train_group import Share, TrainGroup
+from trainer_hooks.trainer.step.losses import PolicyLossConfig
+
+
+@dataclass(frozen=True)
+class OptimizerSpec:
+    """Adam and learning rate settings. Steps are optimizer steps, and `clip_grad` 0 disables clipping."""
+
+    lr: float = 1e-6
+    min_lr: float = 0.0
+    lr_decay_style: str = "constant"
+    lr_warmup_steps: int = 0
+    lr_decay_steps: int = 1_000_000
+    weight_decay: float = 0.0
+    adam_beta1: float = 0.9
+    adam_beta2: float = 0.95
+    adam_eps: float = 1e-8
+    clip_grad: float = 1.0
+    use_distributed_optimizer: bool = False
+
+
+@dataclass(frozen=True)
+class TrainSpec:
+    """The configuration of a trainer rank. Fields not listed here mirror the command-line options.
+
+    Attributes:
+        hf_checkpoint: The initial weights.
+        with_reference: Keep a frozen copy of the initial policy for the KL term.
+        temperature: The rollout's sampling temperature, which also scales the training logits.
+        true_on_policy: Use batch-invariant kernels, so that logprobs are bitwise equal to the rollout's.
+        check_weights: Include a sketch of the gradient in each vote.
+    """
+
+    hf_checkpoint: str
+    role: Literal["actor", "critic"] = "actor"
+    tp: int = 1
+    pp: int = 1
+    cp: int = 1
+    sequence_parallel: bool = False
+    dtype: str = "float32"
+    max_sequence_length: int = 4096
+    with_reference: bool = False
+    temperature: float = 1.0
+    micro_batch_size: int = 1
+    use_dynamic_batch_size: bool = False
+    max_tokens_per_gpu: int | None = None
+    qkv_format: str = "thd"
+    make_sequence_length_divisible_by: int | None = None
+    value_clip: float = 0.2
+    true_on_policy: bool = False
+    check_weights: bool = False
+    seed: int = 1
+    loss: PolicyLossConfig = field(default_factory=PolicyLossConfig)
+    optimizer: OptimizerSpec = field(default_factory=OptimizerSpec)
+
+
+class ModelGroup(TrainGroup):
+    """The `TrainerWorker` cells that train one model.
+
+    Args:
+        spec: The configuration of every rank.
+        make_actors: Creates the actors for a cell index.
+        args: The trainer's options, which control how batches are split.
+        colocated: If set, each cell also generates in the same processes.
+        **cells: Further arguments of `TrainGroup`.
+    """
+
+    def __init__(
+        self,
+        spec: TrainSpec,
+        make_actors: Callable[[int], Sequence[Any]],
+        *,
+        args: argparse.Namespace,
+        colocated: RolloutSpec | None = None,
+        **cells: Any,
+    ) -> None:
+        self.spec = spec
+        self._colocated = colocated
+
+        def split(data: Mapping[str, Any], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
+            """Split a batch. Batch-wide columns are dropped, because they grow with the run and no rank reads them."""
+            shares = []
+            for shard in split_train_data_by_dp(args, data, dp_size=cells, weights=weights):
+                own = {name: column for name, column in shard.items() if name not in BATCH_WIDE}
+                shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
+            return shares
+
+        super().__init__(spec.role, make_actors, split=split, **cells)
+
+    def build(self, cell: Cell) -> None:
+        starts = [lambda a: a.start_trainer.remote(self.spec, cell=cell.index, timeouts=self.timeouts)]
+        if self._colocated is not None:
+            starts.append(lambda a: a.start_colocated_rollout.remote(self._colocated, cell=cell.index))
+        start_actors(cell.actors, *starts, timeout_s=self.timeouts.start_s)
+
+    # -- a rollout ------------------------------------------------------------------------------------------------
+
+    def train_step(self, step: Step, data: Mapping[str, Any], *, objective: str = "policy") -> dict[str, Any]:
+        """Take one optimizer step on the live cells and return its metrics, or raise StepFailed or NoLiveCells."""
+        answers = self.train([step], data, lambda a, shard, number: a.train.remote(number, step, shard, objective))
+        return dict(answers[min(answers)][0])
+
+    def logprobs(self, data: Mapping[str, Any], *, reference: bool = False) -> list[Any]:
+        """Return the policy's or the reference's response logprobs, [R] per sample, in the order of `data`."""
+        return self._per_sample(data, lambda actor, shard: actor.logprobs.remote(shard, reference))
+
+    def values(self, data: Mapping[str, Any]) -> list[Any]:
+        """Return the critic's values, [R] per sample, in the order of `data`."""
+        return self._per_sample(data, lambda actor, shard: actor.values.remote(shard))
+
+    def _per_sample(self, data: Mapping[str, Any], call: Callable[[Any, Any], Any]) -> list[Any]:
+        """Run `call` on each cell's shard and reassemble the rows. If a cell dies, the batch is split again."""
+        rows: dict[int, Any] = {}
+        for share, answers in self.on_shares(data, call):
+            rows.update(zip(share.data["partition"], answers[0], strict=True))
+        return [rows[i] for i in range(len(rows))]
+
+    # -- weights --------------------------------------------------------------------------------------------------
+
+    def use_optimizer(self, spec: OptimizerSpec) -> None:
+        """Reset the optimizer and learning rate schedule of every live cell."""
+        self.on_all(lambda a: a.use_optimizer.remote(spec), self.timeouts.progress_s)
+
+    def load_hf(self, directory: str) -> None:
+        """Load a Hugging Face checkpoint into every live cell, and reset the optimizer."""
+        self.on_all(lambda a: a.load_hf.remote(directory), self.timeouts.checkpoint_s)
+
+    def save_hf(self, directory: str) -> None:
+        """Export the model to `directory` as a Hugging Face checkpoint."""
+        self.on_one(lambda a: a.save_hf.remote(directory), self.timeouts.checkpoint_s)
+
+    def weight_checksums(self) -> dict[int, str]:
+        """Return a checksum of the whole model for each live cell."""
+        found = self.on_all(lambda a: a.checksum.remote(), self.timeouts.checkpoint_s)
+        return {cell: ranks[0] for cell, ranks in found.items()}
+
+    # -- checkpoints ----------------------------------------------------------------------------------------------
+
+    def begin_save(self, directory: str) -> Callable[[], dict[str, str]]:
+        """Snapshot one live cell, and write one file per rank to `directory` in the background.
+
+        Returns:
+            A function that waits for the files and returns their digests, or raises the error of a failed write.
+        """
+        cell, _ = self.on_one(lambda a: a.take_snapshot.remote(), self.timeouts.checkpoint_s)
+        written = [a.write_snapshot.remote(directory) for a in cell.actors]
+        return lambda: dict(get(written, self.timeouts.checkpoint_s))
+
+    def restart_from(self, directory: str, digests: Mapping[str, str]) -> None:
+        """Roll all cells back to a checkpoint from `begin_save`. If no cell is alive, wait for replacements.
+
+        Raises:
+            NoLiveCells: No cell came back.
+            CheckpointDamaged: The files do not match `digests`. The caller can try an older checkpoint.
+        """
+        self.on_all(lambda a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s)
+        while not self.live:
+            with self.changed:
+                while self.coming():
+                    self.changed.wait(0.5)
+            empty = self.those(State.EMPTY)
+            if not empty:
+                raise NoLiveCells(f"no {self.role} cell came back: every restart budget is spent")
+            loaded = self.work(
+                empty, lambda _, a: a.read_checkpoint.remote(directory, digests), self.timeouts.checkpoint_s
+            )
+            for cell in empty:
+                if cell.index in loaded:
+                    self.holds_state(cell)
