@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -22,13 +22,15 @@ class Batch:
         slots: [requests], each request's index in the per-request tables on the device.
         cached: [requests], the tokens that were in the KV cache before this step.
         counts: [requests], the tokens of this step.
-        table: [requests, blocks], the KV blocks, padded with -1.
+        table: [requests, blocks], the KV blocks, padded with -1. It is as wide as the context, so avoid reading all of it.
         shared: [decoding], the number of leading blocks that other requests use too.
         tokens: [tokens], the token ids. Those of decoding requests are undefined, since they are still on the device.
         positions: [tokens], each token's position in its sequence.
         places: [tokens], each token's place in the KV cache, block * block size + offset.
         states: [requests, 4], for Gated DeltaNet: the slot to read (-1 for an empty state), the slot to write, the slot of
             a snapshot, and the token count after which the snapshot is taken (0 for none).
+        ids: [requests], the scheduler's request ids. By default they are -1, which stands for an unknown request.
+        block_counts: [requests], the number of blocks in each row of `table`.
         position_offsets: [decoding], the mRoPE offsets. Like `images`, it is empty until the engine has had an image.
         images: The images of each prefill's request.
         width: The tokens of each decoding request: its newest token, followed by its drafts.
@@ -53,6 +55,13 @@ class Batch:
     width: int = 1
     lag: int = 0
     next_token: int = 0
+    ids: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
+    block_counts: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
+
+    def __post_init__(self) -> None:
+        if not len(self.ids):  # Without ids, the whole table is uploaded.
+            self.ids = np.full(len(self.table), -1)
+            self.block_counts = (self.table >= 0).sum(1)
 
     @property
     def decode_tokens(self) -> int:
@@ -81,7 +90,9 @@ class Batch:
     def for_drafting(self) -> Batch:
         """Return the decoding requests with one token each, which may be moved to the position of any of their drafts."""
         n, first = self.decoding, slice(0, self.decode_tokens, self.width)
-        arrays = {name: getattr(self, name)[:n] for name in ("slots", "cached", "table", "states")}
+        arrays = {
+            name: getattr(self, name)[:n] for name in ("slots", "cached", "table", "states", "ids", "block_counts")
+        }
         arrays |= {name: getattr(self, name)[first] for name in ("tokens", "positions", "places")}
         return replace(self, sampling=n, counts=np.ones(n, np.int32), width=1, lag=self.lag + self.width - 1, **arrays)
 

@@ -87,6 +87,8 @@ class PagedContext(DynamicInferenceContext):
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
         self.slots: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
+        #: For each row, its slot and the number of its leading blocks that other rows have too.
+        self._row_slots, self._row_shared = np.zeros((2, config.max_requests), np.int32)
         self._chunked_blocks = torch.empty(0, dtype=torch.int32)
         self._prefill_states: list[tuple[int, int, int, int]] = []
 
@@ -124,11 +126,17 @@ class PagedContext(DynamicInferenceContext):
     def add_request(self, req: DynamicInferenceRequest, prefill_chunk_length: int | None = None) -> None:
         """Add a prompt, or its next chunk, as the last row."""
         row, continued = self.total_request_count, req.request_id in self.slots
+        self.request_to_kv_block_ids.numpy()[row] = -1  # Unused rows keep what their last request left.
         if continued:
             self.request_to_kv_block_ids[row, : len(self._chunked_blocks)] = self._chunked_blocks
         else:
             self.slots[req.request_id] = self._free_slots.pop()
         super().add_request(req, prefill_chunk_length)
+        self._row_slots[row] = self.slots[req.request_id]
+        if shared := self._count_shared(row):
+            last = self.request_to_kv_block_ids.numpy()[: row + 1, shared - 1]
+            holders = np.flatnonzero(last == last[row])
+            self._row_shared[holders] = self._row_shared[holders].clip(min=shared)
         if self.snapshots is None:
             return
         slot, hashes, block = self.slots[req.request_id], req.precomputed_block_hashes, self.block_size_tokens
@@ -144,8 +152,8 @@ class PagedContext(DynamicInferenceContext):
         rows, tokens = self.total_request_count, self.active_token_count
         decoding = rows - self.num_prefill_requests
         chunked = int(self.request_ids[rows - 1]) == self.chunked_prefill_request_id
-        slots = np.array([self.slots[request_id] for request_id in self.running], np.int32)
-        table = self.request_to_kv_block_ids.numpy()[:rows, : self.request_kv_block_counts.numpy()[:rows].max()].copy()
+        slots = self._row_slots[:rows]
+        table = self.request_to_kv_block_ids.numpy()[:rows]
         positions = self.token_to_pos_ids.numpy()[:tokens]
         states = np.zeros((rows, 4), np.int32)
         if self.snapshots is not None:
@@ -155,7 +163,6 @@ class PagedContext(DynamicInferenceContext):
             self.snapshots.end_step()
         if chunked:
             self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
-            self.request_to_kv_block_ids[rows - 1] = -1
             self.total_request_count -= 1
         self.num_prefill_requests, self._prefill_states = 0, []
         return Batch(
@@ -165,13 +172,15 @@ class PagedContext(DynamicInferenceContext):
             cached=self.request_kv_length_offsets.numpy()[:rows],
             counts=self.request_query_lengths.numpy()[:rows],
             table=table,
-            shared=self._shared_blocks(table[:decoding]),
+            shared=self._row_shared[:decoding],
             tokens=self.token_to_input_ids.numpy()[:tokens],
             positions=positions,
             places=self.token_to_block_idx.numpy()[:tokens] * self.block_size_tokens
             + positions % self.block_size_tokens,
             states=states,
             next_token=int(self.chunked_prefill_next_prompt_token),
+            ids=self.request_ids.numpy()[:rows],
+            block_counts=self.request_kv_block_counts.numpy()[:rows],
         )
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
@@ -191,11 +200,16 @@ class PagedContext(DynamicInferenceContext):
         if self.snapshots is not None and count:
             self.snapshots.rename(~request_id, hashes[count - 1])
 
-    def _shared_blocks(self, table: np.ndarray) -> np.ndarray:
-        if not self.enable_prefix_caching:
-            return np.zeros(len(table), np.int32)
-        shared = (self.kv_block_allocator.block_ref_counts.numpy() > 1).take(table)  # Index -1 is the padding block.
-        return np.where(shared.any(1), table.shape[1] - shared[:, ::-1].argmax(1), 0)
+    def _count_shared(self, row: int) -> int:
+        """Record and return how many blocks a row has up to the last one that another request has too."""
+        count = 0
+        if self.enable_prefix_caching:
+            blocks = self.request_to_kv_block_ids.numpy()[row, : self.request_kv_block_counts.numpy()[row]]
+            count = (
+                int(np.flatnonzero(self.kv_block_allocator.block_ref_counts.numpy()[blocks] > 1).max(initial=-1)) + 1
+            )
+        self._row_shared[row] = count
+        return count
 
     def blocks_of(self, request_id: int) -> list[int]:
         """Return the KV blocks of a request that holds some."""
@@ -210,10 +224,15 @@ class PagedContext(DynamicInferenceContext):
         if self.chunked_prefill_request_id in request_ids:
             self.kv_block_allocator.release_memory_blocks(self._chunked_blocks)
             self.chunked_prefill_request_id = -1
-        leaving = torch.tensor([request_id not in self.slots for request_id in self.running], dtype=torch.bool)
+        leaving = torch.from_numpy(np.isin(self.request_ids.numpy()[: self.total_request_count], request_ids))
         rows = leaving.nonzero()[:, 0]
         self.release_memory_blocks_from_request_indexes(rows)
         self.total_request_count = left = len(leaving) - len(rows)
         if len(moved := (~leaving[left:]).nonzero()[:, 0] + left):
             self._move_book_keeping_tensors(moved, rows[: len(moved)], self.token_to_input_ids)
-            self.request_to_kv_block_ids[moved] = -1
+            for column in (self._row_slots, self._row_shared):
+                column[rows[: len(moved)].numpy()] = column[moved.numpy()]
+        if len(sharing := np.flatnonzero(self._row_shared[:left])):
+            last = self.request_to_kv_block_ids.numpy()[sharing, self._row_shared[sharing] - 1]
+            for row in sharing[self.kv_block_allocator.block_ref_counts.numpy()[last] == 1]:
+                self._count_shared(row)

@@ -17,6 +17,7 @@ from torch import Tensor
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
 from megatron_rollout.engine import paged_attention
+from megatron_rollout.engine._block_table import TableMirror
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
@@ -83,7 +84,10 @@ class Forward:
         model.rotary_pos_emb.inv_freq = model.rotary_pos_emb.inv_freq.to(device())
         angles = model.rotary_pos_emb.get_freqs_non_repeated(self.table_width * config.block_size_tokens)
         self.rope = angles.cos().to(model.config.params_dtype), angles.sin().to(model.config.params_dtype)
-        self.inputs = StepInputs(self._capacities(max_tokens) | {"table": config.max_requests * self.table_width})
+        self._table = torch.zeros(config.max_requests, self.table_width, dtype=torch.int32, device=device())
+        self._mirror = TableMirror(*self._table.shape)
+        self.inputs = StepInputs(self._capacities(max_tokens) | {"table_changes": 2 * self._table.numel()})
+        self.inputs["table"] = self._table.view(-1)
         if config.draft_tokens:
             self._locations = self.inputs.stacked("positions", "places", "visible")
         self.routing: Tensor | None = None
@@ -112,7 +116,6 @@ class Forward:
             "lengths": batch.cached + batch.counts,
             "bounds": bounds,
             "scored": np.concatenate((np.arange(batch.decode_tokens), bounds[batch.decoding + 1 :] - 1)),
-            "table": batch.table,
         }
         if self.config.draft_tokens:
             arrays["visible"] = arrays["lengths"][: batch.decoding]
@@ -125,7 +128,11 @@ class Forward:
     def load(self, batch: Batch, size: int) -> None:
         """Upload a batch, padded to `size` tokens."""
         self.batch = batch
-        self.inputs.upload(self._arrays(batch, size))
+        changes = self._mirror.changes(batch)
+        self.inputs.upload(self._arrays(batch, size) | {"table_changes": changes})
+        if changes.size:
+            index, blocks = self.inputs["table_changes"][: changes.size].view(2, -1)
+            self.inputs["table"].index_put_((index,), blocks)
 
     def relocate(self, locations: Tensor) -> None:
         """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
@@ -224,7 +231,7 @@ class Forward:
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
         batch, n, d = self.batch, self.batch.decoding, self.batch.decode_tokens
-        table, lengths = self.inputs["table"][: batch.table.size].view(batch.table.shape), self.inputs["lengths"]
+        table, lengths = self._table[: len(batch.slots)], self.inputs["lengths"]
         out = torch.zeros_like(q)
         out[:d] = paged_attention.kvcache(
             q[:d].unflatten(0, (n, batch.width)),

@@ -84,17 +84,17 @@ class FusedForward(_KernelForward):
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays, n = super()._arrays(batch, size), batch.decoding
         if kernel := self.attention:
-            arrays |= self._planner.plan(arrays["lengths"][:n] + batch.lag, batch.table, batch.shared, batch.width)
+            table = batch.table[:, : self.table_width]  # The plan's offsets need the width of the device's table.
+            arrays |= self._planner.plan(arrays["lengths"][:n] + batch.lag, table, batch.shared, batch.width)
             arrays["merges"] = padded(arrays["merges"], min(size, self.config.max_decode_tokens))
             if batch.has_prefill:
-                width, queries = batch.table.shape[1], kernel.prefill_queries
                 arrays |= plan_prefill(
                     batch.cached[n:],
                     batch.counts[n:],
                     first=n,
                     first_token=batch.decode_tokens,
-                    width=width,
-                    queries=queries,
+                    width=self.table_width,
+                    queries=kernel.prefill_queries,
                 )
         self._chunked = ()
         if size > MAX_PREFILL_GRAPH and batch.has_prefill and self._has_chunked_kernels:
@@ -156,7 +156,6 @@ class FlashForward(FusedForward):
         arrays = super()._arrays(batch, size)
         if batch.has_prefill:
             arrays["prefill_bounds"] = arrays["bounds"][batch.decoding :] - batch.decode_tokens
-            arrays["table"] = batch.table.clip(min=0)
         return arrays
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
@@ -173,7 +172,7 @@ class FlashForward(FusedForward):
             cu_seqlens_q=self.inputs["prefill_bounds"][: rows - n + 1],
             seqused_k=self.inputs["lengths"][n:rows],
             max_seqlen_q=len(q),
-            page_table=self.inputs["table"][: batch.table.size].view(batch.table.shape)[n:],
+            page_table=self._table[n:rows],
             softmax_scale=self.scale,
             causal=True,
         )
@@ -194,11 +193,10 @@ class InvariantForward(_KernelForward):
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = super()._arrays(batch, size)
         arrays["bounds"] = padded(arrays["bounds"], self._rows(size) + 1, len(batch.tokens))
-        arrays["table"] = padded(batch.table.T, self.table_width).T  # A CUDA graph needs a fixed stride.
         return arrays
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
         rows = len(self.batch.slots) if self.batch.has_prefill else self._rows(len(q))
-        table, longest = self.inputs["table"].view(-1, self.table_width), int(self.batch.counts.max())
+        longest = int(self.batch.counts.max())
         bounds, lengths = self.inputs["bounds"], self.inputs["lengths"][:rows]
-        return invariant_attention(q, keys, values, bounds, lengths, table, longest, self.scale)
+        return invariant_attention(q, keys, values, bounds, lengths, self._table, longest, self.scale)

@@ -37,6 +37,9 @@ from megatron_rollout.types import SamplingParams
 
 logger = logging.getLogger(__name__)
 
+#: The major compute capabilities on which FlashAttention 4 reads a paged cache: Hopper and data-center Blackwell.
+_FLASH_CAPABILITIES = (9, 10)
+
 
 def choose_forward(config: EngineConfig, architecture: Architecture) -> type[Forward]:
     """Return the forward pass for `config.attention_backend`.
@@ -64,13 +67,13 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
         backend != "triton"
         and flash
         and HAVE_FA4
-        and torch.cuda.get_device_capability()[0] >= 9
+        and torch.cuda.get_device_capability()[0] in _FLASH_CAPABILITIES
         and not architecture.latent
     ):
         return FlashForward
     if backend == "flash":
         logger.warning(
-            "Using Triton attention: FlashAttention needs version 4, Hopper or later, and a model without MLA."
+            "Using Triton attention: FlashAttention needs version 4, compute capability 9 or 10, and a model without MLA."
         )
     return FusedForward
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 
 import numpy as np
 import torch
@@ -28,12 +29,30 @@ from megatron_rollout.patches import require
 
 require(DynamicInferenceEngine, "_add_request", reason="Requests come with their block hashes.", params=("request",))
 require(DynamicInferenceEngine, "_can_schedule_chunked_prefill", reason="Admission has a watermark.", params=("req",))
+require(
+    DynamicInferenceEngine,
+    "_notify_cond_for_new_request",
+    reason="The scheduler has no event loop, so it discards this coroutine instead of queuing it.",
+)
 
 #: Admission leaves room for this share of the tokens that each running request may still generate, up to the horizon.
 #: With less, more is recomputed after preemptions; with more, batches are smaller than the cache allows.
 _RESERVED_SHARE, _HORIZON = 0.25, 4096
 #: The most steps by which a short request may jump the queue.
 _HEAD_START = 256
+
+
+class _NoEventLoop:
+    """Stands in for megatron-core's event loop. That never runs here, so it would keep every callback forever."""
+
+    def create_future(self) -> Future[None]:
+        return Future()
+
+    def create_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        coroutine.close()
+
+    def call_soon_threadsafe(self, callback: Callable[..., object], *args: object) -> None:
+        callback(*args)
 
 
 class Scheduler(DynamicInferenceEngine):
@@ -54,6 +73,7 @@ class Scheduler(DynamicInferenceEngine):
 
     def __init__(self, model: torch.nn.Module, context: PagedContext, on_preempt: Callable[[Sample], None]) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
+        self._loop = _NoEventLoop()
         self.samples: dict[int, Sample] = {}
         self.preemptions = 0
         self._count_free_blocks()
@@ -131,6 +151,8 @@ class Scheduler(DynamicInferenceEngine):
     def _can_schedule_chunked_prefill(self, req: DynamicInferenceRequest) -> bool:
         context = self.context
         if context.total_request_count and not req.finished_chunk_token_count:
+            if context.total_request_count == context.max_requests:  # Matching the prefix would take long.
+                return False
             growth = np.append(self._tokens_left(), req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
             reserved = int(_RESERVED_SHARE * growth / context.block_size_tokens)
             if not context.kv_block_allocator.is_memory_available(context.blocks_to_admit(req) + reserved):

@@ -185,17 +185,18 @@ class Tiling:
     occupancy: int = 1
 
 
-def _tilings(width: int, dtype: torch.dtype, shared_memory: int) -> tuple[Tiling, Tiling]:
+def _tilings(width: int, dtype: torch.dtype, shared_memory: int, major: int = 9) -> tuple[Tiling, Tiling]:
     """Return the tilings for decode and prefill, given the width of a value and the bytes of shared memory per SM.
 
-    Those for large GPUs are from `benchmarks/tune_attention.py` on an H200.
+    `major` is the major compute capability. The tilings for large GPUs are from `benchmarks/tune_attention.py` on an H200.
     """
     if dtype == torch.float32 or width > 512:  # Without tensor cores, large tiles only slow down compilation.
         return Tiling(16, 16, 4, 1, 2), Tiling(16, 16, 4, 1)
     if shared_memory < 227 * 1024:  # These tiles fit the 99 KB of the smallest Ampere and Ada GPUs.
         return Tiling(16, 32, 4, 3, 4 if width <= 128 else 2), Tiling(64 if width <= 256 else 32, 32, 4, 2)
     if width <= 128:
-        return Tiling(64, 32, 4, 5, 3), Tiling(64, 64, 4, 5)
+        # On compute capability 10, a decode program takes half of the SM's tensor memory.
+        return Tiling(64, 32, 4, 5, 2 if major == 10 else 3), Tiling(64, 64, 4, 5)
     if width <= 256:
         return Tiling(32, 32, 4, 5, 2), Tiling(128, 64, 8, 3)
     return Tiling(16, 64, 4, 3, 2), Tiling(32, 64, 4, 3)
@@ -228,11 +229,12 @@ class PlannedAttention:
         self.group = heads // kv_heads
         if kv_heads == 1:  # MLA has up to 128 query heads on its single KV head, so several programs share them.
             self.group = max(size for size in range(1, 17) if heads % size == 0)
-        self._sms, shared_memory = 4, 0  # These values are for Triton's interpreter.
+        self._sms, shared_memory, major = 4, 0, 0  # These values are for Triton's interpreter.
         if keys.is_cuda:
             gpu = torch.cuda.get_device_properties(keys.device)
             self._sms, shared_memory = gpu.multi_processor_count, gpu.shared_memory_per_multiprocessor
-        self.decode_tiling, self.prefill_tiling = _tilings(width, keys.dtype, shared_memory)
+            major = gpu.major
+        self.decode_tiling, self.prefill_tiling = _tilings(width, keys.dtype, shared_memory, major)
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
             GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),
