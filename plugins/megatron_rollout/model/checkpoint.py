@@ -73,6 +73,16 @@ def _read_index(path: Path) -> dict[str, str]:
         raise ValueError(f"{path}: not a valid safetensors index: {type(error).__name__}: {error}") from error
 
 
+def _stored_names(directory: Path) -> set[str]:
+    """Return the names of a checkpoint's tensors. The set is empty if the directory has only a configuration."""
+    if (directory / INDEX).is_file():
+        return set(_read_index(directory / INDEX))
+    if not (directory / SINGLE).is_file():
+        return set()
+    with _safe_open(directory / SINGLE) as file:
+        return set(file.keys())
+
+
 class HFReader:
     """Reads slices of the weights in a checkpoint directory. `files` maps each weight to its file.
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import math
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,8 +16,9 @@ import torch
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.checkpoint import _stored_names
 from megatron_rollout.model.layers.fp8 import Fp8Weight
-from megatron_rollout.model.quantization import FP8_BLOCK
+from megatron_rollout.model.quantization import FP8_BLOCK, SCALES
 from megatron_rollout.model.weights import Mapping, WeightMap
 
 _DELTA_INPUT = "self_attention.in_proj.weight"
@@ -29,13 +32,16 @@ _CANDIDATES = (
     "self_attention.out_proj.weight",
     *_EXPERTS,
 )
+#: Exclusion lists that were written for SGLang or vLLM name their fused modules.
+_FUSED = {"qkv_proj": "[qkv]_proj", "gate_up_proj": "(?:gate|up)_proj"}
 
 
 def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineConfig) -> Architecture:
     """Return the architecture with `fp8` set if the checkpoint is in FP8 and `engine.fp8_weights` keeps it so.
 
     Raises:
-        ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU.
+        ConfigError: The setting is "keep", but the FP8 kernels do not support this GPU, or an entry of an exclusion
+            list is not a regular expression.
     """
     config = json.loads(Path(checkpoint, "config.json").read_text())
     stated = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config") or {}
@@ -48,16 +54,46 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
         raise ConfigError(
             [f"--rollout-fp8-weights keep needs compute capability 9 or 10, but this GPU has {generation}; use auto"]
         )
-    excluded = stated.get("modules_to_not_convert") or stated.get("ignored_layers") or ()
-    return replace(architecture, fp8=True, fp8_excluded=frozenset(excluded))
+    listed = [*(stated.get("modules_to_not_convert") or ()), *(stated.get("ignored_layers") or ())]
+    excluded = frozenset(listed) | _stored_unquantized(Path(checkpoint))
+    _patterns(excluded)
+    return replace(architecture, fp8=True, fp8_excluded=excluded)
+
+
+def _stored_unquantized(checkpoint: Path) -> set[str]:
+    """Return the modules whose weights have no scales. They count whatever the exclusion lists say."""
+    names = _stored_names(checkpoint)
+    weights = (name for name in names if name.endswith((".weight", ".experts.gate_up_proj", ".experts.down_proj")))
+    return {name.rpartition(".")[0] for name in weights if not any(name + end in names for end in SCALES)}
+
+
+@functools.lru_cache(maxsize=4)
+def _patterns(modules: frozenset[str]) -> list[re.Pattern[str]]:
+    """Compile the entries that are not plain names. Each is matched against the start of a module's name."""
+    patterns = []
+    for entry in modules:
+        parent, dot, last = entry.rpartition(".")
+        if entry.startswith("re:"):
+            pattern = entry.removeprefix("re:")
+        elif last in _FUSED or not re.fullmatch(r"[\w.]*", entry):
+            body = re.sub(r"(?<![.\])])\*", ".*", parent + dot + _FUSED.get(last, last))  # A bare * is a wildcard.
+            pattern = rf"(?:.*\.)?(?:{body})(?:\.|$)"
+        else:
+            continue
+        try:
+            patterns.append(re.compile(pattern))
+        except re.error as error:
+            raise ConfigError([f"quantization_config: the excluded module {entry!r} is invalid: {error}"]) from None
+    return patterns
 
 
 def _is_excluded(tensor: str, modules: frozenset[str]) -> bool:
-    """Return whether `modules` has the tensor's module, one of its parents, or the last parts of its name."""
+    """Return whether an entry of `modules` is a run of the parts of the tensor's name, or a pattern that matches it."""
     if not modules or tensor.endswith(_DELTA_GATES):
         return False
     parts = tensor.split(".")[:-1]
-    return any(".".join(parts[:i]) in modules or ".".join(parts[i:]) in modules for i in range(len(parts)))
+    runs = (".".join(parts[start:end]) for end in range(len(parts) + 1) for start in range(end))
+    return not modules.isdisjoint(runs) or any(pattern.match(".".join(parts)) for pattern in _patterns(modules))
 
 
 def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str, Mapping]:

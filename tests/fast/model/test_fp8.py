@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -14,6 +15,7 @@ from fp8_support import errors, generate, make_checkpoints, send
 from lora_support import load_adapter, random_adapter
 from megatron_ranks import build_rank
 from refit_payloads import _checksums, _weights
+from safetensors.torch import load_file, save_file
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.model import fp8_layout
@@ -157,3 +159,53 @@ def test_kernels_equal_torch_in_the_interpreter(models):
     command = [sys.executable, fp8_support.__file__, models("glm4_moe_lite"), models("qwen3_5_text")]
     environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run(command, env=environment, check=True, timeout=280)
+
+
+EXCLUSIONS = [
+    {"modules_to_not_convert": ["model.layers.*.self_attn"]},
+    {"modules_to_not_convert": ["*self_attn*"]},
+    {"ignored_layers": ["self_attn"]},
+    {"ignored_layers": ["re:.*self_attn.*"]},
+    {"ignored_layers": ["qkv_proj", "o_proj"]},
+    {"modules_to_not_convert": ["lm_head"], "ignored_layers": ["q_proj", "k_proj", "v_proj", "o_proj"]},
+]
+
+
+def _write_config(source, directory, **lists):
+    config = json.loads((source / "fp8/config.json").read_text())
+    config["quantization_config"] |= lists
+    (directory / "config.json").write_text(json.dumps(config))
+
+
+@pytest.mark.parametrize("lists", EXCLUSIONS, ids=str)
+def test_every_spelling_of_an_exclusion_counts_without_any_weights(models, tmp_path, lists):
+    _write_config(models("qwen3"), tmp_path, **lists)
+    architecture = fp8_layout.with_fp8(read_architecture(tmp_path), tmp_path, EngineConfig(fp8_weights="keep"))
+    assert list(fp8_layout.fp8_parameters(architecture, 1, 1)) == ["mlp.linear_fc1.weight", "mlp.linear_fc2.weight"]
+
+
+def test_an_invalid_exclusion_is_named(models, tmp_path):
+    _write_config(models("qwen3"), tmp_path, ignored_layers=["re:(attn"])
+    with pytest.raises(ConfigError, match=r"'re:\(attn' is invalid"):
+        fp8_layout.with_fp8(read_architecture(tmp_path), tmp_path, EngineConfig(fp8_weights="keep"))
+
+
+def _stays_unquantized(rank, world, checkpoint):
+    rollout = build_rank(str(checkpoint), fp8_weights="keep")
+    send(rollout, checkpoint)
+    kept = {name.split(".")[3] for name, p in rollout.model.named_parameters() if p.dtype == torch.float8_e4m3fn}
+    return kept, generate(rollout)
+
+
+def test_weights_that_are_stored_unquantized_stay_so_without_any_list(one_rank, models, tmp_path):
+    source = models("qwen3")
+    original = load_file(source / "original/model.safetensors")
+    for kind in ("fp8", "plain"):
+        shutil.copytree(source / kind, tmp_path / kind)
+        mixed = {
+            name: t for name, t in load_file(source / kind / "model.safetensors").items() if "self_attn" not in name
+        }
+        mixed |= {name: tensor for name, tensor in original.items() if "self_attn" in name}
+        save_file(mixed, tmp_path / kind / "model.safetensors", metadata={"format": "pt"})
+    [(kept, outputs)] = one_rank.run(_stays_unquantized, tmp_path / "fp8")
+    assert kept == {"mlp"} and errors(outputs, tmp_path / "plain").max() < 1e-4
