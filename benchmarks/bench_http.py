@@ -32,9 +32,9 @@ class PacedEngine:
         self._arrivals: SimpleQueue[Any] = SimpleQueue()
 
     def status(self) -> Any:
-        return SimpleNamespace(reason="", adapter="", weight_version=0)
+        return SimpleNamespace(reason="", adapter="", weight_version=0, stepped_at=time.monotonic())
 
-    def submit(self, request: GenerationRequest, on_delta: Any = None) -> Future[GenerationOutput]:
+    def submit(self, request: GenerationRequest, on_delta: Any = None, **_: Any) -> Future[GenerationOutput]:
         future: Future[GenerationOutput] = Future()
         self._arrivals.put((request, on_delta, future))
         return future

@@ -40,11 +40,23 @@ KEEP_ALIVE_S = 120
 HEADERS_S = 20
 #: Read-only routes that need no token. slime reads the server info without one.
 PUBLIC_ROUTES = ("/health", "/health_generate", "/metrics", "/server_info", "/get_server_info")
+
+
+def _from_arrival(handler: control.Handler) -> control.Handler:
+    """Wrap a generation handler, so that aborts and the load include its call before the engine knows it."""
+
+    async def counted(frontend: Frontend, request: Request) -> Response:
+        with frontend.in_flight.arrival() as request.state.call:
+            return await handler(frontend, request)
+
+    return counted
+
+
 #: Routes are matched in order, so the busiest come first.
 ROUTES: tuple[control.Endpoint, ...] = (
-    ("POST PUT", "/generate", sglang.generate),
-    ("POST", "/v1/completions", openai.completions),
-    ("POST", "/v1/chat/completions", openai.chat_completions),
+    ("POST PUT", "/generate", _from_arrival(sglang.generate)),
+    ("POST", "/v1/completions", _from_arrival(openai.completions)),
+    ("POST", "/v1/chat/completions", _from_arrival(openai.chat_completions)),
     ("GET", "/v1/models /v1/models/{model:path}", openai.models),
     ("POST", "/partial_responses", partial_responses),
     *control.ROUTES,
@@ -66,6 +78,7 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
     ]
     app = Starlette(routes=routes, exception_handlers={HTTPException: _no_such_route})
     app.state.tokens = (frontend.settings.token, frontend.settings.admin_token)
+    app.state.frontend = frontend
     return app
 
 
@@ -134,7 +147,7 @@ class _Metrics(Collector):
             ("serving", "1 if the cell takes requests", not status.reason),
             ("weight_version", "Version of the weights, -1 before any", version),
             ("running_requests", "Samples in the engine's batch", status.running_requests),
-            ("waiting_requests", "Samples queued", status.waiting_requests),
+            ("waiting_requests", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
             ("outstanding_tokens", "Tokens that samples in flight may still need", status.outstanding_tokens),
             ("kv_usage_ratio", "Share of the KV cache in use", status.kv_usage),
             ("http_samples_in_flight", "Samples of HTTP calls in flight", frontend.samples_in_flight),

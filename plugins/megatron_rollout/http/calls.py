@@ -24,6 +24,7 @@ from starlette.responses import Response
 
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import errors, protocol, tokenization
+from megatron_rollout.http._in_flight import EVERYTHING, Abort, Call, InFlight
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
 from megatron_rollout.http.inbox import Inbox
@@ -130,7 +131,7 @@ class Frontend:
     max_samples_per_call = 1024
     max_samples_in_flight = 16384  # This limit is shared by all calls.
     max_prompt_logprobs_per_call = 1 << 25  # About 1 GB of JSON.
-    request_timeout_s = 3600.0
+    request_timeout_s = 3600.0  # How long a call waits while the engine takes no step.
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
 
@@ -142,6 +143,7 @@ class Frontend:
         self.started = int(time.time())
         #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
+        self.in_flight = InFlight(client)
         self.samples_in_flight = 0
         self._streamed_samples = 0
         if settings.request_timeout_s is not None:
@@ -158,7 +160,10 @@ class Frontend:
             raise RequestError(503, f"{status.state}: {status.reason}")
 
     def check_adapter(self, wanted: Any) -> None:
-        """Raise RequestError 400 unless `lora_path` names the loaded adapter for every prompt."""
+        """Raise RequestError 400 unless `lora_path` names the adapter that is loaded now, for every prompt.
+
+        Generation routes do not call this. The adapter can change while a call waits, so the step loop checks it.
+        """
         there = self.client.status().adapter
         if any((name or "") != there for name in (wanted if isinstance(wanted, list) else [wanted])):
             raise bad_field(
@@ -172,7 +177,10 @@ class Frontend:
 
     async def json(self, request: Request) -> dict[str, Any]:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
-        return await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
+        body = await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
+        if (call := getattr(request.state, "call", None)) is not None:
+            call.read(body)
+        return body
 
     async def body[M: protocol.RequestModel](self, request: Request, model: type[M]) -> M:
         """Read the request's JSON body and validate it as `model`, or raise RequestError."""
@@ -323,8 +331,8 @@ class Frontend:
         If the generator exits early, the unfinished samples are aborted.
 
         Raises:
-            RequestError: The call id is in use (400), a sample failed (500), the cell is full or not serving (503), or
-                the request timed out (504).
+            RequestError: The call id is in use or the adapter is not loaded (400), a sample failed (500), the cell is full
+                or not serving (503), or the engine has stalled (504).
         """
         self.check_serving()
         in_flight, limit = self.samples_in_flight, self.max_samples_in_flight
@@ -332,57 +340,53 @@ class Frontend:
             raise RequestError(503, f"{in_flight} samples are in flight, and the limit is {limit}; retry later")
         if call_id in self.calls:
             raise bad_field("rid", f"{call_id!r} is in flight already")
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + self.request_timeout_s
-        inbox: Inbox[tuple[Sample, TokenDelta | Future[GenerationOutput]]] = Inbox()
+        inbox: Inbox[tuple[Sample, TokenDelta | Future[GenerationOutput]] | RequestError] = Inbox()
 
         def post(sample: Sample, item: TokenDelta | Future[GenerationOutput]) -> None:
             inbox.put((sample, item), urgent=isinstance(item, Future))
 
-        streamed, pause = len(samples) if pause_s else 0, 0.0
+        call: Call = getattr(request.state, "call", None) or Call()
+        call.name(call_id, [sample.request for sample in samples])
+        call.fail = partial(inbox.put, urgent=True)
+        requests = [(sample.request, partial(post, sample) if sample.decoder else None) for sample in samples]
+        streamed = len(samples) if pause_s else 0
         self._streamed_samples += streamed
-        call = self.calls[call_id] = {}
+        self.calls[call_id] = call.futures
         self.samples_in_flight += len(samples)
-        watcher = loop.create_task(self._abort_on_disconnect(request, call_id))
+        watcher = asyncio.create_task(self._abort_on_disconnect(request, call_id, call))
         try:
-            for sample in samples:
-                future = self.client.submit(sample.request, partial(post, sample) if sample.decoder else None)
-                call[sample.request.request_id] = future
-                future.add_done_callback(partial(post, sample))
-            while any(sample.output is None for sample in samples):
-                async with asyncio.timeout_at(deadline):
-                    grown = await inbox.take(pause)
-                for sample, item in grown:
-                    sample.add(item)
-                yield list(dict.fromkeys(sample for sample, _ in grown))
-                pause = pause_s() if pause_s else 0.0
-        except TimeoutError:
-            late, limit_s = len(self._unfinished(call_id)), self.request_timeout_s
-            problem = f"{late} of {len(samples)} samples had not finished after {limit_s:g} s and were aborted"
-            raise RequestError(504, f"{problem} (--request-timeout)") from None
+            with self.in_flight.submitted(call, requests, self.request_timeout_s):
+                for sample in samples:
+                    call.futures[sample.request.request_id].add_done_callback(partial(post, sample))
+                pause = 0.0
+                while any(sample.output is None for sample in samples):
+                    grown: dict[Sample, None] = {}
+                    for news in await inbox.take(pause):
+                        if isinstance(news, RequestError):
+                            raise news
+                        sample, item = news
+                        sample.add(item)
+                        grown[sample] = None
+                    yield list(grown)
+                    pause = pause_s() if pause_s else 0.0
         finally:
             watcher.cancel()
-            self.abort(call_id)
             del self.calls[call_id]
             self._streamed_samples -= streamed
             self.samples_in_flight -= len(samples)
-        for future in call.values():
+        for future in call.futures.values():
             self.finished[future.result().finish_reason] += 1
             self.finished_tokens += len(future.result().output_ids)
 
-    def abort(self, request_id: str) -> None:
-        """Abort a call's unfinished samples by the call's id, or one sample by its own."""
-        for name in self._unfinished(request_id) if request_id in self.calls else [request_id]:
-            self.client.abort(name)
+    def abort(self, request_id: str | None, *, prefix: bool = False) -> None:
+        """Abort a call, a prompt or a sample by its id, or all for None, in whatever stage. Any thread may call this."""
+        self.in_flight.abort(EVERYTHING if request_id is None else Abort(request_id, prefix))
 
-    def _unfinished(self, call_id: str) -> list[str]:
-        return [name for name, future in self.calls[call_id].items() if not future.done()]
-
-    async def _abort_on_disconnect(self, request: Request, call_id: str) -> None:
+    async def _abort_on_disconnect(self, request: Request, call_id: str, call: Call) -> None:
         """Abort the call when its client disconnects. The body must have been read."""
         while (await request.receive())["type"] != "http.disconnect":
             pass
-        if unfinished := self._unfinished(call_id):
+        if unfinished := call.unfinished:
             self.disconnects += 1
             logger.info("client of call %s disconnected; aborting %d samples", call_id, len(unfinished))
-            self.abort(call_id)
+            self.in_flight.abort_call(call)

@@ -30,7 +30,7 @@ GROUP = "weight_update_group"
 
 
 async def health(frontend: Frontend, request: Request) -> Response:
-    """Answer 200 while the cell accepts requests, even if paused, without involving the step loop."""
+    """Answer 200 while the cell accepts requests, even if it holds them, without involving the step loop."""
     frontend.check_serving()
     status = frontend.client.status()
     return JSONReply({"status": status.state, "weight_version": status.weight_version})
@@ -109,11 +109,12 @@ async def get_load(frontend: Frontend, request: Request) -> Response:
 
 def _load(frontend: Frontend) -> dict[str, Any]:
     status = frontend.client.status()
+    waiting = status.waiting_requests + frontend.in_flight.arriving
     return {
         "dp_rank": 0,
-        "num_reqs": status.running_requests + status.waiting_requests,
+        "num_reqs": status.running_requests + waiting,
         "num_running_reqs": status.running_requests,
-        "num_waiting_reqs": status.waiting_requests,
+        "num_waiting_reqs": waiting,
         "num_tokens": status.outstanding_tokens,
         "num_used_tokens": status.used_tokens,
         "num_total_tokens": status.outstanding_tokens,
@@ -236,8 +237,8 @@ def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any
 
     async def handler(frontend: Frontend, request: Request) -> Response:
         arguments = (await frontend.body(request, model)).model_dump()
-        if arguments.pop("abort_all_requests", False):
-            frontend.client.abort(None)
+        if arguments.pop("abort_all_requests", False) or (name, arguments.get("mode")) == ("pause", "abort"):
+            frontend.abort(None)
         found = await frontend.control(name, **arguments)
         return JSONReply({"success": True, "status": "ok", "message": f"{name}: done", **(found or {})})
 
@@ -245,19 +246,20 @@ def command(path: str, *parts: type[RequestModel], name: str = "", **fields: Any
 
 
 class AbortRequest(RequestModel):
-    """The body of `/abort_request`."""
+    """The body of `/abort_request`. With `prefix`, `rid` stands for all ids that begin with it."""
 
     rid: str = ""
+    prefix: bool = False
     abort_all: bool = False
 
 
 async def abort_request(frontend: Frontend, request: Request) -> Response:
-    """Abort the call or sample `rid`, or all requests. Their clients receive the partial responses."""
+    """Abort the call, prompt or sample `rid`, or all requests. Their clients receive the partial responses."""
     body = await frontend.body(request, AbortRequest)
     if body.abort_all:
-        frontend.client.abort(None)
+        frontend.abort(None)
     elif body.rid:
-        frontend.abort(body.rid)
+        frontend.abort(body.rid, prefix=body.prefix)
     else:
         raise bad_field("rid", "is required unless abort_all is true")
     return JSONReply({"success": True})

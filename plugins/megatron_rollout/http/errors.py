@@ -35,7 +35,7 @@ def to_http_error(error: Exception) -> HTTPException:
     for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
         if isinstance(error, kind):
             logger.info("answered with %d", status, exc_info=error)  # The traceback helps if the bug is ours.
-            return RequestError(status, str(error))
+            return RequestError(status, str(error), getattr(error, "param", None))
     logger.error("a call failed", exc_info=error)
     return RequestError(500, f"{type(error).__name__}: {error}")
 

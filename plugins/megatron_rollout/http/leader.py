@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import math
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -25,11 +26,13 @@ class EngineStatus:
     """A cheap snapshot of a cell.
 
     Attributes:
-        reason: Why the cell rejects requests, or "" if it accepts them. A paused cell accepts and queues them.
+        reason: Why the cell rejects requests, or "" if it accepts them. A cell that is paused, asleep or being updated
+            accepts and queues them.
         weight_version: None while the weights are missing or partly written.
         outstanding_tokens: The total token budget of the requests in flight.
         generated_tokens, prompt_tokens: Totals since the start.
         adapter: The name of the loaded LoRA adapter.
+        stepped_at: The `time.monotonic()` of the last engine step.
     """
 
     state: str
@@ -44,6 +47,7 @@ class EngineStatus:
     kv_capacity_tokens: int
     adapter: str = ""
     drafts: DraftCounts = DraftCounts()
+    stepped_at: float = -math.inf
 
     @property
     def kv_usage(self) -> float:
@@ -73,18 +77,23 @@ class LeaderClient:
         return self._rollout.engine.max_request_tokens
 
     def submit(
-        self, request: GenerationRequest, on_delta: Callable[[TokenDelta], None] | None = None
+        self,
+        request: GenerationRequest,
+        on_delta: Callable[[TokenDelta], None] | None = None,
+        *,
+        adapter: str | None = None,
     ) -> Future[GenerationOutput]:
         """Queue one sample. If the engine fails later, the future has an exception or the finish reason "error".
 
         `on_delta` is called in the step loop with each step's new tokens. It must neither block nor raise.
+        `StepLoop.submit` describes `adapter`.
 
         Raises:
             ValueError: The engine can never run this request, or its id is in use.
             EngineFailed: The engine has failed.
         """
         fault_point("generate")
-        [future] = self._loop.submit([request], on_delta)
+        [future] = self._loop.submit([request], on_delta, adapter=adapter)
         if future.done():
             future.result()  # Raises the reason for the rejection.
         with self._lock:
@@ -145,6 +154,7 @@ class LeaderClient:
             kv_capacity_tokens=capacity,
             adapter=self._rollout.adapter.name,
             drafts=engine.draft_counts,
+            stepped_at=self._loop.stepped_at,
         )
 
     def _state(self) -> tuple[str, str]:
@@ -153,10 +163,13 @@ class LeaderClient:
             return "failed", str(error)
         if not self._loop.is_alive():
             return "stopped", "the step loop has ended"
-        if lacking := self._rollout.updates.lacking:
+        lacking, expected = self._rollout.updates.outlook(self._rollout.paused)
+        if lacking and not expected:
             return "waiting for weights", lacking
         if (version := self._rollout.engine.version) < self.expected_version:
             return "stale", f"the weights have version {version}, the run is at {self.expected_version}"
+        if lacking and not self._rollout.updates.released:
+            return "updating", ""
         if self._rollout.engine.suspended:
             return "asleep", ""
         return "paused" if self._rollout.paused else "serving", ""

@@ -47,6 +47,7 @@ class _Body(SamplingFields):
     return_token_ids: bool = True
     return_prompt_token_ids: bool = False
     lora_path: Any = None
+    rid: str | list[str] | None = None
 
 
 class CompletionRequest(_Body):
@@ -158,7 +159,6 @@ async def _answer(
     frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
     """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
-    frontend.check_adapter(body.lora_path)
     if body.response_format is not None and body.response_format.get("type", "text") != "text":
         raise bad_field("response_format", "only text is supported")
     if len(prompts) * body.n > (most := frontend.max_samples_per_call):

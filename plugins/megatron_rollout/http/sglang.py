@@ -85,7 +85,6 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     """Handle `/generate`. The response is a list for a batch or for n > 1, and a single object otherwise."""
     body = await frontend.json(request)
     call = parse(GenerateRequest, body)
-    frontend.check_adapter(call.lora_path)
     param, prompts, listed = _prompts(call)
     call_id, names = _request_ids(call.rid, len(prompts))
     sources = images_per_prompt(body.pop("image_data", None), len(prompts), listed)

@@ -10,13 +10,14 @@ pending requests with that error.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -52,6 +53,12 @@ class _Command:
     future: Future[Any] | None = None
 
 
+class _WrongAdapter(ValueError):
+    """A request names another adapter than the loaded one."""
+
+    param = "lora_path"
+
+
 class StepLoop(threading.Thread):
     """The step loop of one rank. Only the leader's public methods may be called.
 
@@ -70,6 +77,9 @@ class StepLoop(threading.Thread):
         self._alone = self.group.size() == 1
         self._device = device()  # This is the device of the thread that built the engine.
         self.turns = self.steps = 0
+        self.stepped_at = -math.inf  # The `time.monotonic()` of the last step.
+        self._adapters: dict[str, str] = {}  # The adapter of each unfinished request that names one, or "" for none.
+        self._common_adapter: str | None = None  # The one that all of them name, if that is known.
         #: The current busy period: (start time, end of the last step, number of steps).
         self._busy: tuple[float, float, int] | None = None
         self.error: EngineFailed | None = None
@@ -82,11 +92,18 @@ class StepLoop(threading.Thread):
     # -- called from any thread of the leader's process ---------------------------------------------------------
 
     def submit(
-        self, requests: Sequence[GenerationRequest], on_delta: Callable[[TokenDelta], None] | None = None
+        self,
+        requests: Sequence[GenerationRequest],
+        on_delta: Callable[[TokenDelta], None] | None = None,
+        *,
+        adapter: str | None = None,
     ) -> list[Future[GenerationOutput]]:
         """Queue requests to be added before the same engine step, and return one future per request.
 
         A future fails immediately with ValueError if its request is invalid, or with EngineFailed after a failure.
+
+        With `adapter`, the requests run only with the LoRA adapter of that name, or only without one for "". If a step
+        is due with another, those that have tokens are aborted, and the others fail with ValueError.
         """
         futures: list[Future[GenerationOutput]] = [Future() for _ in requests]
         admitted = []
@@ -103,7 +120,8 @@ class StepLoop(threading.Thread):
             except (ValueError, EngineFailed) as error:
                 future.set_exception(error)
         if admitted:
-            self._commands.put(_Command("add", {"requests": admitted, "streams": on_delta is not None}))
+            arguments = {"requests": admitted, "streams": on_delta is not None, "adapter": adapter}
+            self._commands.put(_Command("add", arguments))
         return futures
 
     def abort(self, request_ids: list[str] | None) -> None:
@@ -139,6 +157,8 @@ class StepLoop(threading.Thread):
                 while self._taken:
                     self._execute(self._taken[0])
                     self._taken.popleft()
+                if self._has_step() and self._common_adapter != self.rank.adapter.name:
+                    self._end_requests_for_other_adapters()
                 # Commands may have paused or emptied the engine. All ranks get the same answer here.
                 if self._has_step():
                     self._step()
@@ -171,6 +191,7 @@ class StepLoop(threading.Thread):
         begin, _, steps = self._busy or (time.time(), 0.0, 0)
         result = self.rank.engine.step()
         self.steps += 1
+        self.stepped_at = time.monotonic()
         self._busy = begin, time.time(), steps + 1
         for delta in result.deltas:
             _, on_delta = self._samples.get(delta.request_id, (None, None))
@@ -179,10 +200,26 @@ class StepLoop(threading.Thread):
         for output in result.finished:
             self._resolve(output)
 
+    def _end_requests_for_other_adapters(self) -> None:
+        """Check adapters only before a step: within a pause, a trainer may unload one and load it again."""
+        loaded = self._common_adapter = self.rank.adapter.name
+        others = {name: wanted for name, wanted in self._adapters.items() if wanted != loaded}
+        for output in self.rank.engine.abort(list(others)):
+            wanted = others[output.request_id] or None
+            problem = f"lora_path: this cell generates with {loaded or 'no adapter'}, not with {wanted!r:.80}"
+            self._resolve(replace(output, error=problem), None if output.output_ids else _WrongAdapter(problem))
+
+    def _add(self, requests: list[GenerationRequest], streams: bool, adapter: str | None) -> None:
+        for request in requests:
+            self.rank.engine.add(request, streams=streams)
+            if adapter is not None:
+                self._adapters[request.request_id] = adapter
+        if adapter not in (None, self._common_adapter):
+            self._common_adapter = None
+
     def _execute(self, command: _Command) -> None:
         if command.name == "add":
-            for request in command.arguments["requests"]:
-                self.rank.engine.add(request, streams=command.arguments["streams"])
+            self._add(**command.arguments)
         elif command.name == "abort":
             for output in self.rank.engine.abort(command.arguments["request_ids"]):
                 self._resolve(output)
@@ -230,11 +267,16 @@ class StepLoop(threading.Thread):
 
     # -- completion and failure ----------------------------------------------------------------------------------------
 
-    def _resolve(self, output: GenerationOutput) -> None:
+    def _resolve(self, output: GenerationOutput, error: Exception | None = None) -> None:
+        self._adapters.pop(output.request_id, None)
         with self._lock:
             future, _ = self._samples.pop(output.request_id, (None, None))
-        if future is not None:  # Only the leader has a future.
+        if future is None:  # Only the leader has a future.
+            return
+        if error is None:
             future.set_result(output)
+        else:
+            future.set_exception(error)
 
     def _resolve_all(self, error: EngineFailed) -> None:
         with self._lock:

@@ -26,7 +26,7 @@ from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, G
 
 if TYPE_CHECKING:
     from megatron_rollout.http.app import ServerHandle
-    from megatron_rollout.http.calls import LeaderClient
+    from megatron_rollout.http.calls import Frontend, LeaderClient
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.rank.step_loop import StepLoop
 
@@ -46,6 +46,7 @@ class RolloutWorker(CellProcess):
         self._store: dist.Store | None = None
         self._server: ServerHandle | None = None
         self._http: LeaderClient | None = None
+        self._frontend: Frontend | None = None
         self._cell = 0
 
     @property
@@ -108,7 +109,9 @@ class RolloutWorker(CellProcess):
         if self._server is None:
             self._http = LeaderClient(self._loop(), cell=self._cell)
             sock = bind_socket(settings.host, port, reserved=port != 0)
-            self._server = serve(build_app(self._http, settings), sock)
+            app = build_app(self._http, settings)
+            self._frontend = app.state.frontend
+            self._server = serve(app, sock)
         host = self._server.host
         return base_url(self.host if host in ("0.0.0.0", "::") else host, self._server.port)
 
@@ -151,7 +154,10 @@ class RolloutWorker(CellProcess):
 
     def abort(self, request_ids: list[str] | None = None) -> None:
         """Abort the given requests, or all requests if `request_ids` is None."""
-        self._loop().abort(request_ids)
+        if request_ids is None and self._frontend is not None:
+            self._frontend.abort(None)  # This includes HTTP calls that the engine does not know yet.
+        else:
+            self._loop().abort(request_ids)
 
     def call(self, command: str, deadline_s: float = 120.0, **arguments: Any) -> Any:
         """Run a command on every rank of the cell, and return the leader's result or raise its error.

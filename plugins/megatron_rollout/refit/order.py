@@ -10,8 +10,12 @@ engine is suspended, and never decreases. A cell that was already asleep stays a
 from __future__ import annotations
 
 import contextlib
+import functools
+import math
+import threading
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
+from typing import Any, Concatenate
 
 import torch
 import torch.distributed as dist
@@ -25,6 +29,9 @@ from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.tensors import listed
 from megatron_rollout.types import check_version
 
+#: Seconds after which an update whose next call has not come counts as failed. Its trainer has probably died.
+_NEXT_CALL_S = 600.0
+
 
 def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
     """Return whether any rank set `flag`. Collective over `group`, which must support CPU tensors."""
@@ -32,6 +39,17 @@ def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
     if group.size() > 1:
         dist.all_reduce(found, dist.ReduceOp.MAX, group=group)
     return bool(found)
+
+
+def _update_call[**P](command: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[Any, P], None]:
+    """Run a method of a rank within `WeightUpdates.call`."""
+
+    @functools.wraps(command)
+    def within_call(rank: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        with rank.updates.call():
+            command(rank, *args, **kwargs)
+
+    return within_call
 
 
 class WeightUpdates:
@@ -75,33 +93,67 @@ class WeightUpdates:
         #: Whether the open update will be closed by `end`.
         self.has_end = False
         self._version: int | None = None
+        #: Until when the weights count as on their way, by `time.monotonic()`. None unless an update is open or has failed.
+        self._due: float | None = None
+        self._lock = threading.Lock()
 
     @property
     def lacking(self) -> str:
         """Why the weights cannot be served, or "" if they can."""
         return self._lacking and f"{self._lacking}{self._without()}"
 
+    def outlook(self, paused: bool) -> tuple[str, bool]:
+        """Return why the weights cannot be served, and whether requests should wait for them. Any thread may call this.
+
+        They wait during an update that has not failed, and while the cell is `paused` or asleep before one.
+        """
+        with self._lock:
+            if self._due is None:
+                expected = paused or (bool(self.released) and self._engine.built)
+            else:
+                expected = time.monotonic() < self._due
+            return self._lacking if expected else self.lacking, expected
+
+    @contextlib.contextmanager
+    def call(self) -> Iterator[None]:
+        """Enclose one call of an update. If it raises and leaves the weights incomplete, the update has failed."""
+        self._set_due(math.inf)
+        failed = True
+        try:
+            yield
+            failed = False
+        finally:
+            if failed and self._lacking:
+                self._set_due(-math.inf)
+            else:
+                self._set_due(None if self.missing is None else time.monotonic() + _NEXT_CALL_S)
+
+    def _set_due(self, due: float | None) -> None:
+        with self._lock:
+            self._due = due
+
     def _without(self) -> str:
-        if not self.missing:
+        if not (missing := sorted(self.missing or ())):
             return ""
-        return f", without {len(self.missing)} of {len(self._expected)} tensors: {listed(sorted(self.missing))}"
+        return f", without {len(missing)} of {len(self._expected)} tensors: {listed(missing)}"
 
     def refit(self, version: int, prepare: Callable[[], None], move: Callable[[], None]) -> None:
         """Run a whole refit: `prepare` validates without writing, and `move` writes. Collective over the cell.
 
         Raises ValueError for an older version, the error of either callback, or OtherRankFailed.
         """
-        self.begin(version)
-        try:
-            with together(self._group):
-                prepare()
-        except Exception:
-            self.cancel()
-            raise
-        with self.writing(f"the refit to version {version} is not complete"):
-            move()
-            fault_point("refit_moved")
-        self.complete(version)
+        with self.call():
+            self.begin(version)
+            try:
+                with together(self._group):
+                    prepare()
+            except Exception:
+                self.cancel()
+                raise
+            with self.writing(f"the refit to version {version} is not complete"):
+                move()
+                fault_point("refit_moved")
+            self.complete(version)
 
     def begin(self, version: int | None = None) -> None:
         """Suspend the engine. Raises ValueError for an older version or while the weights' memory is released."""
@@ -163,6 +215,8 @@ class WeightUpdates:
         """Expect all tensors of a versioned update again: a new sender may repeat the version of one that died."""
         if self.missing is not None and not self.has_end:
             self.missing = set(self._expected)
+        if self._due is not None:
+            self._set_due(time.monotonic() + _NEXT_CALL_S)
 
     def is_complete(self, version: int | None) -> bool:
         """Return whether the weights are those of `version` and no update is open."""
@@ -206,7 +260,10 @@ class WeightUpdates:
     def end_of_pause(self) -> None:
         """Abandon an open update that wrote nothing. Raises ValueError with the missing names if it did write."""
         if self.missing is not None:
-            if self.lacking:
-                raise ValueError(self.lacking)
-            self.missing, self.has_end = None, False
-            self.cancel()
+            with self.call():
+                if self.lacking:
+                    raise ValueError(self.lacking)
+                self.missing, self.has_end = None, False
+                self.cancel()
+        elif self._due is not None:  # No update has come to replace one that failed.
+            self._set_due(-math.inf)

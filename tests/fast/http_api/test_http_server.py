@@ -222,13 +222,13 @@ def test_a_finished_call_aborts_nothing():
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_call_past_its_deadline_is_aborted_with_an_error(stream):
+def test_a_call_on_a_stalled_server_is_aborted_with_an_error(stream):
     engine = FakeEngine(TOKENIZER)
     engine.paused = True
     with served(engine, request_timeout_s=0.2) as handle, httpx.Client(base_url=handle.url) as client:
         response = client.post("/generate", json={**LONG, "text": ["x", "y"], "stream": stream})
         assert response.status_code == 504
-        assert "2 of 2 samples had not finished after 0.2 s and were aborted" in response.json()["message"]
+        assert "nothing for 0.2 s (--request-timeout); 2 of 2 samples were aborted" in response.json()["message"]
         wait_for(lambda: engine.status().running_requests == engine.status().waiting_requests == 0)
 
 
@@ -236,10 +236,10 @@ def test_a_call_past_its_deadline_is_aborted_with_an_error(stream):
 def test_one_rejected_sample_ends_its_call_and_frees_the_others(failure, status):
     engine = FakeEngine(TOKENIZER, step_s=0.01)
 
-    def submit(request, on_delta=None, original=engine.submit):
+    def submit(request, on_delta=None, original=engine.submit, **options):
         if request.prompt_ids == (9,):
             raise failure("the engine cannot run this")
-        return original(request, on_delta)
+        return original(request, on_delta, **options)
 
     engine.submit = submit
     with served(engine) as handle, httpx.Client(base_url=handle.url) as client:

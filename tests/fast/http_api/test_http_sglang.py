@@ -434,7 +434,7 @@ def test_requests_name_the_loaded_adapter(own_cell):
     for wrong, said in (
         ("b", "with a, not with 'b'"),
         (None, "with a, not with None"),
-        (["a", None], "not with ['a', None]"),
+        (["a", None], "the same adapter for all prompts, got ['a', None]"),
     ):
         for path, prompt in (("/generate", "text"), ("/v1/completions", "prompt")):
             response = client.post(path, json={prompt: ["x", "y"], "lora_path": wrong})

@@ -134,11 +134,16 @@ class FakeEngine:
         self._runs: dict[str, _Run] = {}
         self._inbox: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._generated = self._prompt_tokens = 0
+        self._stepped_at = float("-inf")
         self._thread = threading.Thread(target=self._loop, daemon=True)
         self._thread.start()
 
     # These methods mirror LeaderClient.
-    def submit(self, request, on_delta=None):
+    def submit(self, request, on_delta=None, *, adapter=None):
+        if adapter not in (None, self.adapter):
+            raise ValueError(
+                f"lora_path: this cell generates with {self.adapter or 'no adapter'}, not with {adapter or None!r}"
+            )
         if request.request_id in self._runs:
             raise ValueError(f"request_id {request.request_id!r} is in flight already")
         room = max(self.max_context_length - len(request.prompt_ids), 1)
@@ -181,7 +186,7 @@ class FakeEngine:
             outstanding_tokens=sum(run.budget - len(run.ids) for run in runs),
             generated_tokens=self._generated, prompt_tokens=self._prompt_tokens,
             used_tokens=sum(len(run.request.prompt_ids) + len(run.ids) for run in runs), kv_capacity_tokens=4096,
-            adapter=self.adapter,
+            adapter=self.adapter, stepped_at=self._stepped_at,
         )  # fmt: skip
 
     def holds(self, count: int) -> None:
@@ -243,6 +248,7 @@ class FakeEngine:
         future.set_result(result)
 
     def _step(self, run: _Run) -> None:
+        self._stepped_at = time.monotonic()
         sampling = run.request.sampling
         if self.fail_with is not None:
             del self._runs[run.request.request_id]
