@@ -141,8 +141,13 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
         return [] if self.cell_rank else self.engine.partial_responses(known)
 
-    def do_pause(self, mode: str = "in_place") -> None:
-        """Stop stepping until `resume`. The mode "retract" also preempts the running requests."""
+    def do_pause(self, mode: str | None = None) -> None:
+        """Stop stepping until `resume`.
+
+        The mode "retract" preempts the running requests. With "in_place", they keep their KV cache through the weight
+        updates of this pause. Without a mode, the KV cache mode decides that.
+        """
+        self.updates.in_place = mode == "in_place"
         if mode == "retract":
             self.engine.retract()
         self.updates.start_over()  # A trainer pauses generation before it sends weights.
@@ -151,7 +156,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
     def do_resume(self) -> None:
         """Continue stepping after `pause`."""
         self.updates.end_of_pause()
-        self.paused = False
+        self.paused = self.updates.in_place = False
 
     def do_flush_cache(self) -> bool:
         """Drop the prefix cache, or return False if requests hold KV blocks. Requests queued during a pause do not."""

@@ -107,9 +107,10 @@ class StepLoop(threading.Thread):
         """
         futures: list[Future[GenerationOutput]] = [Future() for _ in requests]
         admitted = []
+        _, weights_expected = self.rank.updates.outlook(self.rank.paused)
         for request, future in zip(requests, futures, strict=True):
             try:
-                self.rank.engine.check(request)
+                self.rank.engine.check(request, weights_expected=weights_expected)
                 with self._lock:
                     if self.error is not None:
                         raise self.error

@@ -86,6 +86,8 @@ class WeightUpdates:
         self._adapter = adapter
         #: The released parts of the memory. The engine resumes only when there are none.
         self.released: set[str] = set()
+        #: Whether running requests keep their KV cache through an update, whatever the KV cache mode.
+        self.in_place = False
         self._lacking = lacking
         self._expected = frozenset(expected)
         #: The tensors that the open update still lacks, or None if none is open.
@@ -161,7 +163,7 @@ class WeightUpdates:
             check_version(version, self._engine.version)
         self.check_memory()
         if not self._engine.suspended:
-            self._engine.suspend(keep_memory=True)
+            self._engine.suspend(keep_memory=True, in_place=self.in_place)
             self._suspended_here = True
 
     def check_memory(self) -> None:
