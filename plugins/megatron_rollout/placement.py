@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout.compat._adapters import adapted, old_arguments, old_members
+from megatron_rollout.compat._adapters import placement as _old
 from megatron_rollout.patches import patched, require
 
 logger = logging.getLogger(__name__)
@@ -184,6 +186,9 @@ def give_back(groups: Iterable[Any], timeout_s: float = 30.0) -> None:
             time.sleep(0.05)
 
 
+@old_arguments(kept=_old.OPTIONS)
+@old_members("placement:_ClusterMembers", "bundles", "num_gpus_per_node", "placement_groups")
+@old_members("placement:_ClusterMembers", "init_placement_groups", "relocate", "scheduling")
 class Cluster:
     """The Ray resources that a trainer gives to rollout cells. Nothing is reserved before `place`.
 
@@ -193,10 +198,13 @@ class Cluster:
     """
 
     def __init__(self, bundles_per_node: Sequence[int], *, use_gpus: bool) -> None:
+        self.bundles_per_node = tuple(bundles_per_node)
         self.world_size = sum(bundles_per_node)
         self.use_gpus = use_gpus
-        self._places: list[list[Any]] = []
+        #: The scheduling strategies of each placement group that is reserved.
+        self.reservation: list[list[Any]] = []
 
+    @adapted(_old.place_on_bundles)
     def place(self, cells: Cells, timeout_s: float = 120.0) -> list[list[Any]]:
         """Reserve placement groups for the cells. Later calls return the same reservation.
 
@@ -216,14 +224,15 @@ class Cluster:
                 f"{cells.count} rollout cells of {cells.ranks} ranks need {needed} bundles, the cluster has "
                 f"{self.world_size}"
             )
-        if not self._places:
-            self._places = place_cells({"rollout": cells}, gpus=int(self.use_gpus), timeout_s=timeout_s)["rollout"]
-        return self._places
+        if not self.reservation:
+            self.reservation = place_cells({"rollout": cells}, gpus=int(self.use_gpus), timeout_s=timeout_s)["rollout"]
+        return self.reservation
 
-    def shutdown(self) -> None:
-        """Release the placement groups, which kills their actors. The call is idempotent."""
+    def shutdown(self, timeout_s: float = 30.0) -> None:
+        """Release the placement groups, which kills their actors, and wait for that. The call is idempotent."""
         import ray
 
-        places, self._places = self._places, []
+        places = self.reservation
+        self.reservation = []
         if ray.is_initialized():  # Otherwise the groups are gone, and any Ray call would start a new cluster.
-            give_back(cell[0].placement_group for cell in places)
+            give_back((cell[0].placement_group for cell in places), timeout_s)

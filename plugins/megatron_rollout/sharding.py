@@ -14,13 +14,20 @@ import heapq
 import logging
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import Enum
 from itertools import chain
 from typing import Any
 
 import numpy as np
 
+from megatron_rollout.compat._adapters import adapted, old_arguments
+from megatron_rollout.compat._adapters import sharding as _old
+
 logger = logging.getLogger(__name__)
+
+# This module used to be a package. Python resolves the old paths of its submodules only if it has a `__path__`.
+__path__: list[str] = []
 
 #: Shard column that holds the batch index of each row.
 PARTITION = "partition"
@@ -49,9 +56,40 @@ _DIFFERENCING_MAX = 128
 _SHOWN = 8
 
 
+class ColumnKind(Enum):
+    """Whether a column is divided among the shards or shared by them."""
+
+    PER_SAMPLE = "per sample"
+    BATCH_WIDE = "batch-wide"
+
+
+class Shard(dict[str, Any]):
+    """One cell's columns of a batch, as a dict that also records how the batch was split. `dict(shard)` drops that.
+
+    Attributes:
+        num_rows: The total number of samples in all shards of this split.
+        kinds: The kind of each column.
+        derived: The columns that the split added, other than `partition`.
+    """
+
+    def __init__(
+        self,
+        columns: Mapping[str, Any] | None = None,
+        *,
+        num_rows: int = 0,
+        kinds: Mapping[str, ColumnKind] | None = None,
+        derived: frozenset[str] = frozenset(),
+    ) -> None:
+        super().__init__(columns or {})
+        self.num_rows = num_rows
+        self.kinds = dict(kinds or {})
+        self.derived = derived
+
+
+@adapted(_old.split_with_schema_or_samples)
 def split_train_data_by_dp(
     args: Any, data: Mapping[str, Any], *, dp_size: int, weights: Sequence[float] | None = None
-) -> list[dict[str, Any]]:
+) -> list[Shard]:
     """Split a batch into `dp_size` shards, one per cell.
 
     If a step has at least `dp_size` samples, every shard gets some. Samples that `plan_steps` drops are in no shard.
@@ -108,8 +146,15 @@ def split_train_data_by_dp(
             step_rows[shard].append(list(range(start, start + len(samples))))
             partitions[shard] += samples
         assigned += len(step)
+
+    shared = {name for name, value in data.items() if name in wide or _row_count(value) != num_samples}
     return [
-        {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide
+        Shard(
+            {PARTITION: partition, STEP_ROWS: rows} | take_rows(columns, partition, of=num_samples) | wide,
+            num_rows=sum(map(len, partitions)),
+            kinds={name: ColumnKind.BATCH_WIDE if name in shared else ColumnKind.PER_SAMPLE for name in data},
+            derived=frozenset({STEP_ROWS, *columns.keys() - data.keys()}),
+        )
         for partition, rows in zip(partitions, step_rows, strict=True)
     ]
 
@@ -146,6 +191,7 @@ def _split_step(args: Any, step: Sequence[int], lengths: Sequence[int], num_shar
 # -- checks -------------------------------------------------------------------------------------------------------------
 
 
+@adapted(_old.check_with_schema)
 def check_batch(data: Mapping[str, Any]) -> int:
     """Validate a batch and return its number of samples. Raise one ValueError that lists the inconsistencies."""
     num_samples = _count_samples(data)
@@ -327,6 +373,7 @@ def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
 # -- steps --------------------------------------------------------------------------------------------------------------
 
 
+@adapted(_old.plan_from_rollout_ids)
 def plan_steps(args: Any, data: Mapping[str, Any]) -> list[list[int]]:
     """Return the sorted sample indices of each optimizer step, with `--global-batch-size` rollouts per step.
 
@@ -371,6 +418,7 @@ def dynamic_global_batch_size(args: Any, rollout_ids: Sequence[Hashable]) -> int
     return -(-len(set(rollout_ids)) // _at_least_one(1 if steps is None else steps, "num_steps_per_rollout"))
 
 
+@old_arguments(order=_old.NORMALISATION_ORDER)
 @dataclass(frozen=True)
 class Normalisation:
     """The global loss denominators of one step, which do not depend on its split into cells and micro-batches.
@@ -382,13 +430,16 @@ class Normalisation:
         rollout_mask_sums: For each sample, the sum of the loss masks of its whole rollout.
         num_tokens: The sum of all loss masks in the step.
         num_rollouts: Number of rollouts, including fully masked ones.
+        samples: The step's sample indices.
     """
 
     rollout_mask_sums: list[float]
     num_tokens: float
     num_rollouts: int
+    samples: tuple[int, ...] = field(default=(), compare=False, kw_only=True)
 
 
+@adapted(_old.normalise_with_schema)
 def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None) -> Normalisation:
     """Compute the loss denominators for one step.
 
@@ -416,7 +467,9 @@ def normalisation(data: Mapping[str, Any], samples: Sequence[int] | None = None)
         raise ValueError(
             f"rollout {rollouts[outside[0]]} is only partly in the step: samples {outside[:_SHOWN]} are not"
         )
-    return Normalisation([totals[rollouts[i]] for i in chosen], sum(totals.values()), len(totals))
+    return Normalisation(
+        [totals[rollouts[i]] for i in chosen], sum(totals.values()), len(totals), samples=tuple(chosen)
+    )
 
 
 # -- columns ------------------------------------------------------------------------------------------------------------

@@ -1,16 +1,11 @@
 """Where the interfaces of b584427 are now. `megatron_rollout.compat.aliases.install` explains the tables."""
 
 ADAPTERS = {
-    "megatron_rollout.distributed.ports": "megatron_rollout.compat.old_options:adapt_settings",
-    "megatron_rollout.driver.cell": "megatron_rollout.compat.status:adapt_cell",
     "megatron_rollout.driver.dispatch": "megatron_rollout.compat.status:adapt_dispatcher",
     "megatron_rollout.engine.runner": "megatron_rollout.compat.old_options:adapt_runner",
-    "megatron_rollout.generation": "megatron_rollout.compat.old_options:adapt_generation",
     "megatron_rollout.http.calls": "megatron_rollout.compat.old_options:adapt_frontend",
     "megatron_rollout.rank.rollout_rank": "megatron_rollout.compat.old_options:adapt_rank",
     "megatron_rollout.rank.worker": "megatron_rollout.compat.status:adapt_worker",
-    "megatron_rollout.placement": "megatron_rollout.compat.placement",
-    "megatron_rollout.sharding": "megatron_rollout.compat.sharding.adapters",
 }
 
 NAMES = {
@@ -31,10 +26,10 @@ NAMES = {
         "WorkerGroup": "megatron_rollout.nemo_rl",
     },
     "megatron_rollout.placement": {
-        "STRATEGIES": "megatron_rollout.compat.placement",
-        "cell_bundles": "megatron_rollout.compat.placement",
-        "check_room": "megatron_rollout.compat.placement",
-        "rank_placement": "megatron_rollout.compat.placement",
+        "STRATEGIES": "megatron_rollout.compat.frozen.placement",
+        "cell_bundles": "megatron_rollout.compat.frozen.placement",
+        "check_room": "megatron_rollout.compat.frozen.placement",
+        "rank_placement": "megatron_rollout.compat.frozen.placement",
         "init_cluster_placement_groups": "megatron_rollout.compat.generation",
     },
     "megatron_rollout.sharding": {
@@ -50,9 +45,7 @@ NAMES = {
         "StepSchedule": "megatron_rollout.compat.sharding.schedule",
         "build_dp_schedule": "megatron_rollout.compat.sharding.schedule",
         "DEFAULT_SCHEMA": "megatron_rollout.compat.sharding.schema",
-        "ColumnKind": "megatron_rollout.compat.sharding.schema",
         "ColumnSchema": "megatron_rollout.compat.sharding.schema",
-        "Shard": "megatron_rollout.compat.sharding.shard",
         "merge_shards": "megatron_rollout.compat.sharding.split",
         "StepPlan": "megatron_rollout.compat.sharding.steps",
         "check_global_batch_size": "megatron_rollout.compat.sharding.steps",

@@ -5,6 +5,9 @@ MODULES = {
     "megatron_rollout.batches": "megatron_rollout.driver.batches",
     "megatron_rollout.cell": "megatron_rollout.driver.cell",
     "megatron_rollout.compat.config": "megatron_rollout.compat.frozen.config",
+    "megatron_rollout.compat.placement": "megatron_rollout.compat.frozen.placement",
+    "megatron_rollout.compat.renamed_fields": "megatron_rollout.compat.frozen.adapters",
+    "megatron_rollout.compat.sharding.adapters": "megatron_rollout.compat.frozen.adapters",
     "megatron_rollout.compat.types": "megatron_rollout.compat.frozen.types",
     "megatron_rollout.cross_world": "megatron_rollout.distributed.cross_world",
     "megatron_rollout.dispatch": "megatron_rollout.driver.dispatch",
@@ -29,11 +32,12 @@ MODULES = {
     "megatron_rollout.worker": "megatron_rollout.rank.worker",
 }
 
-_ALREADY_ADAPTED = "megatron_rollout.compat.frozen.adapters:_already_adapted"
+_ALREADY_ADAPTED = "megatron_rollout.compat.frozen.adapters:adapt"
 
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
     "megatron_rollout.compat.frozen.config": {"adapt": _ALREADY_ADAPTED},
+    "megatron_rollout.compat.frozen.placement": {"adapt": _ALREADY_ADAPTED},
     "megatron_rollout.compat.frozen.types": {"adapt": _ALREADY_ADAPTED},
     "megatron_rollout.device": {
         "Event": "megatron_rollout.patches.cpu_runtime",
@@ -190,8 +194,5 @@ NAMES = {
     },
 }
 
-ADAPTERS = {
-    "megatron_rollout.model.architecture": "megatron_rollout.compat.renamed_fields",
-    "megatron_rollout.model.families": "megatron_rollout.compat.renamed_fields",
-    "megatron_rollout.model.layers.moe": "megatron_rollout.compat.renamed_fields",
-}
+#: A released name. Adapters are now decorators at the definitions that they adapt.
+ADAPTERS: dict[str, str] = {}

@@ -2,30 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from megatron_rollout.compat.deprecation import add_members, wrap
-
-
-@dataclass(frozen=True)
-class CellStatus:
-    """A snapshot of a cell. `reason` says why it is not serving, and `outstanding` counts its requests."""
-
-    serving: bool
-    reason: str
-    version: int
-    outstanding: int
-    steps: int
-    turns: int
-    tokens_generated: int
-    kv_usage: float
-
-
-class _CellMembers:
-    def status(self: Any, timeout_s: float = 10.0) -> CellStatus:
-        """Ask the leader for its status. Raises CellDead if it does not answer within `timeout_s`."""
-        return self._ask(self.leader.status.remote(), timeout_s)
+from megatron_rollout.compat.frozen.status import CellStatus
 
 
 class _WorkerMembers:
@@ -64,7 +44,7 @@ def adapt_dispatcher(module: Any) -> None:
 
 
 def adapt_cell(module: Any) -> None:
-    add_members(module.RolloutCell, _CellMembers)
+    pass
 
 
 def adapt_worker(module: Any) -> None:

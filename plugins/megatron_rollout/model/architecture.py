@@ -6,9 +6,11 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
+from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model.families import ExpertNames, Family
 
 
+@renamed_fields(count="num_experts", chosen="top_k")
 @dataclass(frozen=True)
 class MoEConfig:
     """The MoE layers of a model.
@@ -34,6 +36,13 @@ class MoEConfig:
     names: ExpertNames
 
 
+@renamed_fields(
+    q_rank="q_lora_rank",
+    kv_rank="kv_lora_rank",
+    content="qk_nope_head_dim",
+    rotated="qk_rope_head_dim",
+    value="v_head_dim",
+)
 @dataclass(frozen=True)
 class MLAConfig:
     """The sizes of multi-head latent attention (MLA). `q_lora_rank` is None if queries are not compressed."""

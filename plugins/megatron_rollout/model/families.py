@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from megatron_rollout.compat._adapters import renamed_fields
+
 
 @dataclass(frozen=True)
 class ExpertNames:
@@ -41,6 +43,7 @@ class MTPNames:
     hidden_first: bool = False
 
 
+@renamed_fields(rotates_pairs="interleaved_rope")
 @dataclass(frozen=True)
 class Family:
     """What a `model_type` implies beyond the keys of its config.

@@ -1,4 +1,4 @@
-"""The arguments that the configuration classes and `types` took in b584427."""
+"""The arguments that the classes of `config` and `types`, and `FrontendSettings`, took in b584427."""
 
 from __future__ import annotations
 
@@ -41,6 +41,15 @@ OUTPUT_ORDER = OldOrder(
     cached_tokens error cell""",
     markers={"error": (str,), "cell": (int,)},
 )
+#: These fields of `FrontendSettings` are now attributes of `Frontend`.
+FRONTEND_LIMITS = dict(
+    max_body_bytes=64 << 20,
+    max_samples_per_call=1024,
+    body_timeout_s=60.0,
+    control_timeout_s=600.0,
+    ping_timeout_s=20.0,
+)
+FRONTEND_FIELDS = {**FRONTEND_LIMITS, "served_model_name": None}
 #: Values of `refit_transport` that only the deprecated `MegatronGeneration` tells apart.
 TRANSPORTS = ("colocated", "broadcast", "disk")
 TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")

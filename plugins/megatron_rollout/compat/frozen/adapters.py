@@ -5,5 +5,5 @@ from __future__ import annotations
 from types import ModuleType
 
 
-def _already_adapted(module: ModuleType) -> None:
-    """Stand in for each `adapt` function. Today's modules have their adapters from their definition."""
+def adapt(module: ModuleType) -> None:
+    """Do nothing, because today's modules have their adapters from their definition."""

@@ -9,15 +9,11 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
 from typing import Any
 
 import numpy as np
 
-
-class ColumnKind(Enum):
-    PER_SAMPLE = "per sample"
-    BATCH_WIDE = "batch-wide"
+from megatron_rollout.sharding import ColumnKind
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""One cell's shard of a batch, and the classification of its columns."""
+"""The classification of the columns of shards."""
 
 from __future__ import annotations
 
@@ -6,35 +6,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from megatron_rollout.compat.sharding.schema import ColumnKind, ColumnSchema, is_tensor, row_count
+from megatron_rollout.sharding import Shard
 
 #: Column of a shard with the global indices of its rows, in row order.
 PARTITION = "partition"
-
-
-class Shard(dict[str, Any]):
-    """One cell's columns of a batch, with the metadata that `merge_shards` needs to undo the split. Pickling keeps the
-    metadata, but `dict(shard)` drops it.
-
-    Attributes:
-        num_rows: The total number of samples in all shards of this split.
-        kinds: The kind of each column.
-        derived: The columns that the split added.
-    """
-
-    num_rows: int
-    kinds: dict[str, ColumnKind]
-    derived: frozenset[str]
-
-    def __init__(
-        self,
-        columns: Mapping[str, Any] | None = None,
-        *,
-        num_rows: int = 0,
-        kinds: Mapping[str, ColumnKind] | None = None,
-        derived: frozenset[str] = frozenset(),
-    ) -> None:
-        super().__init__(columns or {})
-        self.num_rows, self.kinds, self.derived = num_rows, dict(kinds or {}), derived
 
 
 def kind_in_shards(

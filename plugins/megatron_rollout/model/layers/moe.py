@@ -18,6 +18,7 @@ from megatron.core.transformer.moe.router_replay import RouterReplay, RouterRepl
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
+from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
 from megatron_rollout.model.layers.fp8 import Fp8Weight
@@ -33,6 +34,7 @@ def _by_kernels(tokens: Tensor) -> bool:
     return InferenceMode.is_active() and on_gpu() and tokens.dtype == torch.bfloat16
 
 
+@renamed_fields(overruled="routing_mismatch")
 class Router(torch.nn.Module):
     """Map tokens [T, H] to float32 routing weights [T, top_k] and expert indices [T, top_k].
 

@@ -7,15 +7,17 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from megatron_rollout.compat.deprecation import accept_removed_fields, add_members, warn, wrap
+from megatron_rollout.compat._adapters import placement as old
 from megatron_rollout.compat.layout import Bundle, CellGrid, sort_bundles
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
-_OPTIONS = {"cpus_per_bundle": 1, "strategy": "PACK", "name": "rollout"}
 
 
 class _ClusterMembers:
-    """These share `Cluster._places` with the current interface, so that resources are never reserved twice."""
+    """These share `Cluster.reservation` with the current interface, so that resources are never reserved twice.
+
+    They keep the bundle of each rank in the attribute `sorted_bundles`.
+    """
 
     @property
     def num_gpus_per_node(self: Any) -> int:
@@ -29,8 +31,8 @@ class _ClusterMembers:
     def bundles(self: Any) -> list[Bundle]:
         """The bundle of each rank."""
         self.init_placement_groups()
-        self._bundles = self._bundles or _locate(self, 120.0)
-        return list(self._bundles)
+        self.sorted_bundles = vars(self).get("sorted_bundles") or _locate(self, 120.0)
+        return list(self.sorted_bundles)
 
     def init_placement_groups(
         self: Any,
@@ -44,28 +46,32 @@ class _ClusterMembers:
         from ray.util import placement_group
         from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
-        if not self._places:
+        if not self.reservation:
             resources = {"CPU": self.cpus_per_bundle} | ({"GPU": 1} if self.use_gpus else {})
             strategy = "STRICT_PACK" if one_node_each else strategy or self.strategy
             try:
                 for count in [self.world_size] if unified else self.bundles_per_node:
                     group = placement_group([resources] * count, strategy, name=f"{self.name}-{uuid.uuid4().hex[:8]}")
-                    self._places.append([PlacementGroupSchedulingStrategy(group, index) for index in range(count)])
-                self._bundles = sort_bundles(_locate(self, timeout_s, probe_gpus=self.use_gpus))
+                    self.reservation.append([PlacementGroupSchedulingStrategy(group, index) for index in range(count)])
+                self.sorted_bundles = sort_bundles(_locate(self, timeout_s, probe_gpus=self.use_gpus))
             except BaseException:
                 self.shutdown()
                 raise
-        return [places[0].placement_group for places in self._places]
+        return [places[0].placement_group for places in self.reservation]
 
     def scheduling(self: Any, bundle: Bundle) -> Any:
         """Return Ray's `scheduling_strategy` for an actor in `bundle`."""
-        return next(place for place in self._places[bundle.group] if place.placement_group_bundle_index == bundle.index)
+        return next(
+            place for place in self.reservation[bundle.group] if place.placement_group_bundle_index == bundle.index
+        )
 
     def relocate(self: Any, timeout_s: float = 120.0) -> list[Bundle]:
         """Return the bundles that Ray has moved away from a lost node."""
         before, now = self.bundles, {(b.group, b.index): b for b in _locate(self, timeout_s)}
-        self._bundles = [b if now[b.group, b.index].node_id == b.node_id else now[b.group, b.index] for b in before]
-        return [bundle for bundle in self._bundles if bundle not in before]
+        self.sorted_bundles = [
+            b if now[b.group, b.index].node_id == b.node_id else now[b.group, b.index] for b in before
+        ]
+        return [bundle for bundle in self.sorted_bundles if bundle not in before]
 
 
 def _locate(cluster: Any, timeout_s: float, *, probe_gpus: bool = False) -> list[Bundle]:
@@ -75,14 +81,14 @@ def _locate(cluster: Any, timeout_s: float, *, probe_gpus: bool = False) -> list
     deadline = time.monotonic() + timeout_s
     while True:
         hosts = {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
-        tables = [ray.util.placement_group_table(places[0].placement_group) for places in cluster._places]
+        tables = [ray.util.placement_group_table(places[0].placement_group) for places in cluster.reservation]
         if all(t["state"] == "CREATED" and set(t["bundles_to_node_id"].values()) <= hosts.keys() for t in tables):
             break
         if time.monotonic() > deadline:
             wanted, free = list(cluster.bundles_per_node), ray.available_resources()
             raise TimeoutError(f"{cluster.name}: no place for {wanted} bundles within {timeout_s:g} s; free: {free}")
         time.sleep(0.05)
-    ranks = [(group, place) for group, places in enumerate(cluster._places) for place in places]
+    ranks = [(group, place) for group, places in enumerate(cluster.reservation) for place in places]
     gpus = [None] * len(ranks)
     if probe_gpus:
         probe = ray.remote(num_cpus=0, num_gpus=1)(lambda: str(ray.get_gpu_ids()[0]))
@@ -94,39 +100,18 @@ def _locate(cluster: Any, timeout_s: float, *, probe_gpus: bool = False) -> list
     return bundles
 
 
-def adapt(placement: Any) -> None:
-    """Extend `Cluster` in the module `megatron_rollout.placement`."""
-
-    @wrap(placement.Cluster, "__init__")
-    def init(original: Any, self: Any, bundles_per_node: Sequence[int], **options: Any) -> None:
-        original(self, bundles_per_node, **options)
-        self.bundles_per_node, self._bundles = tuple(bundles_per_node), []
-
-    @wrap(placement.Cluster, "place")
-    def place(original: Any, self: Any, cells: Any, timeout_s: float = 120.0) -> list[list[Any]]:
-        if _OPTIONS.keys() & vars(self).keys():
-            unified = cells.span > self.num_gpus_per_node
-            self.init_placement_groups(
-                unified=unified, one_node_each=cells.span > 1 and not unified, timeout_s=timeout_s
-            )
-        places = original(self, cells, timeout_s)
-        ranks = [self.scheduling(bundle) for bundle in self._bundles]
-        return [ranks[start : start + cells.ranks] for start in range(0, len(ranks), cells.ranks)] or places
-
-    @wrap(placement.Cluster, "shutdown")
-    def shutdown(original: Any, self: Any, timeout_s: float | None = None) -> None:
-        import ray
-
-        self._bundles = []
-        if timeout_s is not None:
-            warn("Cluster.shutdown(timeout_s=...)")
-            if ray.is_initialized():
-                groups, self._places = [places[0].placement_group for places in self._places], []
-                placement.give_back(groups, timeout_s)
-        original(self)
-
-    accept_removed_fields(placement.Cluster, _OPTIONS)
-    add_members(placement.Cluster, _ClusterMembers)
+def _place(current: Any, cluster: Any, cells: Any, timeout_s: float) -> list[list[Any]]:
+    """Place cells on the bundles of a cluster that was built or reserved with the old interface."""
+    if not cluster.reservation:
+        cluster.sorted_bundles = []  # They belonged to a reservation that was released.
+    if old.OPTIONS.keys() & vars(cluster).keys():
+        unified = cells.span > cluster.num_gpus_per_node
+        cluster.init_placement_groups(
+            unified=unified, one_node_each=cells.span > 1 and not unified, timeout_s=timeout_s
+        )
+    places = current(cluster, cells, timeout_s)
+    ranks = [cluster.scheduling(bundle) for bundle in cluster.sorted_bundles]
+    return [ranks[start : start + cells.ranks] for start in range(0, len(ranks), cells.ranks)] or places
 
 
 def check_room(bundles: Sequence[Bundle], grid: CellGrid) -> None:
