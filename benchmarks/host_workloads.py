@@ -45,6 +45,11 @@ from megatron_rollout.http.leader import LeaderClient  # noqa: E402
 from megatron_rollout.rank.rollout_rank import RolloutRank  # noqa: E402
 from megatron_rollout.rank.step_loop import StepLoop  # noqa: E402
 
+try:
+    from megatron_rollout.engine._block_table import TableMirror
+except ImportError:  # Release a5018e4 uploads the whole table.
+    TableMirror = None
+
 SHAPES["narrow"] = SHAPES["30b-a3b"] | dict(
     hidden_size=8, head_dim=4, moe_intermediate_size=4, intermediate_size=8, max_position_embeddings=2**18
 )
@@ -78,7 +83,9 @@ class SimulatedGpu:
     def __init__(self, model: Any, architecture: Any, config: EngineConfig, *_: Any, **__: Any) -> None:
         self.cache = SimpleNamespace(restore=lambda: None)
         self._routes = config.return_routed_experts
-        self._staging = np.zeros(config.max_requests * (config.max_sequence_length // 64 + 1), np.int32)
+        shape = config.max_requests, config.max_sequence_length // 64 + 1
+        self._staging = np.zeros(2 * shape[0] * shape[1], np.int32)
+        self._table_upload = TableMirror(*shape).changes if TableMirror else lambda batch: batch.table
 
     def warm_up(self) -> None:
         """Do nothing, because there are no kernels."""
@@ -87,7 +94,8 @@ class SimulatedGpu:
         """Do the host's part of a step: plan the attention, and stage the block table."""
         lengths = (batch.cached + batch.counts)[: batch.decoding]
         plan_decode(lengths, batch.table, batch.shared, block_size=64, workers=396, queries=16)
-        self._staging[: batch.table.size] = batch.table.ravel()
+        upload = self._table_upload(batch)
+        self._staging[: upload.size] = upload.ravel()
         now = time.perf_counter()
         self.idle_s += max(0.0, now - self.free_at)
         end = self.free_at = max(now, self.free_at) + self.step_s

@@ -18,6 +18,7 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
 from megatron_rollout.engine import paged_attention
 from megatron_rollout.engine._block_table import TableMirror
+from megatron_rollout.engine._cpu_attention import InPlaceAttention
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
@@ -66,6 +67,7 @@ class Forward:
     #: Whether decode attention reads each request's length, rather than each token's number of visible keys.
     decodes_by_length = True
     batch: Batch
+    _in_place: InPlaceAttention | None = None
 
     def __init__(
         self,
@@ -80,6 +82,7 @@ class Forward:
         self.model, self.architecture, self.cache, self.config = model, architecture, cache, config
         self.scale = architecture.attention_scale * architecture.head_dim**-0.5
         self.table_width = min(blocks, -(-(config.max_sequence_length + config.lookahead) // config.block_size_tokens))
+        self._reads_in_place = device().type == "cpu" and model.config.params_dtype == torch.float32
         self._padding_place = blocks * config.block_size_tokens
         model.rotary_pos_emb.inv_freq = model.rotary_pos_emb.inv_freq.to(device())
         angles = model.rotary_pos_emb.get_freqs_non_repeated(self.table_width * config.block_size_tokens)
@@ -128,6 +131,7 @@ class Forward:
     def load(self, batch: Batch, size: int) -> None:
         """Upload a batch, padded to `size` tokens."""
         self.batch = batch
+        self._in_place = None
         changes = self._mirror.changes(batch)
         self.inputs.upload(self._arrays(batch, size) | {"table_changes": changes})
         if changes.size:
@@ -137,6 +141,7 @@ class Forward:
     def relocate(self, locations: Tensor) -> None:
         """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
         _, requests, width = locations.shape
+        self._in_place = None
         self._locations[:, : requests * width].view_as(locations).copy_(locations)
         if self.decodes_by_length:
             self.inputs["lengths"][:requests] = locations[2, :, -1]
@@ -233,14 +238,15 @@ class Forward:
         batch, n, d = self.batch, self.batch.decoding, self.batch.decode_tokens
         table, lengths = self._table[: len(batch.slots)], self.inputs["lengths"]
         out = torch.zeros_like(q)
-        out[:d] = paged_attention.kvcache(
-            q[:d].unflatten(0, (n, batch.width)),
-            keys,
-            values,
-            lengths[:n],
-            block_table=table[:n],
-            softmax_scale=self.scale,
-        ).flatten(0, 1)
+        if n and self._reads_in_place:
+            if self._in_place is None:
+                self._in_place = InPlaceAttention(table.numpy(), lengths[:n].numpy(), batch.width, q.shape[1], keys)
+            out[:d] = self._in_place(q[:d], keys, values, self.scale)
+        else:
+            queries = q[:d].unflatten(0, (n, batch.width))
+            out[:d] = paged_attention.kvcache(
+                queries, keys, values, lengths[:n], block_table=table[:n], softmax_scale=self.scale
+            ).flatten(0, 1)
         if batch.has_prefill:
             bounds = torch.from_numpy(batch.bounds[n:])
             key_bounds = bounds + torch.from_numpy(np.append(0, batch.cached[n:].cumsum()))

@@ -33,6 +33,13 @@ def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, option
     assert set(seen) >= EVENTS
 
 
+@pytest.mark.e2e
+def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
+    family, options = CASES[2]  # This family has MLA, routed experts and a shared expert.
+    first, second = two_ranks.run(_lives, str(checkpoints[family]), [1], options | dict(tp=2))
+    assert first == second and set(first) >= EVENTS
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [dict(tp=2, sequence_parallel=True), dict(pp=2)])
 @pytest.mark.parametrize(("family", "options"), CASES[1:])
