@@ -22,12 +22,16 @@ from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve._slowdowns import Server, slowdowns
 from megatron_rollout.serve.ignored_flags import HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
 
 logger = logging.getLogger(__name__)
+
+#: This is about SGLang's default for --mem-fraction-static.
+_SGLANG_FRACTION = 0.85
 
 
 class _Parser(argparse.ArgumentParser):
@@ -73,7 +77,12 @@ def parser() -> argparse.ArgumentParser:
     )
     add("--mem-fraction-static", type=float, help="share of a GPU's memory for weights and KV cache")
     add("--rollout-kv-cache-gb", type=float, help="KV cache per rank in GB; overrides --mem-fraction-static")
-    add("--rollout-kv-mode", choices=KV_MODES, default="persist", help="what happens to the KV cache during a pause")
+    add(
+        "--rollout-kv-mode",
+        choices=KV_MODES,
+        default="offload",
+        help="what happens to the KV cache of running requests when memory is released (default: offload)",
+    )
     add("--rollout-prefix-cache", action="store_true", help="use the prefix cache (the default unless --deterministic)")
     add("--disable-radix-cache", action="store_true", help="turn the prefix cache off")
     add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context, up to 65536)")
@@ -274,6 +283,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         source = f"a GPU of {total / 1e9:.0f} GB"
         room_for_cache(loaded, args.tp_size, args.pp_size, budget=total, source=source, needed=cache)
         print(describe(architecture, engine, args.tp_size, args.pp_size), file=sys.stderr)
+        _warn_if_slower(args, loaded, (args.mem_fraction_static or _SGLANG_FRACTION) * total)
     return RolloutSpec(
         hf_checkpoint=args.model_path,
         engine=engine,
@@ -283,6 +293,25 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         releasable_weights=args.enable_memory_saver,
         trust_remote_code=args.trust_remote_code,
     )
+
+
+def _warn_if_slower(args: argparse.Namespace, architecture: Architecture, budget: float) -> None:
+    server = Server(
+        args.model_path,
+        architecture,
+        args.tp_size,
+        args.pp_size,
+        gpus_per_node=args.tp_size * args.pp_size // args.nnodes,
+        attention_dp=args.dp_size,
+        budget=budget,
+    )
+    reasons, remedies = slowdowns(server)
+    if reasons and args.node_rank == 0:
+        logger.warning(
+            "This server will probably be slower than SGLang: %s. In slime or Miles, try %s.",
+            "; ".join(reasons),
+            ", and ".join(remedies),
+        )
 
 
 def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> int:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
 from megatron_rollout.model.architecture import Architecture
+
+if TYPE_CHECKING:
+    from megatron_rollout.model.weights import Mapping
 
 _BFLOAT16_BYTES = 2
 _FP8_BYTES = 1 + 4 / 128**2  # Each block has a float32 scale.
@@ -26,17 +31,35 @@ def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
 def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     """Return about how many bytes the weights take on a rank of the fullest pipeline stage."""
     from megatron_rollout.model.fp8_layout import fp8_parameters  # These are imported late, because they load torch.
-    from megatron_rollout.model.weights import hf_shapes
+    from megatron_rollout.model.weights import _layer, _outside
 
-    share = max(map(len, architecture.stages(pp))) / architecture.num_layers / tp
-    total = sum(map(math.prod, hf_shapes(architecture).values()))
-    in_fp8 = sum(
-        math.prod(shape)
-        for layer in range(architecture.num_layers)
-        for mapping in fp8_parameters(architecture, tp, layer).values()
-        for shape in mapping.tensors.values()
-    )
-    return (_BFLOAT16_BYTES * (total - in_fp8) + _FP8_BYTES * in_fp8) * share
+    a = architecture.over(tp)
+
+    def elements(mapping: Mapping) -> float:
+        replicated = mapping.dim is None and not mapping.whole
+        copies = (tp if replicated else mapping.copies.get(name, 1) for name in mapping.tensors)
+        return sum(math.prod(shape) * count for shape, count in zip(mapping.tensors.values(), copies, strict=True)) / tp
+
+    def layer_bytes(number: int) -> float:
+        in_fp8 = fp8_parameters(a, tp, number)
+        sizes = {name: elements(mapping) for name, mapping in _layer(a, number).items()}
+        return sum(size * (_FP8_BYTES if name in in_fp8 else _BFLOAT16_BYTES) for name, size in sizes.items())
+
+    embedding, norm, head = (_BFLOAT16_BYTES * elements(mapping) for mapping in _outside(a, False).values())
+    stages = [sum(map(layer_bytes, stage)) for stage in a.stages(pp)]
+    stages[0] += embedding
+    stages[-1] += norm + (0 if a.tied_embeddings and pp == 1 else head)
+    return max(stages)
+
+
+def _layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
+    """Yield the (TP, PP) that divide the model, with the fewest GPUs first."""
+    for tp, pp in _LAYOUTS:
+        try:
+            architecture.over(tp).check_parallel(tp=tp, pp=pp)
+        except ValueError:
+            continue
+        yield tp, pp
 
 
 def room_for_cache(
@@ -54,11 +77,7 @@ def room_for_cache(
         f"less than the KV cache of {needed / 2**30:g} GB (--rollout-kv-cache-gb)" if needed else "none for a KV cache"
     )
     remedy = "allow more memory or use a smaller cache"
-    for ranks, stages in _LAYOUTS:
-        try:
-            architecture.over(ranks).check_parallel(tp=ranks, pp=stages)
-        except ValueError:
-            continue
+    for ranks, stages in _layouts(architecture):
         cache = needed or architecture.max_positions * kv_bytes_per_token(architecture, tp=ranks, pp=stages)
         if weight_bytes(architecture, ranks, stages) + cache < budget:
             remedy = f"--tp-size {ranks} --pp-size {stages} would fit"

@@ -33,6 +33,23 @@ START_S = 1800.0
 _DRAIN_S = 1.0
 #: Default variables of a rank. The NCCL settings equal SGLang's, because they must match the trainer's.
 _ENVIRONMENT = dict(OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false", NCCL_CUMEM_ENABLE="0", NCCL_NVLS_ENABLE="0")
+#: Training scripts allow one hardware queue, in which reading a step's results would wait for the next step.
+_LEAST_CONNECTIONS = 8
+
+
+def _rank_environment() -> dict[str, str]:
+    """Return this process's variables, without the trainer's CUDA settings that would harm generation."""
+    environment = _ENVIRONMENT | os.environ
+    # Collectives in CUDA graphs can hang or fault when NCCL registers memory from expandable segments.
+    environment.setdefault("NCCL_GRAPH_REGISTER", "0")
+    for name in ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"):
+        settings = environment.pop(name, "").split(",")
+        if kept := ",".join(setting for setting in settings if "expandable_segments" not in setting):
+            environment[name] = kept
+    connections = environment.get("CUDA_DEVICE_MAX_CONNECTIONS", "")
+    if not connections.isdigit() or int(connections) < _LEAST_CONNECTIONS:
+        environment["CUDA_DEVICE_MAX_CONNECTIONS"] = str(_LEAST_CONNECTIONS)
+    return environment
 
 
 class CellEnded(RuntimeError):
@@ -54,7 +71,7 @@ class RankProcess:
             [sys.executable, "-c", code, str(theirs.fileno()), warm_up_for],
             stdin=None if reads_stdin else subprocess.DEVNULL,
             pass_fds=[theirs.fileno()],
-            env=_ENVIRONMENT | os.environ,
+            env=_rank_environment(),
         )
         theirs.close()
         return cls(process, pipe)

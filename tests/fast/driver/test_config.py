@@ -74,11 +74,12 @@ def test_every_stage_of_a_server_has_attention():
         serve_args.layout(replace(QWEN3_4B, num_layers=24, delta=delta), tp=7, pp=1)
 
 
-@pytest.mark.parametrize(("pp", "share"), [(1, 1), (8, 5 / 36)])
-def test_weights_and_kv_cache_take_the_static_fraction(pp, share):
+# With 8 stages, the fullest is one with 3 layers and the embedding.
+@pytest.mark.parametrize(("pp", "parameters"), [(1, 4.022e9), (8, 3 * 100.93e6 + 388.96e6)])
+def test_weights_and_kv_cache_take_the_static_fraction(pp, parameters):
     args = Namespace(mem_fraction_static=0.9, tp_size=1, pp_size=pp)
     cache = serve_args._kv_cache_gb(args, QWEN3_4B, 150 * 10**9) * 2**30
-    assert cache + share * 2 * 4.022e9 == pytest.approx(135e9, rel=1e-4)
+    assert cache + 2 * parameters == pytest.approx(135e9, rel=1e-4)
 
 
 def test_a_gpu_server_reports_what_fits_and_rejects_what_does_not(monkeypatch, capsys, tmp_path):

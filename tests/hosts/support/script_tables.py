@@ -6,7 +6,8 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache_size import kv_bytes_per_token
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.serve.args import layout
+from megatron_rollout.serve._slowdowns import Server, slowdowns
+from megatron_rollout.serve.args import _SGLANG_FRACTION, layout
 from megatron_rollout.serve.memory import weight_bytes
 
 #: Approximate device memory in bytes, as CUDA reports it.
@@ -23,6 +24,8 @@ class Memory:
     kv_share: float
     fraction: float | None
     response_length: int
+    #: Why it will be slower than with SGLang, and what to use instead, on the larger GPU.
+    slowdowns: tuple[list[str], list[str]]
 
     def kv_tokens(self, total):
         """Return the capacity of the KV cache on GPUs of `total` bytes, or 0 if it cannot hold one response."""
@@ -50,6 +53,11 @@ def estimate_memory(args):
     stages = getattr(args, "sglang_pp_size", None) or 1
     tp, pp = layout(model, max(1, gpus // stages), stages)
     model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
+    fraction = getattr(args, "sglang_mem_fraction_static", None)
+    attention_dp = getattr(args, "sglang_dp_size", 1) if getattr(args, "sglang_enable_dp_attention", False) else 1
+    budget = (fraction or _SGLANG_FRACTION) * max(GPUS.values())
+    one_shot = getattr(args, "sglang_enable_torch_symm_mem", False)
+    server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget, one_shot)
     return Memory(
         gpus=gpus,
         weights=weight_bytes(model, tp, pp),
@@ -57,8 +65,9 @@ def estimate_memory(args):
         kv_share=0.5
         if model.delta
         else 1.0,  # Gated DeltaNet states and their snapshots take up to about half of the cache.
-        fraction=getattr(args, "sglang_mem_fraction_static", None),
+        fraction=fraction,
         response_length=args.rollout_max_response_len or 1,
+        slowdowns=slowdowns(server),
     )
 
 
@@ -89,12 +98,26 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 """
     header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
     text += _table(header, [[one.script, one.model_type, *_memory_columns(one.memory)] for one in accepted])
+    if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
+        text += f"""
+## Probably slower than with SGLang
+
+The server warns at its start about these **{len(slower)}** scripts. The reasons follow from the
+[design](engine.md#servers-of-several-gpus) and are not measured. The suggested layouts fit an H200.
+
+"""
+        rows = [[script, "; ".join(why), "; ".join(map(_quoted, instead))] for script, why, instead in slower]
+        text += _table(["Script", "Why", "Use instead"], rows)
     if rows := [[one.script, one.model_type, "; ".join(one.problems)] for one in examples if one.problems]:
         text += "\n## Unsupported\n\n" + _table(["Script", "Model type", "Reason"], rows)
     if rows := [[one.script, one.failure] for one in examples if one.failure]:
         text += "\n## Not checked\n\nThese scripts failed in the generator before their options were checked.\n\n"
         text += _table(["Script", "Error"], rows)
     return text
+
+
+def _quoted(remedy):
+    return f"`{remedy}`" if remedy.startswith("--") else remedy
 
 
 def _memory_columns(memory):

@@ -1,0 +1,81 @@
+"""Says why a server will probably be slower than SGLang with the same flags, and what to use instead.
+
+The reasons follow from the two designs. None of them has been measured on several GPUs.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.serve.memory import _layouts, weight_bytes
+
+#: A suggested layout leaves at least the rest of the memory budget to the KV cache.
+_MOST_FOR_WEIGHTS = 0.8
+#: From this tensor-parallel size on, NCCL's latency outweighs the lead of the kernels.
+_LATENCY_BOUND_TP = 4
+
+
+@dataclass(frozen=True)
+class Server:
+    """A server's options.
+
+    Attributes:
+        attention_dp: The groups into which SGLang would divide the GPUs for attention.
+        budget: The bytes per GPU for weights and KV cache.
+    """
+
+    checkpoint: str
+    architecture: Architecture
+    tp: int
+    pp: int
+    gpus_per_node: int
+    attention_dp: int
+    budget: float
+    one_shot_all_reduce: bool = False
+
+
+def slowdowns(server: Server) -> tuple[list[str], list[str]]:
+    """Return the reasons, and the changes that remove or lessen them."""
+    reasons, remedies = [], []
+    theirs = max(1, server.tp // server.attention_dp)
+    if server.tp > server.gpus_per_node >= theirs:
+        reasons.append(f"TP {server.tp} spans nodes")
+    if (factor := _kv_copies(server.architecture, server.tp) / _kv_copies(server.architecture, theirs)) > 1:
+        reasons.append(f"without attention DP, the KV cache holds 1/{factor:g} of the tokens")
+    if server.pp > 1:
+        reasons.append(f"its {server.pp} pipeline stages do not overlap")
+    if reasons:
+        remedies.append(_smaller_layout(server, min(theirs, server.gpus_per_node)))
+    if _is_int4(server.checkpoint):
+        reasons.append("INT4 weights run in bfloat16")
+        remedies.append("an FP8 checkpoint")
+    if _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node and not server.one_shot_all_reduce:
+        reasons.append("small all-reduces use NCCL")
+        remedies.append("--sglang-enable-torch-symm-mem")
+    return reasons, remedies
+
+
+def _kv_copies(architecture: Architecture, tp: int) -> float:
+    """Return on how many of `tp` ranks each key is stored."""
+    return tp if architecture.latent else max(1, tp / architecture.num_kv_heads)
+
+
+def _smaller_layout(server: Server, least_gpus: int) -> str:
+    for tp, pp in _layouts(server.architecture):
+        fits = weight_bytes(server.architecture, tp, pp) <= _MOST_FOR_WEIGHTS * server.budget
+        if fits and tp <= server.gpus_per_node and tp * pp >= least_gpus:
+            if (tp, pp) == (server.tp, server.pp) or tp * pp > server.tp * server.pp:
+                break
+            return f"--rollout-num-gpus-per-engine {tp * pp}" + f" --rollout-pipeline-model-parallel-size {pp}" * (
+                pp > 1
+            )
+    return "more memory per GPU, since no better layout fits"
+
+
+def _is_int4(checkpoint: str) -> bool:
+    config = json.loads(Path(checkpoint, "config.json").read_text())
+    levels = config, config.get("text_config") or {}
+    return any((level.get("quantization_config") or {}).get("format") == "pack-quantized" for level in levels)

@@ -1,0 +1,82 @@
+"""What a server of several GPUs estimates, warns about and inherits, judged without starting one."""
+
+import json
+
+import pytest
+from megatron_ranks import build_rank
+
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import make_spec, parse
+from megatron_rollout.serve.memory import weight_bytes
+from megatron_rollout.serve.rank_process import _rank_environment
+
+COMMON = dict(vocab_size=129280, max_position_embeddings=32768, rms_norm_eps=1e-6, rope_theta=1e4, hidden_act="silu")
+DEEPSEEK = COMMON | dict(
+    model_type="deepseek_v3", num_hidden_layers=61, hidden_size=7168, intermediate_size=18432, num_attention_heads=128,
+    q_lora_rank=1536, kv_lora_rank=512, qk_nope_head_dim=128, qk_rope_head_dim=64, v_head_dim=128, n_routed_experts=256,
+    num_experts_per_tok=8, moe_intermediate_size=2048, n_shared_experts=1, first_k_dense_replace=3, n_group=8,
+    topk_group=4,
+)  # fmt: skip
+QWEN = COMMON | dict(
+    model_type="qwen3_moe", num_hidden_layers=48, hidden_size=2048, intermediate_size=6144, num_attention_heads=32,
+    num_key_value_heads=4, head_dim=128, num_experts=128, num_experts_per_tok=8, moe_intermediate_size=768,
+)  # fmt: skip
+INT4 = dict(quantization_config=dict(format="pack-quantized"))
+NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
+
+
+@pytest.mark.parametrize(
+    ("config", "flags", "said"),
+    [
+        (QWEN, "--tp 2", []),
+        (QWEN, "--tp 2 --dp 2 --enable-dp-attention", []),
+        (QWEN, "--tp 8", ["small all-reduces use NCCL", "try --sglang-enable-torch-symm-mem."]),
+        (
+            QWEN,
+            "--tp 8 --dp 2 --enable-dp-attention",
+            ["1/2 of the tokens", "try --rollout-num-gpus-per-engine 4, and"],
+        ),
+        (QWEN, "--tp 2 --pp 2", ["2 pipeline stages", "try --rollout-num-gpus-per-engine 2."]),
+        (QWEN | INT4, "--tp 2", ["INT4", "an FP8 checkpoint"]),
+        (
+            DEEPSEEK,
+            f"--tp 64 --dp 8 --enable-dp-attention {NODES} 8",
+            [
+                "TP 64 spans nodes",
+                "1/8 of",
+                "--rollout-num-gpus-per-engine 16 --rollout-pipeline-model-parallel-size 2",
+            ],
+        ),
+        (DEEPSEEK, f"--tp 8 --pp 2 {NODES} 2", ["no better layout fits"]),
+    ],
+)
+def test_a_slow_layout_is_named_with_a_better_one(tmp_path, monkeypatch, caplog, config, flags, said):
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
+    monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 139 * 2**30)
+    make_spec(parse(["--model-path", str(tmp_path), "--mem-fraction-static", "0.8", *flags.split()]))
+    assert ("slower than SGLang" in caplog.text) == bool(said)
+    for words in said:
+        assert words in caplog.text
+
+
+def _held(rank, world, checkpoint, layout):
+    return sum(2 * parameter.numel() for parameter in build_rank(checkpoint, **layout).model.parameters())
+
+
+@pytest.mark.parametrize(("family", "tp", "pp"), [("deepseek_v3", 2, 1), ("qwen3-tied", 1, 2)])
+def test_the_estimate_of_the_weights_is_that_of_the_fullest_rank(two_ranks, checkpoints, family, tp, pp):
+    held = two_ranks.run(_held, str(checkpoints[family]), dict(tp=tp, pp=pp))
+    assert weight_bytes(read_architecture(checkpoints[family]), tp, pp) == max(held)
+
+
+def test_ranks_do_not_inherit_the_trainers_cuda_settings(monkeypatch):
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", "1")
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
+    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "max_split_size_mb:2048, expandable_segments:True")
+    monkeypatch.delenv("NCCL_GRAPH_REGISTER", raising=False)
+    found = _rank_environment()
+    assert "PYTORCH_CUDA_ALLOC_CONF" not in found and found["PYTORCH_ALLOC_CONF"] == "max_split_size_mb:2048"
+    assert (found["CUDA_DEVICE_MAX_CONNECTIONS"], found["NCCL_GRAPH_REGISTER"]) == ("8", "0")
+    monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32")
+    assert _rank_environment()["CUDA_DEVICE_MAX_CONNECTIONS"] == "32"
