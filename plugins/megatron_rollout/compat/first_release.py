@@ -1,11 +1,7 @@
 """Where the interfaces of b584427 are now. `megatron_rollout.compat.aliases.install` explains the tables."""
 
 ADAPTERS = {
-    "megatron_rollout.driver.dispatch": "megatron_rollout.compat.status:adapt_dispatcher",
     "megatron_rollout.engine.runner": "megatron_rollout.compat.old_options:adapt_runner",
-    "megatron_rollout.http.calls": "megatron_rollout.compat.old_options:adapt_frontend",
-    "megatron_rollout.rank.rollout_rank": "megatron_rollout.compat.old_options:adapt_rank",
-    "megatron_rollout.rank.worker": "megatron_rollout.compat.status:adapt_worker",
 }
 
 NAMES = {

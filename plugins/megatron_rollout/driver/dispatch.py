@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import logging
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
@@ -78,10 +79,17 @@ class Dispatcher:
         self._keep_partial = keep_partial and isinstance(router, Router)
         self._lock = threading.RLock()
         self._samples: dict[str, _Sample] = {}
+        self._completed: Counter[int] = Counter()
         self._closed = False
         self._unseeded = itertools.count()
         for cell in cells:
             self.attach(cell)
+
+    @property
+    def completed(self) -> dict[int, int]:
+        """The number of samples that each cell has finished."""
+        with self._lock:
+            return dict.fromkeys(self.cells, 0) | self._completed
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -246,6 +254,7 @@ class Dispatcher:
             if not self.router.complete(item.request_id, cell.index):
                 return
             sample = self._samples.pop(item.request_id)
+            self._completed[cell.index] += 1
         sample.output.set_result(replace(item, cell=cell.index))
 
     def _no_cells(self) -> str:

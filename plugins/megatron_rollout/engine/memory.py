@@ -115,11 +115,12 @@ class WeightMemory:
         """Whether the weights are on the device."""
         return not self._host
 
-    def release(self) -> int:
-        """Offload the weights unless they already are, and return their size in bytes."""
+    def release(self, *, discard: bool = False) -> int:
+        """Offload or discard the weights unless they are already released, and return their size in bytes."""
         if self.resident:
+            keep = _zeros_for if discard else _on_host
             for storage in self._storages:
-                self._host.append([_on_host(piece) for piece in _pieces(storage)])
+                self._host.append([keep(piece) for piece in _pieces(storage)])
                 if self._static is None:
                     storage.resize_(0)
             if self._static is not None:
@@ -156,6 +157,11 @@ def _moved(parameters: list[torch.nn.Parameter]) -> StaticMemory:
 
 def _on_host(piece: torch.Tensor) -> torch.Tensor:
     return torch.empty(len(piece), dtype=torch.uint8, pin_memory=on_gpu()).copy_(piece)
+
+
+def _zeros_for(piece: torch.Tensor) -> torch.Tensor:
+    """Return a view of a single zero, which takes no memory."""
+    return piece.new_zeros(1, device="cpu").expand(len(piece))
 
 
 def _pieces(storage: torch.UntypedStorage) -> tuple[torch.Tensor, ...]:

@@ -22,6 +22,8 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.compat._adapters import adapted
+from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import errors, protocol, tokenization
 from megatron_rollout.http._in_flight import EVERYTHING, Abort, Call, InFlight
@@ -135,6 +137,7 @@ class Frontend:
     control_timeout_s = 600.0  # This applies to each command, including weight updates.
     ping_timeout_s = 20.0  # This applies to /health_generate.
 
+    @adapted(_old.apply_frontend_fields)
     def __init__(self, client: LeaderClient, settings: FrontendSettings) -> None:
         self.client, self.settings = client, settings
         self.tokens = tokenization.TokenText(client.tokenizer)

@@ -79,6 +79,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
                 pp=spec.pp,
                 sequence_parallel=spec.sequence_parallel,
                 dtype=getattr(torch, spec.engine.dtype),
+                **(spec.model_overrides or {}),
             )
             model = build_model(
                 self.architecture,
@@ -113,6 +114,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             vision=self.vision,
             mtp=self.mtp,
         )
+        if spec.initial_version:
+            self.engine.set_version(spec.initial_version)
         self.updates = WeightUpdates(
             self.engine,
             model,
@@ -121,6 +124,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             group=self.cell_group,
             memory=self._memory,
             adapter=self.adapter,
+            keep_prefix_cache=spec.keep_prefix_cache,
         )
         self.refit_member = RefitMember()
         self._trainer = trainer
@@ -181,7 +185,9 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self.engine.suspend()
         self.updates.released |= _PARTS & set(tags or _PARTS)
         if "weights" in self.updates.released and self._memory is not None:
-            self._memory.release()
+            if self.spec.discard_weights:
+                self.updates.invalidate("the weights were discarded when the cell went to sleep")
+            self._memory.release(discard=self.spec.discard_weights)
         self.vision.release()
         release_cached_memory()
 

@@ -173,6 +173,12 @@ class RolloutWorker(CellProcess):
         if self.loop is not None:
             self.loop.rank.refit_member.abort(name, reason)
 
+    def status(self) -> object:
+        """Answer the deprecated `RolloutCell.status`."""
+        from megatron_rollout.compat.frozen.status import _status_of
+
+        return _status_of(self._loop())
+
     def _loop(self) -> StepLoop:
         if self.loop is None:
             raise RuntimeError("start_rollout has not been called")

@@ -65,6 +65,7 @@ class WeightUpdates:
         group: The ranks of the cell.
         memory: The weights' memory, if it can be released.
         adapter: The LoRA adapter, which any write unloads.
+        keep_prefix_cache: Whether prefixes that were cached with older weights stay in use.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class WeightUpdates:
         group: dist.ProcessGroup,
         memory: WeightMemory | None,
         adapter: Adapter,
+        keep_prefix_cache: bool = False,
     ) -> None:
         self._engine = engine
         self._model = model
@@ -84,6 +86,7 @@ class WeightUpdates:
         self._suspended_here = False
         self._memory = memory
         self._adapter = adapter
+        self._keep_prefix_cache = keep_prefix_cache
         #: The released parts of the memory. The engine resumes only when there are none.
         self.released: set[str] = set()
         #: Whether running requests keep their KV cache through an update, whatever the KV cache mode.
@@ -182,6 +185,10 @@ class WeightUpdates:
             self._engine.recapture_graphs()
             self._adapter.reallocated = False
 
+    def invalidate(self, lacking: str) -> None:
+        """Mark the weights as `lacking` until the next update is complete."""
+        self._lacking = lacking
+
     def cancel(self) -> None:
         """Resume after a call that wrote nothing, if the weights can be served."""
         if not self.lacking:
@@ -192,7 +199,8 @@ class WeightUpdates:
         # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
         refresh_module_caches(self._model)
-        self._engine.drop_prefix_cache()
+        if not self._keep_prefix_cache:
+            self._engine.drop_prefix_cache()
         fault_point("refit_stamp")
         self._engine.set_version(self._engine.version if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False

@@ -84,6 +84,14 @@ def translate_spec_dtype(spec: Any, given: Mapping[str, Any]) -> None:
         vars(spec).update(engine=replace(spec.engine, dtype=given["dtype"]))
 
 
+def apply_frontend_fields(current: Any, frontend: Any, client: Any, settings: Any) -> None:
+    """Build a `Frontend`, and give it the limits and the model name that the old fields of `settings` set."""
+    current(frontend, client, settings)
+    for name in FRONTEND_LIMITS.keys() & vars(settings).keys():
+        setattr(frontend, name, getattr(settings, name))
+    frontend.model_name = settings.served_model_name or frontend.model_name
+
+
 def check_rollout(config: Any, given: Mapping[str, Any]) -> None:
     from megatron_rollout.config import raise_if
 
