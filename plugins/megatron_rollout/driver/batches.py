@@ -1,7 +1,8 @@
 """Convert between requests and the padded batches of `MegatronGeneration.generate`, with one row per sample.
 
 - Input: right-padded `input_ids` [B, S] and `input_lengths` [B]. Optional per-row columns are `stop_strings`,
-  `stop_token_ids`, `seeds`, `temperature`, `top_p`, `top_k` and `max_new_tokens`.
+  `stop_token_ids`, `seeds`, `temperature`, `top_p`, `top_k` and `max_new_tokens`. A number in place of one of the last
+  four applies to all rows.
 - Output: `output_ids` and `logprobs` [B, S_out]; `generation_lengths`, `unpadded_sequence_lengths` and `truncated` [B];
   and the lists `weight_versions`, `finish_reasons` and `seeds`. Other input columns are passed through.
 - The input columns `partial_ids`, `partial_logprobs` and `partial_versions` resume aborted rows. See `aborted_rows`.
@@ -9,7 +10,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import replace
 from typing import Any
 
@@ -47,7 +48,11 @@ def requests_of(
     rows, width = ids.shape
     columns = {name: data[name] for name in _PER_ROW if data.get(name) is not None}
     for name, column in columns.items():
-        if len(column) != rows:
+        if not isinstance(column, Sized) or getattr(column, "ndim", 1) == 0:
+            if name not in _OVERRIDES:
+                raise ValueError(f"column {name!r} is {column!r}, but needs one value for each of the {rows} rows")
+            columns[name] = list(several(column)) * rows
+        elif len(column) != rows:
             raise ValueError(f"column {name!r} has {len(column)} rows, input_ids has {rows}")
     requests = []
     first_row: dict[tuple[int, ...], int] = {}  # Rows with the same prompt share a routing group.

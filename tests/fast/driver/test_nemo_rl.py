@@ -157,6 +157,14 @@ def test_a_row_accepts_one_stop_condition_or_a_list(strings: Any, ids: Any, expe
     assert found == [(("!", *stop), (9, *stop_ids)) for stop, stop_ids in expected]
 
 
+def test_a_single_sampling_parameter_applies_to_all_rows() -> None:
+    data = {"input_ids": [[1], [2]], "input_lengths": [1, 1], "max_new_tokens": 2, "top_p": torch.tensor(0.5)}
+    requests = requests_of(data, SamplingParams(), prefix="r", pad_token_id=0, seeds=[1, 2])
+    assert [(request.sampling.max_new_tokens, request.sampling.top_p) for request in requests] == [(2, 0.5)] * 2
+    with pytest.raises(ValueError, match="column 'seeds' is 3, but needs one value for each of the 2 rows"):
+        requests_of(data | {"seeds": 3}, SamplingParams(), prefix="r", pad_token_id=0, seeds=[1, 2])
+
+
 @pytest.mark.parametrize("kind", [list, np.array, torch.tensor])
 def test_aborted_rows_resume_with_any_column_container(kind: Any) -> None:
     data = {"input_ids": kind([[1], [2]]), "input_lengths": kind([1, 1]), "label": kind([7, 8])}
