@@ -5,12 +5,13 @@ They hold plain values and can be pickled. This module imports neither torch, Ra
 
 from __future__ import annotations
 
-import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from numbers import Integral
 from typing import Any
 
+from megatron_rollout._seeds import derive_seed
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.compat._adapters import old_arguments, old_members
 
@@ -69,8 +70,8 @@ class PromptScoring:
 class SamplingParams:
     """How to sample one response. Raises ValueError with every invalid value.
 
-    Logprobs are log_softmax(logits / temperature) before top-k, top-p and penalties, which is what training
-    recomputes. Greedy sampling reports log_softmax(logits).
+    Logprobs are log_softmax(logits / temperature) before penalties, biases, grammars, top-k, top-p and min-p, which is
+    what training recomputes. Greedy sampling reports log_softmax(logits).
 
     Attributes:
         temperature: Values below `GREEDY_BELOW` mean greedy sampling.
@@ -79,13 +80,23 @@ class SamplingParams:
         max_new_tokens: The token budget. With 0 the prompt is only scored.
         stop, stop_token_ids: Strings and tokens that end the response. The last token stays in the response.
         ignore_eos: Whether to continue past the model's EOS tokens.
-        seed: Seeds this sample's RNG, independently of the cell that runs it. With None the engine chooses one.
+        seed: A token's random number depends only on the seed and the token's position in prompt and response, so the
+            turns of an episode may share a seed. With None, each request gets a new one.
         top_logprobs: How many of the most likely tokens to report per generated token.
         prompt_logprobs: Whether to score the prompt, as `prompt_scoring` specifies.
         repetition_penalty: Divides positive and multiplies negative logits of tokens already in the response.
         frequency_penalty, presence_penalty: Subtracted from those logits, per occurrence and once.
-        min_new_tokens: No token ends the response before it has this length.
-        return_nucleus: Whether to report the tokens that top-k and top-p kept at each step.
+        min_new_tokens: No token or stop string ends the response before it has this length.
+        return_nucleus: Whether to report the tokens from which each token was drawn.
+        return_nucleus_distribution: Whether to report the logprobs of those tokens too. It implies `return_nucleus`.
+        pack_top_logprobs: Whether to report top logprobs in `packed_top_logprobs`, which takes a tenth of the memory.
+        min_p: Removes the tokens that are less than this many times as likely as the likeliest one.
+        logit_bias: (token id, bias) pairs, or a mapping. Biases are added to the logits before the temperature.
+        json_schema, regex, grammar: At most one of these constrains the response: a JSON schema as text, a regular
+            expression, or a grammar in GBNF or llguidance's Lark syntax.
+        reasoning_state: "open" if the prompt ends inside `<think>`, and "optional" if the response may begin with that tag.
+            A grammar then applies only after `</think>`.
+        thinking_token_budget: After so many tokens of reasoning, `</think>` is forced. It needs `reasoning_state`.
     """
 
     temperature: float = 1.0
@@ -104,15 +115,28 @@ class SamplingParams:
     min_new_tokens: int = 0
     return_nucleus: bool = False
     prompt_scoring: PromptScoring = PromptScoring()
+    _: KW_ONLY
+    return_nucleus_distribution: bool = False
+    pack_top_logprobs: bool = False
+    min_p: float = 0.0
+    logit_bias: tuple[tuple[int, float], ...] = ()
+    json_schema: str | None = None
+    regex: str | None = None
+    grammar: str | None = None
+    reasoning_state: str = "none"
+    thinking_token_budget: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("stop", "stop_token_ids"):  # A single value is accepted as well.
             object.__setattr__(self, name, several(getattr(self, name)))
-        problems = []
+        object.__setattr__(self, "logit_bias", tuple(dict(self.logit_bias or ()).items()))
+        object.__setattr__(self, "return_nucleus", self.return_nucleus or self.return_nucleus_distribution)
+        problems = list(self._constraint_problems())
         if not math.isfinite(self.temperature) or self.temperature < 0:
             problems.append(f"temperature must be a finite number >= 0, got {self.temperature}")
-        if not 0 <= self.top_p <= 1:
-            problems.append(f"top_p must be in [0, 1], got {self.top_p}")
+        for name in ("top_p", "min_p"):
+            if not 0 <= getattr(self, name) <= 1:
+                problems.append(f"{name} must be in [0, 1], got {getattr(self, name)}")
         if self.top_k < -1:
             problems.append(f"top_k must be -1 (off), 0 (off) or positive, got {self.top_k}")
         for name in ("max_new_tokens", "min_new_tokens", "top_logprobs"):
@@ -127,6 +151,29 @@ class SamplingParams:
                 problems.append(f"{name} must be in [-2, 2], got {getattr(self, name)}")
         if problems:
             raise ValueError("; ".join(problems))
+
+    def _constraint_problems(self) -> Iterator[str]:
+        if wrong := [
+            pair for pair in self.logit_bias if not (isinstance(pair[0], Integral) and -100 <= pair[1] <= 100)
+        ]:
+            yield f"logit_bias must map token ids to numbers in [-100, 100], got {wrong[0][0]!r}: {wrong[0][1]}"
+        given = [name for name in ("json_schema", "regex", "grammar") if getattr(self, name) is not None]
+        if len(given) > 1:
+            yield f"only one of {' and '.join(given)} may be set"
+        for name in given:
+            if not isinstance(getattr(self, name), str):
+                yield f"{name} must be a string, got {type(getattr(self, name)).__name__}"
+        if given and (self.min_new_tokens or self.ignore_eos):
+            yield f"{given[0]} decides where the response may end; leave out min_new_tokens and ignore_eos"
+        if self.reasoning_state not in ("none", "optional", "open"):
+            yield f"reasoning_state must be 'none', 'optional' or 'open', got {self.reasoning_state!r}"
+        if (budget := self.thinking_token_budget) is not None and (budget < 0 or self.reasoning_state == "none"):
+            yield f"thinking_token_budget must be >= 0 and needs a reasoning_state other than 'none', got {budget}"
+
+    @property
+    def constrained(self) -> bool:
+        """Whether a grammar or a thinking budget decides which tokens may follow."""
+        return (self.json_schema, self.regex, self.grammar, self.thinking_token_budget) != (None,) * 4
 
     @property
     def greedy(self) -> bool:
@@ -263,8 +310,11 @@ class GenerationOutput:
         weight_versions: `((start, version), ...)`: the weight version of the response tokens from each start on.
         prompt_logprobs: [prompt tokens] if requested, with None before `PromptScoring.start`.
         routed_experts: With routing replay, the MoE experts of each token but the last: int32 [tokens, layers, top_k].
-        nucleus: For each token that this call generated, the int32 ids that top-k and top-p kept.
-        nucleus_logprobs: The logprob of each of those tokens, renormalized over its nucleus.
+        nucleus: For each token that this call generated, the int32 ids that it was drawn from.
+        nucleus_logprobs: The logprob with which each of those tokens was drawn: with penalties and biases, and
+            renormalized over its nucleus.
+        nucleus_distributions: The same for all tokens of each nucleus, as float32.
+        packed_top_logprobs: For each token, the int32 ids of the likeliest tokens, followed by their float32 logprobs.
         prompt_top_ids, prompt_top_logprobs: int32 and float32 [scored positions, `PromptScoring.top_k`], best first.
         prompt_chosen_logprobs: The float32 logprobs of `PromptScoring.token_ids`, concatenated over the scored
             positions.
@@ -292,6 +342,8 @@ class GenerationOutput:
     prompt_chosen_logprobs: bytes = b""
     images: tuple[PromptImage, ...] = ()
     drafts: DraftCounts = field(default=DraftCounts(), compare=False)
+    nucleus_distributions: tuple[bytes, ...] = ()
+    packed_top_logprobs: tuple[bytes, ...] = ()
 
 
 class EngineFailed(RuntimeError):
@@ -317,6 +369,7 @@ class RolloutSpec:
         load_weights: Whether to load the checkpoint as version 0. Otherwise the cell waits for its first refit.
         releasable_weights: Whether the weights' GPU memory can be released while the cell sleeps.
         trust_remote_code: Whether to run tokenizer code that comes with the checkpoint.
+        tokenizer_path: The directory of the tokenizer, if it is not the checkpoint's.
         initial_version: The weight version of the checkpoint.
         keep_prefix_cache: Whether prefixes that were cached with older weights stay in use after a refit.
         discard_weights: Whether released weights are discarded instead of offloaded.
@@ -332,6 +385,7 @@ class RolloutSpec:
     releasable_weights: bool = False
     trust_remote_code: bool = False
     _: KW_ONLY
+    tokenizer_path: str | None = None
     initial_version: int = field(default=0, compare=False)
     keep_prefix_cache: bool = field(default=False, compare=False)
     discard_weights: bool = field(default=False, compare=False)
@@ -347,8 +401,7 @@ class CellFailed:
 
 def sample_seed(rollout_seed: int, rollout_id: int, sample_index: int, draw: int = 0) -> int:
     """Derive a sample's 63-bit seed from the run's seed, the rollout, the sample and its attempt."""
-    key = f"{rollout_seed}/{rollout_id}/{sample_index}/{draw}".encode()
-    return int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "big") >> 1
+    return derive_seed(rollout_seed, rollout_id, sample_index, draw)
 
 
 def check_version(version: object, newest: int) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from megatron_rollout._seeds import skip_draws
 from megatron_rollout.generation import Generation
 from megatron_rollout.sharding import normalisation, plan_steps
 from megatron_rollout.threads import Threads
@@ -64,7 +65,10 @@ def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequenc
             sample.tokens = prompt[: args.rollout_max_context_len]
             sample.reward, sample.status = 0.0, Sample.Status.TRUNCATED
             continue
-        sampling = replace(params, seed=sample_seed(args.rollout_seed, rollout_id, sample.index))
+        seed = sample_seed(args.rollout_seed, rollout_id, sample.index)
+        if not args.rollout_external_engine_addrs:  # In stored runs, the response takes a seed's first numbers.
+            seed = skip_draws(seed, -len(prompt))
+        sampling = replace(params, seed=seed)
         group = None if greedy else str(sample.group_index)
         requests.append(GenerationRequest(f"{rollout_id}/{sample.index}", tuple(prompt), sampling, group))
         waiting.append(sample)

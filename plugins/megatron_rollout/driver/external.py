@@ -192,6 +192,16 @@ def payload(request: GenerationRequest) -> dict[str, Any]:
     if request.images:
         raise ValueError("images cannot be sent to an external server; use Megatron rollout cells")
     sampling = request.sampling
+    if sampling.reasoning_state != "none" or (sampling.constrained and request.output_ids):
+        raise ValueError("an external server cannot resume a grammar or limit reasoning; use Megatron rollout cells")
+    optional = {
+        "min_p": sampling.min_p or None,
+        "logit_bias": {str(token): bias for token, bias in sampling.logit_bias} or None,
+        "json_schema": sampling.json_schema,
+        "regex": sampling.regex,
+        "ebnf": sampling.grammar,
+        "sampling_seed": None if sampling.seed is None else sampling.seed % (1 << 31),
+    }
     return {
         "rid": request.request_id,
         "input_ids": [*request.prompt_ids, *request.output_ids],
@@ -208,7 +218,7 @@ def payload(request: GenerationRequest) -> dict[str, Any]:
             "presence_penalty": sampling.presence_penalty,
             "min_new_tokens": max(sampling.min_new_tokens - len(request.output_ids), 0),
             "no_stop_trim": True,
-            **({} if sampling.seed is None else {"sampling_seed": sampling.seed % (1 << 31)}),
+            **{name: value for name, value in optional.items() if value is not None},
         },
         "return_logprob": True,
     }

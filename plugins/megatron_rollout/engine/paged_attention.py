@@ -70,10 +70,11 @@ def kvcache(
     cols, sq = torch.arange(longest, device=q.device), q.shape[1]
     rows = lengths[:, None] - sq + torch.arange(sq, device=q.device)
     mask = cols <= rows[..., None]
+    unwritten = ~mask[:, -1, None, :, None]  # These places may hold NaN, which the mask does not remove.
     attended = F.scaled_dot_product_attention(
         q[live].transpose(1, 2),
-        keys,
-        values.masked_fill(~mask[:, -1, None, :, None], 0),  # Unwritten blocks may hold NaN, and 0 x NaN is NaN.
+        keys.masked_fill_(unwritten, 0),
+        values.masked_fill_(unwritten, 0),
         attn_mask=mask[:, None],
         scale=softmax_scale,
         enable_gqa=q.shape[2] != k_cache.shape[2],

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
+from megatron_rollout.engine._constraints import Constraints
 from megatron_rollout.engine.attention_plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
@@ -144,6 +145,7 @@ class ModelRunner:
             sampler,
         )
         self._vision = vision
+        self.constraints = Constraints(groups)
         self._dtype, self._spare_block = model.config.params_dtype, size.blocks
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
         self._multiple = self._shards * (
@@ -226,6 +228,7 @@ class ModelRunner:
             slot = int(batch.slots[row])
             self.sampler.register(slot, sample.params, sample.seed, sample.generated)
             self.sampler.penalties.register(slot, sample.params, sample.output_ids, sample.stop_ids)
+            self.constraints.admit(sample)
         step = Launched(samples, [sample.id for sample in samples], version, None, None, torch.cuda.Event(), batch)
         self._sample(step, hidden)
         if self.forward.routing is not None:
@@ -241,7 +244,9 @@ class ModelRunner:
         batch = step.batch
         if not batch.sampling:
             return self._newest[:0]
-        tokens, step.draws = self.sampler.sample(self._logits(hidden, batch), batch.slots[: batch.sampling].tolist())
+        logits = self._logits(hidden, batch)
+        rows = batch.slots[: batch.sampling].tolist()
+        tokens, step.draws = self.sampler.sample(logits, rows, masks=self.constraints.masks(step))
         self._newest[self.forward.inputs["slots"][: batch.sampling]] = tokens = tokens.int()
         return tokens
 

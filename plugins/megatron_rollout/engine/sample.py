@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import numpy as np
 
+from megatron_rollout._seeds import skip_draws
 from megatron_rollout.engine.images import position_offset
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
+
+if TYPE_CHECKING:
+    from megatron_rollout.engine.sampling import Draws
 
 
 class Sample:
     """A request that may generate `budget` more tokens.
 
     Attributes:
+        seed: The seed whose random numbers begin at the response's first token.
         tokens: The prompt and the response so far.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
@@ -24,12 +29,15 @@ class Sample:
         hashes: The prefix cache's hashes of the first blocks of `tokens`.
         stale: Whether its KV blocks predate a weight update.
         blocks: The KV blocks that it had when it last left the batch.
+        error: Why it failed.
+        grammar_error: Why its grammar allows no further token. Only the cell's leader knows this.
         routing: The routed experts of its first tokens, saved when it lost their blocks.
     """
 
     def __init__(self, request: GenerationRequest, budget: int, eos_token_ids: tuple[int, ...], streams: bool) -> None:
         self.request, self.params, self.streams = request, request.sampling, streams
-        self.seed = crc32(request.request_id.encode()) if self.params.seed is None else self.params.seed
+        seed = crc32(request.request_id.encode()) if self.params.seed is None else self.params.seed
+        self.seed = skip_draws(seed, len(request.prompt_ids))
         self.stop_ids = frozenset((*(() if self.params.ignore_eos else eos_token_ids), *self.params.stop_token_ids))
         self.tokens = [*request.prompt_ids, *request.output_ids]
         self.position_offset = position_offset(request.images)
@@ -39,6 +47,10 @@ class Sample:
         self.top_logprobs: list[tuple[tuple[int, float], ...]] = []
         self.nucleus: list[bytes] = []
         self.nucleus_logprobs: list[float] = []
+        self.nucleus_distributions: list[bytes] = []
+        self.packed_top_logprobs: list[bytes] = []
+        self.error: str | None = None
+        self.grammar_error = ""
         self.scores: dict[str, Any] = {}
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = False
@@ -69,6 +81,20 @@ class Sample:
         self.logprobs.append(logprob)
         self.remaining -= 1
 
+    def append_details(self, draws: Draws, row: int) -> None:
+        """Add the top logprobs and the nucleus of the newest token, as far as the request asks for them."""
+        params = self.params
+        if params.top_logprobs and params.pack_top_logprobs:
+            self.packed_top_logprobs.append(draws.packed_top_logprobs(row, params.top_logprobs))
+        elif params.top_logprobs:
+            self.top_logprobs.append(draws.top_logprobs(row, params.top_logprobs))
+        if params.return_nucleus:
+            ids, renormalized = draws.nuclei[row]
+            self.nucleus.append(ids)
+            self.nucleus_logprobs.append(renormalized)
+        if params.return_nucleus_distribution:
+            self.nucleus_distributions.append(draws.nucleus_distributions[row])
+
     def delta(self, count: int = 1) -> TokenDelta:
         """Return the newest `count` tokens of the response."""
         newest = slice(-count, None) if count else slice(0)
@@ -95,6 +121,9 @@ class Sample:
             top_logprobs=tuple(self.top_logprobs),
             nucleus=tuple(self.nucleus),
             nucleus_logprobs=tuple(self.nucleus_logprobs),
+            nucleus_distributions=tuple(self.nucleus_distributions),
+            packed_top_logprobs=tuple(self.packed_top_logprobs),
+            error=self.error,
             cached_tokens=self.cached_tokens,
             routed_experts=routed_experts,
             drafts=DraftCounts(self.decode_steps, self.drafted, self.accepted),

@@ -1,17 +1,19 @@
 """Sampling with a random generator per request.
 
-A token's random number is a hash of the request's seed and the token's index in the response. It does not depend on the
+A token's random number is a hash of the request's seed and the token's position in the sequence. It does not depend on the
 cell, the batch, the chunking of the prefill or a preemption. The token is found by inverting the cumulative distribution
 or, as an option, by the Gumbel-max trick. Both have Triton kernels for a GPU and torch code for a CPU.
 
-Logprobs are log_softmax(logits / temperature) before top-k, top-p and penalties, which is what training recomputes. Greedy
-requests, and all requests of an engine with raw logprobs, report log_softmax(logits).
+Logprobs are log_softmax(logits / temperature) of the model's own logits, which is what training recomputes. Greedy
+requests, and all requests of an engine with raw logprobs, report log_softmax(logits). A logprob that is not finite marks
+a failed row: NaN if the logits are not finite, and -inf if its mask allows no token.
 """
 
 from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +22,7 @@ from megatron.core.inference.sampling.base import Sampling
 
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import to_device, to_host
+from megatron_rollout.engine._filters import Filters
 from megatron_rollout.engine.penalties import Penalties
 from megatron_rollout.types import SamplingParams
 
@@ -96,18 +99,26 @@ class Draws:
         top: The ids and the logprobs of the likeliest tokens, [n, most requested], on the host.
         kept: The rows that return their nucleus, its mask [rows, vocabulary] on the device, and the logprobs of all
             tokens within their nuclei, [n], on the host.
+        kept_logprobs: The logprobs within those nuclei, [rows, vocabulary] on the device, if a row asks for them.
     """
 
     tokens: torch.Tensor
     logprobs: torch.Tensor
     top: tuple[torch.Tensor, torch.Tensor] | None = None
     kept: tuple[list[int], torch.Tensor, torch.Tensor] | None = None
+    kept_logprobs: torch.Tensor | None = None
 
     def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
         """Return (token id, logprob) for the `count` most likely tokens of a row."""
         assert self.top is not None
         ids, logprobs = (part.numpy()[row, :count].tolist() for part in self.top)
         return tuple(zip(ids, logprobs, strict=True))
+
+    def packed_top_logprobs(self, row: int, count: int) -> bytes:
+        """Return the same as int32 ids, followed by float32 logprobs."""
+        assert self.top is not None
+        ids, logprobs = (part.numpy()[row, :count] for part in self.top)
+        return ids.astype(np.int32).tobytes() + logprobs.tobytes()
 
     @functools.cached_property
     def nuclei(self) -> dict[int, tuple[bytes, float]]:
@@ -118,6 +129,15 @@ class Draws:
             index, ids = mask.nonzero().int().cpu().numpy().T
         parts = np.split(ids, index.searchsorted(np.arange(1, len(rows))))
         return {row: (part.tobytes(), p) for row, part, p in zip(rows, parts, logprobs[rows].tolist(), strict=True)}
+
+    @functools.cached_property
+    def nucleus_distributions(self) -> dict[int, bytes]:
+        """For each row of `nuclei`, the float32 logprobs of the tokens in its nucleus."""
+        assert self.kept is not None and self.kept_logprobs is not None
+        with torch.cuda.stream(_side_stream()):
+            data = self.kept_logprobs[self.kept[1]].cpu().numpy().tobytes()
+        bounds = pairwise(accumulate((len(ids) for ids, _ in self.nuclei.values()), initial=0))
+        return {row: data[start:end] for row, (start, end) in zip(self.nuclei, bounds, strict=True)}
 
 
 @functools.cache
@@ -167,7 +187,10 @@ class RequestSampler:
         self._slots = torch.empty(0, dtype=torch.long, device=device)
         self._penalized = self._cuts = False
         self._top = 0
+        self._filters: Filters | None = None
         self._nucleus_rows: list[int] = []
+        self._distributions = False
+        self._filtered: set[int] = set()  # These slots have a logit bias, a min-p or a mask.
         self.last_logprobs: torch.Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
@@ -181,6 +204,9 @@ class RequestSampler:
             draw=drawn,
         )
         self._requests[slot] = params
+        self._filtered.discard(slot)
+        if params.logit_bias or params.min_p or params.constrained:
+            self._filtered.add(slot)
         self._new.append(slot)
         self._rows = None
 
@@ -208,12 +234,17 @@ class RequestSampler:
         )
         self._top = max(self._requests[slot].top_logprobs for slot in slots)
         self._nucleus_rows = [row for row, slot in enumerate(slots) if self._requests[slot].return_nucleus]
+        self._distributions = any(self._requests[slots[row]].return_nucleus_distribution for row in self._nucleus_rows)
+        self._filters = None
+        if not self._filtered.isdisjoint(slots):
+            filtered = {row: self._requests[slot] for row, slot in enumerate(slots) if slot in self._filtered}
+            self._filters = Filters(filtered, self.device)
 
     def _column(self, name: str) -> torch.Tensor:
         return self._tables[name][self._slots]
 
     def sample(
-        self, logits: torch.Tensor, slots: list[int], chains: Chains | None = None
+        self, logits: torch.Tensor, slots: list[int], chains: Chains | None = None, masks: torch.Tensor | None = None
     ) -> tuple[torch.Tensor, Draws]:
         """Draw a token for each row of `logits` without waiting for the device.
 
@@ -221,6 +252,7 @@ class RequestSampler:
             logits: [n, at least the vocabulary].
             slots: Each row's request.
             chains: The drafts, if a request has several rows. No token counts as generated until `commit` is called.
+            masks: The allowed tokens of the rows of constrained requests, as `Filters.select` takes them.
 
         Returns:
             The tokens on the device, and everything that the host needs.
@@ -229,10 +261,14 @@ class RequestSampler:
         allowed = logits = logits[:, : self.vocab_size]
         if self._penalized:
             allowed = self._penalize(logits, chains)
+        filters = self._filters
+        own = filters.select(allowed, masks) if filters else allowed
         normalizers = None
         if self._cuts:
-            allowed, normalizers = self._truncate(allowed)
+            allowed, normalizers = self._truncate(allowed, self._slots)
         tokens, within = self.draw(allowed, self._slots, None if chains is None else chains.ahead)
+        if filters:
+            own, tokens[filters.rows], own_within = self._draw_again(filters, own, chains)
         if self._penalized and chains is None:
             self.penalties.count(tokens)
 
@@ -240,20 +276,47 @@ class RequestSampler:
             self.last_logprobs = self._invariant_logprobs(logits, tokens)
         elif allowed is logits and not self.raw_logprobs:
             self.last_logprobs = within
+            if filters:
+                rows = filters.rows
+                within[rows] = _pick(self._log_softmax(logits[rows], rows), tokens[rows])
         elif normalizers is not None and not self.raw_logprobs:
             scaled = (_pick(logits, tokens) - normalizers[:, 0]) / self._column("temperature")
             self.last_logprobs = scaled - normalizers[:, 1]
         else:
             self.last_logprobs = _pick(self._log_softmax(logits), tokens)
+        if filters:
+            found = self.last_logprobs[filters.rows]
+            self.last_logprobs[filters.rows] = found.masked_fill(~own_within.isfinite() & ~found.isnan(), -torch.inf)
         draws = Draws(to_host(tokens), to_host(self.last_logprobs))
         if self._top:
             top = self._log_softmax(logits).topk(self._top)
             draws.top = to_host(top.indices), to_host(top.values)
         if self._nucleus_rows:
-            greedy, rows = self._column("greedy"), to_device(torch.tensor(self._nucleus_rows), self.device)
-            mask = ((allowed > -torch.inf) & ~greedy[:, None]).scatter_(1, tokens[:, None], True)
-            draws.kept = self._nucleus_rows, mask[rows], to_host(within.masked_fill(greedy, 0))
+            if filters:
+                allowed = allowed.to(own.dtype).index_copy(0, filters.rows, own)
+                within = within.index_copy(0, filters.rows, own_within)
+            self._keep_nuclei(draws, allowed, tokens, within)
         return tokens, draws
+
+    def _draw_again(
+        self, filters: Filters, own: torch.Tensor, chains: Chains | None
+    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Draw from the filtered rows with the same random numbers. Return their final logits, tokens and logprobs."""
+        slots = self._slots[filters.rows]
+        if self._cuts:
+            own, _ = self._truncate(own, slots)
+        own = filters.apply_min_p(own, self._tables["temperature"][slots])
+        ahead = torch.full_like(slots, -1) if chains is None else chains.ahead[filters.rows]
+        return own, *self.draw(own, slots, ahead)
+
+    def _keep_nuclei(self, draws: Draws, allowed: torch.Tensor, tokens: torch.Tensor, within: torch.Tensor) -> None:
+        greedy = self._column("greedy")
+        rows = to_device(torch.tensor(self._nucleus_rows), self.device)
+        mask = ((allowed > -torch.inf) & ~greedy[:, None]).scatter_(1, tokens[:, None], True)[rows]
+        draws.kept = self._nucleus_rows, mask, to_host(within.masked_fill(greedy, 0))
+        if self._distributions:
+            scaled = allowed[rows].float() / self._column("temperature")[rows, None]
+            draws.kept_logprobs = scaled.masked_fill_(~mask, -torch.inf).log_softmax(-1)
 
     def _penalize(self, logits: torch.Tensor, chains: Chains | None) -> torch.Tensor:
         if chains is None:
@@ -273,16 +336,16 @@ class RequestSampler:
             kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[:, None]
             self.penalties.count(tokens[chains.siblings], kept)
 
-    def _truncate(self, logits: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
+    def _truncate(self, logits: torch.Tensor, slots: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
-        if self.fused and logits.dtype == torch.bfloat16:  # Penalized logits are float32.
+        tables = [self._tables[name] for name in ("temperature", "top_k", "top_p")]
+        if self.fused and logits.dtype == torch.bfloat16:  # Penalized and biased logits are float32.
             from megatron_rollout.kernels.top_k_top_p import truncate
 
-            return truncate(logits, self._slots, *(self._tables[name] for name in ("temperature", "top_k", "top_p")))
-        scaled = logits.float() / self._column("temperature")[:, None]
-        slices = (
-            x.split(64) for x in (scaled, self._column("top_k"), self._column("top_p"))
-        )  # Chunking bounds the sort's memory.
+            return truncate(logits, slots, *tables)
+        temperature, top_k, top_p = (table[slots] for table in tables)
+        scaled = logits.float() / temperature[:, None]
+        slices = (x.split(64) for x in (scaled, top_k, top_p))  # Chunking bounds the sort's memory.
         outside = torch.cat([apply_top_k_top_p(*rows).isneginf() for rows in zip(*slices, strict=True)])
         return logits.masked_fill(outside, -torch.inf), None
 

@@ -36,6 +36,7 @@ def _logprob(
     # Integer sums do not depend on their order. That order varies with the logits' dtype, which can differ between
     # rollout and training.
     whole = tl.sum((total * FIXED_POINT).to(tl.int64), 0).to(tl.float32) / FIXED_POINT
+    whole += 0.0 * tl.sum(total, 0)  # The integers have lost any NaN.
     chosen = tl.load(LOGITS + row * row_stride + tl.load(TOKEN + row)).to(tl.float32)
     tl.store(OUT + row, tl.div_rn(chosen, temperature) - largest - tl.log(whole))
 

@@ -77,7 +77,8 @@ def _draw(
     total = tl.load(TOTAL + row * CHUNKS + chunks, mask=real, other=0.0)
     place = tl.load(PLACE + row * CHUNKS + chunks, mask=real, other=0)
     top = tl.max(largest, 0)
-    weight = tl.where(largest == -float("inf"), 0.0, total * tl.exp(largest - top))
+    # A chunk without a finite logit has the total 0, or NaN, which has to reach the logprob.
+    weight = tl.where(largest == -float("inf"), total, total * tl.exp(largest - top))
     cumulative = tl.cumsum(weight, 0)
     whole = tl.sum(weight, 0)
 
@@ -108,6 +109,7 @@ def _draw(
     if NOISY is not None:
         noisy = tl.load(NOISY + row * CHUNKS + chunks, mask=real, other=-float("inf"))
         token = tl.min(tl.where(noisy == tl.max(noisy, 0), place, VOCAB - 1), 0)
+    token = tl.minimum(token, VOCAB - 1)  # Among NaN, a padding column can win.
     chosen_logit = tl.div_rn(tl.load(LOGITS + row * row_stride + token).to(tl.float32), temperature)
     tl.store(TOKEN + row, token.to(tl.int64))
     tl.store(LOGPROB + row, chosen_logit - top - tl.log(whole))

@@ -70,6 +70,51 @@ def check_sampling(device, gumbel):
     assert torch.equal(*results)
 
 
+def check_filters(device):
+    """Filtered rows in bfloat16 beside plain ones, with the kernels and with torch."""
+    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.types import SamplingParams
+
+    torch.manual_seed(0)
+    kinds = [{}, {"regex": "a"}, {"min_p": 0.2}, {"regex": "a", "top_p": 0.8}, {"top_k": 9}, {"regex": "a"}]
+    logits = torch.randn(6, 5000, device=device).mul(3).bfloat16()
+    masks = torch.randint(256, (3, 625), dtype=torch.uint8, device=device)
+    masks[2] = 0
+    for kinds[4]["logit_bias"] in ({}, {7: 100, 8: 99}):
+        results = []
+        for fused in (True, False):
+            sampler = RequestSampler(5000, torch.device(device))
+            sampler.fused = fused
+            for slot, kind in enumerate(kinds):
+                sampler.register(slot, SamplingParams(temperature=0.7, **kind), seed=slot, drawn=0)
+            tokens, _ = sampler.sample(logits, list(range(6)), masks=masks)
+            assert tokens[5] < 5000 and sampler.last_logprobs[5] == -torch.inf
+            results.append((tokens[:5], sampler.last_logprobs))
+        torch.testing.assert_close(*results)
+
+
+def check_non_finite_logits(device):
+    """However few logits are not finite, the logprob is not either, and the token can still be embedded."""
+    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.types import SamplingParams
+
+    logits = torch.randn(5, 4100, device=device).bfloat16()
+    logits[1], logits[2, 5], logits[3, 4096:], logits[4, 9] = torch.nan, torch.nan, torch.nan, torch.inf
+    for params, options in (
+        ({}, {}),
+        ({"temperature": 0}, {"gumbel": True}),
+        ({"top_p": 0.9}, {}),
+        ({"temperature": 0}, {"invariant": True}),
+    ):
+        sampler = RequestSampler(4100, torch.device(device), **options)
+        sampler.fused = True
+        for slot in range(5):
+            sampler.register(slot, SamplingParams(**params), seed=slot, drawn=0)
+        tokens, _ = sampler.sample(logits, list(range(5)))
+        assert sampler.last_logprobs.isfinite().tolist() == [True] + [False] * 4, (params, options)
+        assert 0 <= tokens.min() <= tokens.max() < 4100
+
+
 if __name__ == "__main__":
     from megatron_rollout import device
 
@@ -83,5 +128,7 @@ if __name__ == "__main__":
     check_top_k_top_p("cpu", 5000)
     check_sampling("cpu", gumbel=False)
     check_sampling("cpu", gumbel=True)
+    check_filters("cpu")
+    check_non_finite_logits("cpu")
     for path in sys.argv[1:]:
         check_engine(path)

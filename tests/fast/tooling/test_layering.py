@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 #: Lowest layer first. A module may import from its own layer and from those before it.
 LAYERS = {
     "megatron_rollout": [
-        "lazy_exports patches types device directories ray_utils threads tracing fault_injection process",
+        "_seeds lazy_exports patches types device directories ray_utils threads tracing fault_injection process",
         "distributed placement",
         "config sharding packing",
         "kernels",

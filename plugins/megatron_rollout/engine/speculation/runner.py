@@ -67,6 +67,7 @@ class SpeculativeRunner(ModelRunner):
         chain[:, 0] = self._newest[slots]
         if batch.width > 1:
             self.drafter.propose(batch, slots, locations, chain)
+            self.constraints.note_drafts(chain[:, 1:])
 
     def _locate(self, batch: Batch, slots: Tensor) -> Tensor:
         """Upload every location that the decode tokens may have, and pick on the device those that they do have."""
@@ -89,7 +90,8 @@ class SpeculativeRunner(ModelRunner):
         ahead, siblings, first = _layout(n, batch.width, batch.sampling)
         chains = Chains(inputs["tokens"], ahead, siblings)
         rows = batch.slots[:n].repeat(batch.width).tolist() + batch.slots[n : batch.sampling].tolist()
-        tokens, step.draws = self.sampler.sample(self._logits(hidden, batch), rows, chains)
+        logits = self._logits(hidden, batch)
+        tokens, step.draws = self.sampler.sample(logits, rows, chains, self.constraints.masks(step))
         tokens, accepted = tokens.int(), torch.zeros_like(first)
         sampled, chain = (x[: batch.decode_tokens].view(n, -1) for x in (tokens, inputs["tokens"]))
         torch.sum(self.matches(sampled[:, :-1], chain[:, 1:]).cumprod(1), 1, out=accepted[:n])
