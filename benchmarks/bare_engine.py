@@ -92,7 +92,7 @@ def _build(checkpoint: str, engine: Any) -> tuple[Any, str]:
     from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper import GPTInferenceWrapper
     from megatron.core.inference.text_generation_controllers.text_generation_controller import TextGenerationController
 
-    from megatron_rollout.compat.dynamic_engine import inference_config
+    from megatron_rollout.compat.frozen.dynamic_engine import inference_config
     from megatron_rollout.distributed.parallel import init_megatron, init_world
     from megatron_rollout.model.build import build_model, randomize, transformer_config
     from megatron_rollout.model.hf_config import read_architecture

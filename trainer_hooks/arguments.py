@@ -75,8 +75,8 @@ def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., N
     return add
 
 
-def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add `--rollout-backend` and the options of a rollout cell's engine to `parser`.
+def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
+    """Add `--rollout-backend` and the options of a rollout cell's engine to `parser`, and return it.
 
     Options that it already has are kept. The parser does not check numeric ranges, so call `out_of_range` after
     parsing.
@@ -113,6 +113,7 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> None:
     add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
     fp8 = "Whether an FP8 checkpoint stays in FP8; auto keeps it on Hopper GPUs"
     add("--rollout-fp8-weights", ("auto", "keep", "dequantize"), fp8, "auto", needs=ours)
+    return parser
 
 
 def add_cell_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,1 +1,1 @@
-"""Backward compatibility with earlier releases. New code does not use anything in this package."""
+"""Backward compatibility with earlier releases. It is laid out like `megatron_rollout.compat`, and uses its decorators."""

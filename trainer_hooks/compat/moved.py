@@ -1,7 +1,15 @@
 """Where the released modules and names of `trainer_hooks` are now. See `megatron_rollout.compat.aliases`."""
 
+#: The modules that a5018e4 had directly in `compat`.
+_FROZEN = """arguments cell_states miles sample host_engine host_engine.clients host_engine.engine
+    host_engine.frameworks host_engine.options host_engine.versions"""
+_OLD_ADAPTERS = "megatron_rollout.compat.frozen.adapters"
+
 #: Old module path -> current module path.
 MODULES = {
+    **{f"trainer_hooks.compat.{name}": f"trainer_hooks.compat.frozen.{name}" for name in _FROZEN.split()},
+    "trainer_hooks.compat.cell_group": _OLD_ADAPTERS,
+    "trainer_hooks.compat.host_cells": _OLD_ADAPTERS,
     "trainer_hooks.cells.group": "trainer_hooks.cells.collectives",
     "trainer_hooks.cells.sync": "trainer_hooks.cells.refit",
     "trainer_hooks.hosts.actor_start": "trainer_hooks.frameworks.actor_start",
@@ -70,6 +78,8 @@ MODULES = {
 
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
+    "trainer_hooks.compat.frozen.arguments": {"adapt": _OLD_ADAPTERS},
+    "trainer_hooks.compat.frozen.sample": {"adapt": _OLD_ADAPTERS},
     "trainer_hooks.frameworks.cell_group": {"HostCells": "trainer_hooks.frameworks.cell_group:FrameworkCells"},
     "trainer_hooks.frameworks.train_actor": {"HostRank": "trainer_hooks.frameworks.train_actor:FrameworkRank"},
     "trainer_hooks.frameworks.args": {"add_host_arguments": "trainer_hooks.frameworks.args:add_launcher_arguments"},
@@ -169,4 +179,5 @@ NAMES = {
 #: Removed packages, whose modules are listed above.
 SPLIT_MODULES: dict[str, list[str]] = {"trainer_hooks.hosts": [], "trainer_hooks.training": []}
 
-ADAPTERS = {"trainer_hooks.frameworks.cell_group": "trainer_hooks.compat.host_cells"}
+#: A released name. Adapters are now decorators at the definitions that they adapt.
+ADAPTERS: dict[str, str] = {}

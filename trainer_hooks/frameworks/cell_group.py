@@ -20,6 +20,7 @@ from typing import Any
 
 import ray
 
+from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells.early_stop import count_stop_points
@@ -40,6 +41,7 @@ from trainer_hooks.frameworks.train_actor import CellData, CellPlace
 logger = logging.getLogger(__name__)
 
 
+@renamed_method(old="cut", new="build_micro_batches")
 class FrameworkCells:
     """The base class of the frameworks' cell groups. A subclass starts the actors and builds the micro-batches.
 

@@ -24,8 +24,6 @@ def install(*tables: ModuleType) -> None:
         MODULES: Maps an old module path to the current one.
         NAMES: Maps a current module path to the names that it lost, and each name to "module" or "module:new_name".
         SPLIT_MODULES: Maps a removed module to the modules in which its names are looked up, in order.
-        ADAPTERS: Maps a current module to one whose `adapt(module)` adds old arguments and members to it on import.
-            "module:function" names another function.
     """
     sys.meta_path.insert(0, _Finder(tables))
 
@@ -46,9 +44,9 @@ class _Finder:
             if not PathFinder.find_spec(name, path) or not successors:
                 loader = _SplitModuleLoader(successors)
                 return ModuleSpec(name, loader, is_package=not successors)
-        names, adapters = ChainMap(*self._entries("NAMES", name)), self._entries("ADAPTERS", name)
-        if (names or adapters) and (spec := PathFinder.find_spec(name, path)):
-            loader = _MovedNamesLoader(spec.loader, dict(names), adapters)
+        names = ChainMap(*self._entries("NAMES", name))
+        if names and (spec := PathFinder.find_spec(name, path)):
+            loader = _MovedNamesLoader(spec.loader, dict(names))
             spec.loader = loader
             return spec
         return None
@@ -86,18 +84,17 @@ class _MovedModuleLoader:
 
 
 class _MovedNamesLoader:
-    """Load a module as usual, apply its adapters, and give it a `__getattr__` that resolves its moved names."""
+    """Load a module as usual, and give it a `__getattr__` that resolves its moved names."""
 
-    def __init__(self, loader: Any, names: Mapping[str, str], adapters: Sequence[str]) -> None:
-        self._loader, self._names, self._adapters = loader, names, adapters
+    def __init__(self, loader: Any, names: Mapping[str, str]) -> None:
+        self._loader = loader
+        self._names = names
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_loader"), name)
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        for adapter in self._adapters:
-            pkgutil.resolve_name(adapter if ":" in adapter else f"{adapter}:adapt")(module)
         fallback = vars(module).get("__getattr__")
 
         def resolve(name: str) -> Any:

@@ -1,20 +1,26 @@
 """Where the released modules and names of `megatron_rollout` are now. See `megatron_rollout.compat.aliases`."""
 
+#: The modules that a5018e4 had directly in `compat`.
+_FROZEN = """config construction dynamic_engine generation handlers layout lifecycle lifecycle_states local_cell
+    megatron_cfg membership placement refit_member restarts sharding sharding.batches sharding.checks
+    sharding.costs sharding.micro_batches sharding.partitions sharding.schedule sharding.schema
+    sharding.shard sharding.split sharding.steps status transports types"""
+_OLD_ADAPTERS = "megatron_rollout.compat.frozen.adapters"
+
 #: Old module path -> current module path.
 MODULES = {
+    **{f"megatron_rollout.compat.{name}": f"megatron_rollout.compat.frozen.{name}" for name in _FROZEN.split()},
+    "megatron_rollout.compat.old_options": _OLD_ADAPTERS,
+    "megatron_rollout.compat.renamed_fields": _OLD_ADAPTERS,
+    "megatron_rollout.compat.sharding.adapters": _OLD_ADAPTERS,
     "megatron_rollout.batches": "megatron_rollout.driver.batches",
     "megatron_rollout.cell": "megatron_rollout.driver.cell",
-    "megatron_rollout.compat.config": "megatron_rollout.compat.frozen.config",
-    "megatron_rollout.compat.placement": "megatron_rollout.compat.frozen.placement",
-    "megatron_rollout.compat.renamed_fields": "megatron_rollout.compat.frozen.adapters",
-    "megatron_rollout.compat.sharding.adapters": "megatron_rollout.compat.frozen.adapters",
-    "megatron_rollout.compat.types": "megatron_rollout.compat.frozen.types",
     "megatron_rollout.cross_world": "megatron_rollout.distributed.cross_world",
     "megatron_rollout.dispatch": "megatron_rollout.driver.dispatch",
     "megatron_rollout.engine.architecture": "megatron_rollout.model.architecture",
     "megatron_rollout.engine.attention": "megatron_rollout.model.layers.attention",
     "megatron_rollout.engine.checkpoint": "megatron_rollout.model.checkpoint",
-    "megatron_rollout.engine.dynamic_engine": "megatron_rollout.compat.dynamic_engine",
+    "megatron_rollout.engine.dynamic_engine": "megatron_rollout.compat.frozen.dynamic_engine",
     "megatron_rollout.engine.gated_delta": "megatron_rollout.model.layers.gated_delta",
     "megatron_rollout.engine.model": "megatron_rollout.model.build",
     "megatron_rollout.engine.parallel": "megatron_rollout.distributed.parallel",
@@ -32,13 +38,17 @@ MODULES = {
     "megatron_rollout.worker": "megatron_rollout.rank.worker",
 }
 
-_ALREADY_ADAPTED = "megatron_rollout.compat.frozen.adapters:adapt"
-
 #: Current path of the module that had the name -> old name -> "module" or, if it was renamed, "module:new_name".
 NAMES = {
-    "megatron_rollout.compat.frozen.config": {"adapt": _ALREADY_ADAPTED},
-    "megatron_rollout.compat.frozen.placement": {"adapt": _ALREADY_ADAPTED},
-    "megatron_rollout.compat.frozen.types": {"adapt": _ALREADY_ADAPTED},
+    "megatron_rollout.compat.deprecation": dict.fromkeys(
+        ("accept_old_order", "accept_removed_fields", "add_members", "wrap"), _OLD_ADAPTERS
+    ),
+    "megatron_rollout.compat.frozen.status": dict.fromkeys(
+        ("adapt_cell", "adapt_dispatcher", "adapt_worker"), f"{_OLD_ADAPTERS}:adapt"
+    ),
+    "megatron_rollout.compat.frozen.config": {"adapt": _OLD_ADAPTERS},
+    "megatron_rollout.compat.frozen.placement": {"adapt": _OLD_ADAPTERS},
+    "megatron_rollout.compat.frozen.types": {"adapt": _OLD_ADAPTERS},
     "megatron_rollout.device": {
         "Event": "megatron_rollout.patches.cpu_runtime",
         "Stream": "megatron_rollout.patches.cpu_runtime",
@@ -133,7 +143,7 @@ NAMES = {
     "megatron_rollout.model.build": {
         "Router": "megatron_rollout.model.layers.moe",
         "SparseMLP": "megatron_rollout.model.layers.moe",
-        "record_experts": "megatron_rollout.compat.dynamic_engine",
+        "record_experts": "megatron_rollout.compat.frozen.dynamic_engine",
     },
     "megatron_rollout.model.checkpoint": {
         "PACKED": "megatron_rollout.model.quantization",

@@ -75,13 +75,13 @@ def old_arguments[C: type](
         for name, default in defaults.items():
             setattr(cls, name, default)
         if defaults and is_dataclass(cls):
-            cls.__dataclass_fields__ = FieldsWithRemoved(cls.__dataclass_fields__, defaults)  # type: ignore[assignment]
+            cls.__dataclass_fields__ = _FieldsWithRemoved(cls.__dataclass_fields__, defaults)  # type: ignore[assignment]
         return cls
 
     return decorate
 
 
-class FieldsWithRemoved:
+class _FieldsWithRemoved:
     """Lists the removed fields that an instance has as `InitVar`s, which `replace` copies and `fields` leaves out."""
 
     def __init__(self, fields: dict[str, Any], removed: Iterable[str]) -> None:
@@ -115,6 +115,22 @@ def renamed_fields[C: type](**new_names: str) -> Decorator[C]:
         cls.__init__ = __init__
         for old in new_names:
             setattr(cls, old, property(functools.partial(read, old=old)))
+        return cls
+
+    return decorate
+
+
+def renamed_method[C: type](*, old: str, new: str) -> Decorator[C]:
+    """Let programs call a method by its old name, and override it under that name."""
+
+    def add_other_name(cls: type) -> None:
+        if method := vars(cls).get(new) or vars(cls).get(old):
+            setattr(cls, old, method)
+            setattr(cls, new, method)
+
+    def decorate(cls: Any) -> Any:
+        add_other_name(cls)
+        cls.__init_subclass__ = classmethod(add_other_name)
         return cls
 
     return decorate

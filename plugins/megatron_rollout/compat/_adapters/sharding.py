@@ -14,7 +14,7 @@ NORMALISATION_ORDER = OldOrder("samples rollout_mask_sums num_tokens num_rollout
 
 def _frozen(path: str, call: str) -> Any:
     warn(call)
-    return pkgutil.resolve_name(f"megatron_rollout.compat.sharding.{path}")
+    return pkgutil.resolve_name(f"megatron_rollout.compat.frozen.sharding.{path}")
 
 
 def split_with_schema_or_samples(current: Any, args: Any, data: Any, **options: Any) -> Any:

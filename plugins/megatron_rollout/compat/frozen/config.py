@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from megatron_rollout.compat._adapters import config as old
-from megatron_rollout.compat.layout import CellGrid, ParallelLayout
+from megatron_rollout.compat.frozen.layout import CellGrid, ParallelLayout
 
 ATTENTION_BACKENDS = ("auto", "flash", "triton", "torch")
 DTYPES = ("float32", "bfloat16")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from megatron_rollout.compat._adapters import placement as old
-from megatron_rollout.compat.layout import Bundle, CellGrid, sort_bundles
+from megatron_rollout.compat.frozen.layout import Bundle, CellGrid, sort_bundles
 
 STRATEGIES = ("PACK", "SPREAD", "STRICT_PACK", "STRICT_SPREAD")
 

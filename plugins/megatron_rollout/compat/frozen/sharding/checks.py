@@ -7,7 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout.compat.sharding.schema import DEFAULT_SCHEMA, ColumnSchema, count_samples, is_tensor, row_count
+from megatron_rollout.compat.frozen.sharding.schema import (
+    DEFAULT_SCHEMA,
+    ColumnSchema,
+    count_samples,
+    is_tensor,
+    row_count,
+)
 
 #: How many violations an error spells out.
 _SHOWN = 8

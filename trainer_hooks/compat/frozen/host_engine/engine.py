@@ -13,11 +13,11 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.compat.local_cell import LocalCell
+from megatron_rollout.compat.frozen.local_cell import LocalCell
 from megatron_rollout.distributed.ports import FrontendSettings, HeldPort, base_url, bind_socket
-from trainer_hooks.compat.host_engine.clients import deregister, register
-from trainer_hooks.compat.host_engine.options import rollout_spec, visible_device
-from trainer_hooks.compat.host_engine.versions import RunVersion, Versions
+from trainer_hooks.compat.frozen.host_engine.clients import deregister, register
+from trainer_hooks.compat.frozen.host_engine.options import rollout_spec, visible_device
+from trainer_hooks.compat.frozen.host_engine.versions import RunVersion, Versions
 from trainer_hooks.frameworks.auth import token_of
 
 logger = logging.getLogger(__name__)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
-from megatron_rollout.compat.sharding.partitions import check_parts
+from megatron_rollout.compat.frozen.sharding.partitions import check_parts
 from megatron_rollout.sharding import dynamic_global_batch_size as dynamic_global_batch_size
 
 logger = logging.getLogger(__name__)

@@ -7,16 +7,16 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout.compat.sharding.checks import same
-from megatron_rollout.compat.sharding.partitions import check_parts
-from megatron_rollout.compat.sharding.schema import (
+from megatron_rollout.compat.frozen.sharding.checks import same
+from megatron_rollout.compat.frozen.sharding.partitions import check_parts
+from megatron_rollout.compat.frozen.sharding.schema import (
     DEFAULT_SCHEMA,
     ColumnKind,
     ColumnSchema,
     count_samples,
     take_rows,
 )
-from megatron_rollout.compat.sharding.shard import Shard, check_containers, kind_in_shards
+from megatron_rollout.compat.frozen.sharding.shard import Shard, check_containers, kind_in_shards
 
 
 def shard_by_batch_size(

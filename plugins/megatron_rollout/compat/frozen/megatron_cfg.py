@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
-from megatron_rollout.compat.layout import frontend_ranks as _frontend_ranks
-from megatron_rollout.compat.layout import nvlink_domain_span as _span
+from megatron_rollout.compat.frozen.layout import frontend_ranks as _frontend_ranks
+from megatron_rollout.compat.frozen.layout import nvlink_domain_span as _span
 from megatron_rollout.config import LayoutConfig
 from megatron_rollout.driver.nemo_rl_setup import is_colocated
 from megatron_rollout.driver.nemo_rl_setup import merged_megatron_cfg as merged_inference_megatron_cfg

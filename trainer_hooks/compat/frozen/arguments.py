@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
-from megatron_rollout.compat.deprecation import wrap
-
 #: Flags that have since moved to the built-in trainer's parser.
 _FLAGS: dict[str, dict[str, Any]] = {
     "--num-rollout-cells": dict(type=int),
@@ -31,12 +29,3 @@ def add_rollout_backend_arguments(parser: argparse.ArgumentParser) -> argparse.A
         if flag not in parser._option_string_actions:
             parser.add_argument(flag, **options, help="see python -m trainer_hooks.trainer --help")
     return parser
-
-
-def adapt(arguments: Any) -> None:
-    """Make `add_engine_arguments` return its parser, as the frameworks' `add_custom_arguments` hook requires."""
-
-    @wrap(arguments, "add_engine_arguments")
-    def add(original: Any, parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-        original(parser)
-        return parser

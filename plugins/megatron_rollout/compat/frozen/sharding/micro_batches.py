@@ -13,7 +13,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from megatron_rollout.compat.sharding.partitions import check_parts, seqlen_balanced_partitions, strided_partitions
+from megatron_rollout.compat.frozen.sharding.partitions import (
+    check_parts,
+    seqlen_balanced_partitions,
+    strided_partitions,
+)
 
 #: Positions of the samples of a micro-batch, ascending.
 MicroBatch = list[int]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from megatron_rollout.compat.sharding.schema import ColumnKind, ColumnSchema, is_tensor, row_count
+from megatron_rollout.compat.frozen.sharding.schema import ColumnKind, ColumnSchema, is_tensor, row_count
 from megatron_rollout.sharding import Shard
 
 #: Column of a shard with the global indices of its rows, in row order.

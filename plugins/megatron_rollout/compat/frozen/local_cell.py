@@ -211,10 +211,10 @@ runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
 def _command(python: str | None) -> list[str]:
-    module = "megatron_rollout.compat.local_rank"
+    module = "megatron_rollout.compat.frozen.local_rank"
     if python is None:
         return [sys.executable, "-m", module]
-    return [python, "-c", _RUN_MODULE, str(Path(__file__).resolve().parents[1]), module]
+    return [python, "-c", _RUN_MODULE, str(Path(__file__).resolve().parents[2]), module]
 
 
 def _environment(device: str | None, *, isolated: bool) -> Mapping[str, str]:

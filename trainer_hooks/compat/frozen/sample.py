@@ -1,13 +1,9 @@
-"""The fields and methods that `Sample` had in b584427, which a custom reward function may use."""
+"""The methods and properties that `Sample` had in b584427, which a custom reward function may use."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
-
-from megatron_rollout.compat.deprecation import accept_removed_fields, add_members
-
-_FIELDS = ("multimodal_inputs", "multimodal_train_inputs", "teacher_log_probs", "generate_function_path", "session_id")
 
 
 class _SampleMembers:
@@ -31,8 +27,3 @@ class _SampleMembers:
         for name in ("loss_mask", "rollout_log_probs", "teacher_log_probs"):
             if (value := getattr(self, name)) is not None and len(value) != self.response_length:
                 raise ValueError(f"sample {self.index}: {len(value)} {name} for {self.response_length} response tokens")
-
-
-def adapt(data: Any) -> None:
-    accept_removed_fields(data.Sample, {**dict.fromkeys(_FIELDS), "non_generation_time": 0.0})
-    add_members(data.Sample, _SampleMembers)

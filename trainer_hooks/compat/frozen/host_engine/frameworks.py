@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from trainer_hooks.compat.host_engine.engine import HostEngine, Unsupported
+from trainer_hooks.compat.frozen.host_engine.engine import HostEngine, Unsupported
 
 _LORA = "this deprecated class serves no LoRA adapters; use python -m trainer_hooks.miles, or --lora-train-only"
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from megatron_rollout.compat.transports import (
+from megatron_rollout.compat.frozen.transports import (
     BroadcastGroup,
     DiskTransfer,
     Progress,

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from megatron_rollout.compat.sharding.partitions import SIZES
+from megatron_rollout.compat.frozen.sharding.partitions import SIZES
 
 COSTS = ("tokens", "flops")
 

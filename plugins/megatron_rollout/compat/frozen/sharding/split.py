@@ -8,12 +8,22 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout.compat.sharding.checks import as_list, check_batch, same, token_lengths
-from megatron_rollout.compat.sharding.costs import BalanceOptions
-from megatron_rollout.compat.sharding.partitions import check_parts, seqlen_balanced_partitions, strided_partitions
-from megatron_rollout.compat.sharding.schema import DEFAULT_SCHEMA, ColumnKind, ColumnSchema, row_count, take_rows
-from megatron_rollout.compat.sharding.shard import PARTITION, Shard, check_containers, kind_in_shards
-from megatron_rollout.compat.sharding.steps import dynamic_global_batch_size
+from megatron_rollout.compat.frozen.sharding.checks import as_list, check_batch, same, token_lengths
+from megatron_rollout.compat.frozen.sharding.costs import BalanceOptions
+from megatron_rollout.compat.frozen.sharding.partitions import (
+    check_parts,
+    seqlen_balanced_partitions,
+    strided_partitions,
+)
+from megatron_rollout.compat.frozen.sharding.schema import (
+    DEFAULT_SCHEMA,
+    ColumnKind,
+    ColumnSchema,
+    row_count,
+    take_rows,
+)
+from megatron_rollout.compat.frozen.sharding.shard import PARTITION, Shard, check_containers, kind_in_shards
+from megatron_rollout.compat.frozen.sharding.steps import dynamic_global_batch_size
 
 
 def split_train_data_by_dp(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import TracebackType
 
-from megatron_rollout.compat.lifecycle_states import (
+from megatron_rollout.compat.frozen.lifecycle_states import (
     HINTS,
     TAGS,
     Asleep,

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 
-from megatron_rollout.compat.sharding.costs import BalanceOptions
-from megatron_rollout.compat.sharding.micro_batches import (
+from megatron_rollout.compat.frozen.sharding.costs import BalanceOptions
+from megatron_rollout.compat.frozen.sharding.micro_batches import (
     MicroBatch,
     MicroBatchOptions,
     distribute,
@@ -22,8 +22,8 @@ from megatron_rollout.compat.sharding.micro_batches import (
     schedule_ranks,
     split_to_multiple,
 )
-from megatron_rollout.compat.sharding.partitions import check_parts
-from megatron_rollout.compat.sharding.steps import StepPlan, plan_steps
+from megatron_rollout.compat.frozen.sharding.partitions import check_parts
+from megatron_rollout.compat.frozen.sharding.steps import StepPlan, plan_steps
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,33 @@
+"""The arguments that `Sample` and `CrossCellGroup` took in b584427."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from megatron_rollout.compat.deprecation import warn
+
+SAMPLE_FIELDS = dict(
+    multimodal_inputs=None,
+    multimodal_train_inputs=None,
+    teacher_log_probs=None,
+    generate_function_path=None,
+    session_id=None,
+    non_generation_time=0.0,
+)
+
+
+def backend_and_bucket_bytes(
+    current: Any, group: Any, *args: Any, backend: str | None = None, bucket_bytes: int | None = None, **kwargs: Any
+) -> None:
+    """Build a `CrossCellGroup` from its old arguments, among which None selected the default."""
+    current(group, *args, **{name: value for name, value in kwargs.items() if value is not None})
+    group.backend = "nccl" if group.device.type == "cuda" else "gloo"
+    if backend is not None:
+        warn("CrossCellGroup(backend=...)")
+        if backend != group.backend:
+            raise ValueError(f"backend must be {group.backend!r} for the device {group.device}, got {backend!r}")
+    if bucket_bytes is not None:
+        warn("CrossCellGroup(bucket_bytes=...)")
+        if bucket_bytes < 64:
+            raise ValueError(f"bucket_bytes must be at least 64, got {bucket_bytes}")
+        group.piece_bytes = bucket_bytes // 16 * 16
