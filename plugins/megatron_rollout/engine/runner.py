@@ -175,6 +175,8 @@ class ModelRunner:
     @_generating()
     def warm_up(self) -> None:
         """Compile every kernel and capture the CUDA graphs, replacing earlier ones. Running requests are not disturbed."""
+        if not self.config.use_cuda_graphs_for_non_decode_steps:
+            self.forward.captures_prefill = False
         if not on_gpu():
             return
         synchronize()
