@@ -69,9 +69,14 @@ class Reference:
     def inputs(self, uris):
         return self.processor(images=[load_image(uri) for uri in uris], return_tensors="pt") if uris else {}
 
-    @torch.no_grad()
     def difference(self, ids, uris, logprobs):
         """Return the largest error of `logprobs`, which belong to the last tokens of `ids`."""
+        expected = self.logprobs(ids, uris)[-len(logprobs) :]
+        return float((expected - torch.tensor(logprobs)).abs().max().nan_to_num(torch.inf))
+
+    @torch.no_grad()
+    def logprobs(self, ids, uris):
+        """Return the logprob of each token but the first."""
         tokens, images, inner = torch.tensor([ids]), self.inputs(uris), self.model.model
         types = [0]
         for before, token in zip(ids, ids[1:], strict=False):
@@ -82,5 +87,4 @@ class Reference:
         with inner.get_input_embeddings().register_forward_hook(lambda *_: hidden):
             plain = tokens.masked_fill((tokens == PAD) & (types == 0), 0)
             logits = self.model(input_ids=plain, mm_token_type_ids=types, use_cache=False, **images).logits
-        expected = logits[0, :-1].log_softmax(-1).gather(1, tokens[0, 1:, None])[-len(logprobs) :, 0]
-        return float((expected - torch.tensor(logprobs)).abs().max().nan_to_num(torch.inf))
+        return logits[0, :-1].log_softmax(-1).gather(1, tokens[0, 1:, None])[:, 0]
