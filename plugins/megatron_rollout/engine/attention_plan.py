@@ -63,7 +63,7 @@ def plan_decode(
     ends = (blocks + _STARTUP).cumsum()
     starts = ends - blocks
     cuts = np.arange(workers + 1) * (ends[-1] if count else 0) // workers
-    begins = np.union1d(starts, cuts[:-1]) if count else starts
+    begins = _merged(starts, cuts[:-1]) if count else starts
     segment = ends.searchsorted(begins, side="right")
     inside = begins >= starts[segment]  # A share boundary may fall within a segment's startup cost.
     begins, segment = begins[inside], segment[inside]
@@ -80,6 +80,12 @@ def plan_decode(
     merges = np.zeros((count, 6), np.int64)
     merges[:, :3], merges[grouped, 3:] = parts[:count], parts[count:]
     return {"decode_items": items, "work": begins.searchsorted(cuts), "members": members, "merges": merges}
+
+
+def _merged(first: np.ndarray, second: np.ndarray) -> np.ndarray:
+    """Return the union of two sorted arrays. `np.union1d` hashes them, which is slower."""
+    both = np.sort(np.concatenate((first, second)), kind="stable")
+    return both[np.append(True, both[1:] != both[:-1])]
 
 
 class DecodePlanner:

@@ -48,6 +48,7 @@ class PagedContext(DynamicInferenceContext):
     """
 
     total_request_count: int
+    active_token_count: int
     chunked_prefill_request_id: int
     num_prefill_requests: int
 
@@ -85,6 +86,7 @@ class PagedContext(DynamicInferenceContext):
         self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
         spare = config.max_requests  # Warm-up steps use this slot.
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
+        self._lookahead = config.lookahead
         self.slots: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
         #: For each row, its slot and the number of its leading blocks that other rows have too.
@@ -119,9 +121,37 @@ class PagedContext(DynamicInferenceContext):
         matched, _ = self._find_kv_match_count(req, 0, blocks)
         return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
 
+    def _computed(self) -> np.ndarray:
+        """Return the least number of tokens that each row has in the KV cache after its latest step."""
+        rows = self.total_request_count
+        return self.request_kv_length_offsets.numpy()[:rows] + self.request_query_lengths.numpy()[:rows]
+
+    def _missing_blocks(self) -> np.ndarray:
+        needed = (self._computed() + self._lookahead) // self.block_size_tokens + 1
+        return needed - self.request_kv_block_counts.numpy()[: len(needed)]
+
     def can_decode(self, free_blocks: int) -> bool:
         """Return whether `free_blocks` suffice for the next step of all rows."""
-        return free_blocks >= self.total_request_count or bool(self.can_prepare_requests())
+        return bool(self._missing_blocks().sum() <= free_blocks)
+
+    def _decode_width(self, cached: np.ndarray) -> int:
+        """Choose the tokens per row of a step whose rows have so many `cached` tokens."""
+        return 1
+
+    def prepare_requests(self) -> None:
+        """Begin a step: allocate blocks, and give each row its decode tokens. NumPy is much quicker at this than torch."""
+        table, counts = self.request_to_kv_block_ids.numpy(), self.request_kv_block_counts.numpy()
+        while len(rows := np.flatnonzero(self._missing_blocks() > 0)):
+            table[rows, counts[rows]] = self.kv_block_allocator.allocate_memory_blocks(len(rows)).numpy()
+            counts[rows] += 1
+        cached, n = self._computed(), self.total_request_count
+        self.request_kv_length_offsets.numpy()[:n] = cached
+        self.request_query_lengths.numpy()[:n] = 1
+        positions = cached[:, None] + np.arange(self._decode_width(cached))
+        self.active_token_count = tokens = positions.size
+        blocks = table[np.arange(n)[:, None], positions // self.block_size_tokens]
+        self.token_to_pos_ids.numpy()[:tokens] = positions.ravel()
+        self.token_to_block_idx.numpy()[:tokens] = blocks.ravel()
 
     def add_request(self, req: DynamicInferenceRequest, prefill_chunk_length: int | None = None) -> None:
         """Add a prompt, or its next chunk, as the last row."""

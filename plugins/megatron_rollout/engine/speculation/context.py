@@ -33,39 +33,14 @@ class SpeculativeContext(PagedContext):
     ) -> None:
         super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
         self.draft_length = DraftLength(architecture, config, tp=groups.tp.size())
-        self._lookahead = config.lookahead
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
         self._snapshot_since = np.zeros(config.max_requests, np.int64)
 
-    def _computed(self) -> np.ndarray:
-        """Return the least number of tokens that each row has in the KV cache after its latest step."""
-        rows = self.total_request_count
-        return self.request_kv_length_offsets.numpy()[:rows] + self.request_query_lengths.numpy()[:rows]
-
-    def _missing_blocks(self) -> np.ndarray:
-        needed = (self._computed() + self._lookahead) // self.block_size_tokens + 1
-        return needed - self.request_kv_block_counts.numpy()[: len(needed)]
-
-    def can_decode(self, free_blocks: int) -> bool:
-        return bool(self._missing_blocks().sum() <= free_blocks)
-
-    def prepare_requests(self) -> None:
-        """Begin a step: allocate blocks, choose the draft length, and give each row its decode tokens."""
-        table, counts = self.request_to_kv_block_ids.numpy(), self.request_kv_block_counts.numpy()
-        while len(rows := np.flatnonzero(self._missing_blocks() > 0)):
-            table[rows, counts[rows]] = self.kv_block_allocator.allocate_memory_blocks(len(rows)).numpy()
-            counts[rows] += 1
-        cached, n = self._computed(), self.total_request_count
-        self.request_kv_length_offsets.numpy()[:n], self.request_query_lengths.numpy()[:n] = cached, 1
-        self._drafts = self.draft_length.choose(n, int(cached.sum())) if n else 0
-        positions = cached[:, None] + np.arange(self._drafts + 1)
-        self.active_token_count = tokens = positions.size
-        self.token_to_pos_ids.numpy()[:tokens] = positions.ravel()
-        self.token_to_block_idx.numpy()[:tokens] = table[
-            np.arange(n)[:, None], positions // self.block_size_tokens
-        ].ravel()
+    def _decode_width(self, cached: np.ndarray) -> int:
+        self._drafts = self.draft_length.choose(len(cached), int(cached.sum())) if len(cached) else 0
+        return self._drafts + 1
 
     def take_batch(self) -> Batch:
         batch = super().take_batch()
