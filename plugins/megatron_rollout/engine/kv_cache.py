@@ -85,6 +85,10 @@ class KVCache:
         pieces = zip(self._memory.zero_().split(sizes), shapes, strict=True)
         return [piece.view(dtype)[: math.prod(shape)].view(shape) for piece, (shape, dtype) in pieces]
 
+    def clear(self) -> None:
+        """Zero all keys, values and states."""
+        self._memory.zero_()
+
     def release(self, blocks: Sequence[int] = (), slots: Sequence[int] = ()) -> None:
         """Free the memory, after offloading these `blocks` and state `slots` to the host. Repeated calls do nothing."""
         if not self.resident:
@@ -108,7 +112,7 @@ class KVCache:
             self._memory.untyped_storage().resize_(self.nbytes)
         else:
             self._static.restore()
-        self._memory.zero_()
+        self.clear()
         for tensor, index, saved in self._offloaded:
             tensor[index] = saved.to(tensor.device, non_blocking=True)
         synchronize()

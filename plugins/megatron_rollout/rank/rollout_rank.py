@@ -304,9 +304,11 @@ class RolloutRank(SGLangUpdates, PeerCopy):
 
 
 def _tokenizer(spec: RolloutSpec) -> Any:
-    """Load the checkpoint's tokenizer, or return None if it has none."""
-    if not os.path.exists(os.path.join(spec.hf_checkpoint, "tokenizer_config.json")):
+    """Load the tokenizer, or return None if no other is named and the checkpoint has none."""
+    if not (spec.tokenizer_path or os.path.exists(os.path.join(spec.hf_checkpoint, "tokenizer_config.json"))):
         return None
     from transformers import AutoTokenizer
 
-    return AutoTokenizer.from_pretrained(spec.hf_checkpoint, trust_remote_code=spec.trust_remote_code)
+    return AutoTokenizer.from_pretrained(
+        spec.tokenizer_path or spec.hf_checkpoint, trust_remote_code=spec.trust_remote_code
+    )

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import secrets
 import threading
 import time
 from collections import deque
@@ -117,7 +118,7 @@ class StepLoop(threading.Thread):
                     if request.request_id in self._samples:
                         raise ValueError(f"request id {request.request_id!r} is in flight already")
                     self._samples[request.request_id] = future, on_delta
-                admitted.append(request)
+                admitted.append(_seeded(request))
             except (ValueError, EngineFailed) as error:
                 future.set_exception(error)
         if admitted:
@@ -310,6 +311,13 @@ class StepLoop(threading.Thread):
             return f"{self.store.get('engine-error').decode()} (the leader saw {cause})"
         except RuntimeError:  # No follower has reported an error.
             return cause
+
+
+def _seeded(request: GenerationRequest) -> GenerationRequest:
+    """Give a request without a seed a random one. The leader chooses it, because all ranks must sample alike."""
+    if request.sampling.seed is not None:
+        return request
+    return replace(request, sampling=replace(request.sampling, seed=secrets.randbits(63)))
 
 
 def _pass_on(done: Future[Any], to: Future[Any]) -> None:
