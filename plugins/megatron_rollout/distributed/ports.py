@@ -34,6 +34,8 @@ class FrontendSettings:
         request_timeout_s: When a generation call is aborted with status 504. None means one hour.
         return_top_p_token_ids: Whether `/generate` answers all top-p requests with nuclei, as slime expects.
         scale_prompt_logprobs: Whether the sampling temperature scales prompt logprobs.
+        score_centering: Whether `/generate` answers with the binary logprobs that slime's score centering expects.
+        served_model_name: The model's name in responses. The default is that of its directory.
     """
 
     host: str = "127.0.0.1"
@@ -45,6 +47,8 @@ class FrontendSettings:
     request_timeout_s: float | None = None
     return_top_p_token_ids: bool = False
     scale_prompt_logprobs: bool = False
+    score_centering: bool = False
+    served_model_name: str | None = None
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

@@ -142,7 +142,7 @@ class Frontend:
         self.client, self.settings = client, settings
         self.tokens = tokenization.TokenText(client.tokenizer)
         self.images = ImageLoader(client.spec)
-        self.model_name = os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
+        self.model_name = settings.served_model_name or os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
         self.started = int(time.time())
         #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
@@ -227,6 +227,7 @@ class Frontend:
         scoring: PromptScoring | None = None,
         return_nucleus: bool = False,
         images: tuple[PromptImage, ...] = (),
+        **others: Any,
     ) -> None:
         """Append the `shown.n` samples of one prompt to `samples`.
 
@@ -240,6 +241,7 @@ class Frontend:
             top_logprobs, prompt_logprobs, scoring, return_nucleus: The extra outputs. See `SamplingParams`.
             own_seed: Derive the seeds from this prompt's seed alone, instead of numbering them across the call.
             images: The prompt's images.
+            **others: Further fields of `SamplingParams`.
 
         Raises:
             ValueError: A sampling parameter is invalid.
@@ -254,6 +256,7 @@ class Frontend:
             "top_logprobs": top_logprobs,
             "prompt_logprobs": prompt_logprobs,
             "return_nucleus": return_nucleus,
+            **others,
         }
         if prompt_logprobs:
             scaled = self.settings.scale_prompt_logprobs

@@ -51,7 +51,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
     speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if spec.engine.draft_tokens else {}
     known = {
         "model_path": spec.hf_checkpoint,
-        "tokenizer_path": spec.hf_checkpoint,
+        "tokenizer_path": spec.tokenizer_path or spec.hf_checkpoint,
         "served_model_name": frontend.model_name,
         "weight_version": version_name(status.weight_version),
         "vocab_size": frontend.client.architecture.vocab_size,
@@ -67,6 +67,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "disaggregation_mode": "null",
         "encoder_only": False,
         "enable_memory_saver": spec.releasable_weights,  # slime compares this with its own options.
+        "enable_return_routed_experts": spec.engine.return_routed_experts,
         "context_length": spec.engine.max_sequence_length,
         "max_total_num_tokens": status.kv_capacity_tokens,
         "max_running_requests": spec.engine.max_requests,
@@ -158,7 +159,7 @@ class InitGroup(RequestModel):
     """The body of `/init_weights_update_group`. The cell's ranks join the trainer's group from `rank_offset` on."""
 
     master_address: str
-    master_port: int = Field(ge=0, le=65535)
+    master_port: int = Field(ge=0, le=65535, strict=False)  # AReaL sends a string.
     rank_offset: int = Field(ge=0)
     world_size: int = Field(ge=1)
     group_name: str = GROUP

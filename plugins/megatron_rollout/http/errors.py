@@ -32,6 +32,9 @@ def to_http_error(error: Exception) -> HTTPException:
         return error
     if isinstance(error, ClientDisconnect):
         return RequestError(400, "the client disconnected before its body was complete")
+    if isinstance(error, RecursionError):
+        logger.info("answered with 400", exc_info=error)
+        return RequestError(400, "a value in the body is nested too deeply")
     for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
         if isinstance(error, kind):
             logger.info("answered with %d", status, exc_info=error)  # The traceback helps if the bug is ours.

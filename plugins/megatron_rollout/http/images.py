@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from megatron_rollout.http.errors import bad_field
-from megatron_rollout.model.vision.processor import ImageProcessor
+from megatron_rollout.http.errors import bad_field, short_repr
+from megatron_rollout.model.vision.processor import MAX_PIXELS, ImageProcessor
 from megatron_rollout.types import PromptImage, RolloutSpec
+
+_LIMITS = ("min_pixels", "max_pixels")
+#: Other servers resize an image by these fields.
+_NOT_SUPPORTED = ("resized_height", "resized_width", "max_long_side_pixel")
 
 
 class ImageLoader:
@@ -21,20 +26,51 @@ class ImageLoader:
         self._lock = threading.Lock()
         self._processor: ImageProcessor | None = None
 
-    async def load(self, ids: list[int], sources: list[Any], field: str) -> tuple[list[int], tuple[PromptImage, ...]]:
-        """Return the prompt with expanded placeholders, and its images. Raises RequestError 400, naming `field`."""
+    async def check(self, field: str) -> None:
+        """Raise RequestError 400, naming `field`, if the model takes no images."""
+        if self._processor is None:
+            await self._run(field, self._get_processor)
+
+    async def load(
+        self, ids: list[int], sources: list[Any], field: str, options: Any = None
+    ) -> tuple[list[int], tuple[PromptImage, ...]]:
+        """Return the prompt with expanded placeholders, and its images. Raises RequestError 400, naming `field`.
+
+        `options` is the request's `mm_processor_kwargs`. An image's own limits take precedence.
+        """
         if not sources:
             return ids, ()
+        options = options or {}
+        if not isinstance(options, dict) or options.keys() - set(_LIMITS):
+            raise bad_field(
+                "mm_processor_kwargs", f"may hold only min_pixels and max_pixels, got {short_repr(options)}"
+            )
+        shared = _limits(options, "mm_processor_kwargs")
+        limits = [shared | _limits(source, field) if isinstance(source, dict) else shared for source in sources]
+        urls = [source.get("url") if isinstance(source, dict) else source for source in sources]
+        context = self._spec.engine.max_sequence_length
+        return await self._run(field, lambda: self._get_processor()(ids, urls, context, limits))
+
+    async def _run[T](self, field: str, work: Callable[[], T]) -> T:
         try:
-            return await asyncio.wrap_future(self._threads.submit(self._load, ids, sources))
+            return await asyncio.wrap_future(self._threads.submit(work))
         except ValueError as error:
             raise bad_field(field, str(error)) from error
 
-    def _load(self, ids: list[int], sources: list[Any]) -> tuple[list[int], tuple[PromptImage, ...]]:
+    def _get_processor(self) -> ImageProcessor:
         with self._lock:
             self._processor = self._processor or ImageProcessor(self._spec.hf_checkpoint)
-        urls = [source.get("url") if isinstance(source, dict) else source for source in sources]
-        return self._processor(ids, urls, self._spec.engine.max_sequence_length)
+            return self._processor
+
+
+def _limits(fields: dict[str, Any], where: str) -> dict[str, int]:
+    if unsupported := [name for name in _NOT_SUPPORTED if fields.get(name) is not None]:
+        raise bad_field(where, f"{unsupported[0]} is not supported; use max_pixels, or resize the image")
+    limits = {name: fields[name] for name in _LIMITS if fields.get(name) is not None}
+    for name, value in limits.items():
+        if type(value) is not int or value < 1:
+            raise bad_field(where, f"{name} must be a positive integer, got {short_repr(value)}")
+    return {name: min(value, MAX_PIXELS) for name, value in limits.items()}
 
 
 def images_per_prompt(image_data: Any, prompts: int, batched: bool) -> list[list[Any]]:
@@ -53,4 +89,6 @@ def is_image_part(part: Any) -> bool:
 def chat_images(messages: list[dict[str, Any]]) -> list[Any]:
     """Return the images of a conversation in order."""
     contents = [message["content"] for message in messages if isinstance(message.get("content"), list)]
-    return [part.get("image_url") for content in contents for part in content if is_image_part(part)]
+    parts = [part for content in contents for part in content if is_image_part(part)]
+    # Clients put an image's limits beside `image_url` or inside it.
+    return [part | (url if isinstance(url := part.get("image_url"), dict) else {"url": url}) for part in parts]

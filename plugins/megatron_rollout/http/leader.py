@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
+from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
 
 if TYPE_CHECKING:
     from megatron_rollout.rank.step_loop import StepLoop
@@ -107,6 +107,10 @@ class LeaderClient:
             self._prompt_tokens += len(request.prompt_ids)
             if self._captured is not None and done.exception() is None:
                 self._captured.append(replace(done.result(), images=request.images if self._captures_media else ()))
+
+    def check_grammar(self, sampling: SamplingParams) -> None:
+        """Compile a grammar ahead of `submit`, which would otherwise block for that long. Raises ValueError."""
+        self._rollout.engine.grammars.check(sampling)
 
     def capture(self, media: bool = False) -> list[GenerationOutput]:
         """Return the outputs served since the last call, and record from now on, with images if `media` is set."""

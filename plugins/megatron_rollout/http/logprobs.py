@@ -1,6 +1,6 @@
 """Prompt logprobs and top-p nuclei in the SGLang API: request fields, validation and `meta_info` entries.
 
-A token's *nucleus* is the set of tokens that remained after top-k and top-p filtering when it was sampled.
+A token's *nucleus* is the set of tokens from which it was drawn, after top-k, top-p, min-p and any grammar.
 """
 
 from __future__ import annotations
@@ -23,16 +23,39 @@ from megatron_rollout.types import GenerationOutput, PromptScoring
 Row = Iterable[tuple[int, float | None]]
 
 
-class LogprobFields(RequestModel):
+class _SamplerFields(RequestModel):
+    """The fields of `/generate` and of chats that ask for the distribution from which each token was drawn.
+
+    Attributes:
+        return_sampling_mask: Report each generated token's nucleus and its logprob within it.
+        sampling_logprobs_mode: With "support", report the logprobs of the whole nucleus.
+        return_flat_raw_sampling_mask: Report these as flat arrays, with `..._b64` in base64.
+        return_flat_raw_output_top_logprobs: Report the response's top logprobs as flat arrays.
+        return_flat_raw_top_logprobs_b64: Report flat top logprobs in base64.
+    """
+
+    return_sampling_mask: bool = False
+    sampling_logprobs_mode: Literal["selected", "support"] | None = None
+    return_flat_raw_sampling_mask: bool = False
+    return_flat_raw_sampling_mask_b64: bool = False
+    return_flat_raw_output_top_logprobs: bool = False
+    return_flat_raw_top_logprobs_b64: bool = False
+
+    @property
+    def wants_mask(self) -> bool:
+        return (
+            self.return_sampling_mask or self.return_flat_raw_sampling_mask or self.sampling_logprobs_mode == "support"
+        )
+
+
+class LogprobFields(_SamplerFields):
     """The fields of `/generate` that ask for logprobs.
 
     Attributes:
         logprob_start_len: The first prompt position to report, or -1 for none. As in SGLang, its own entry is null.
         token_ids_logprob: Tokens to score at every reported prompt position.
         token_ids_logprob_positions: Miles' alternative: a list of tokens for each position of the prompt.
-        return_flat_raw_top_logprobs: Report the prompt's top logprobs as flat arrays, with `..._b64` in base64.
-        return_sampling_mask: Report each generated token's nucleus and its logprob within it.
-        sampling_logprobs_mode: Report only that logprob.
+        return_flat_raw_top_logprobs: Report the prompt's top logprobs as flat arrays.
     """
 
     return_logprob: bool = False
@@ -42,9 +65,6 @@ class LogprobFields(RequestModel):
     token_ids_logprob_positions: list[list[int]] = Field(default_factory=list)
     return_text_in_logprobs: bool = False
     return_flat_raw_top_logprobs: bool = False
-    return_flat_raw_top_logprobs_b64: bool = False
-    return_sampling_mask: bool = False
-    sampling_logprobs_mode: Literal["selected"] | None = None
 
 
 def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_tokens: int) -> PromptScoring | None:
@@ -54,8 +74,15 @@ def prompt_scoring(asked: LogprobFields, length: int, vocab_size: int, max_new_t
         raise bad_field("top_logprobs_num", f"{asked.top_logprobs_num} {problem}")
     if not -1 <= asked.logprob_start_len <= length:
         raise bad_field("logprob_start_len", f"{asked.logprob_start_len} is outside the prompt of {length} tokens")
-    if asked.return_flat_raw_top_logprobs_b64 and not asked.return_flat_raw_top_logprobs:
-        raise bad_field("return_flat_raw_top_logprobs_b64", "needs return_flat_raw_top_logprobs")
+    flat = asked.return_flat_raw_top_logprobs or asked.return_flat_raw_output_top_logprobs
+    if asked.return_flat_raw_top_logprobs_b64 and not flat:
+        raise bad_field(
+            "return_flat_raw_top_logprobs_b64", "needs return_flat_raw_top_logprobs or ..._output_top_logprobs"
+        )
+    if asked.return_flat_raw_sampling_mask_b64 and not asked.return_flat_raw_sampling_mask:
+        raise bad_field("return_flat_raw_sampling_mask_b64", "needs return_flat_raw_sampling_mask")
+    if asked.return_flat_raw_output_top_logprobs and not (asked.return_logprob and asked.top_logprobs_num):
+        raise bad_field("return_flat_raw_output_top_logprobs", "needs return_logprob and top_logprobs_num")
     field, rows = "token_ids_logprob_positions", asked.token_ids_logprob_positions
     if rows and len(rows) != length:
         raise bad_field(field, f"has {len(rows)} lists for a prompt of {length} tokens; give one per token")
@@ -113,7 +140,8 @@ def prompt_fields(
         fields["input_token_logprobs"] = entries(zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts)
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
-            fields |= _flat_top_fields(output, top_k, base64=asked.return_flat_raw_top_logprobs_b64)
+            flat = output.prompt_top_ids, output.prompt_top_logprobs
+            fields |= _flat_table("input", *flat, top_k, int(scored), asked.return_flat_raw_top_logprobs_b64)
         else:
             fields["input_top_logprobs"] = table(top_rows(output, top_k))
     if scoring.token_ids:
@@ -122,20 +150,52 @@ def prompt_fields(
     return fields
 
 
-def _flat_top_fields(output: GenerationOutput, top_k: int, *, base64: bool) -> dict[str, Any]:
-    fields: dict[str, Any] = {
-        "input_top_logprobs_shape": [len(output.prompt_top_ids) // (4 * top_k), top_k],
-        "input_top_logprobs_null_prefix": int(output.prompt_logprobs is not None),
+def _flat_array(name: str, typecode: str, data: bytes, base64: bool) -> dict[str, Any]:
+    """Format int32 ("i") or float32 ("f") values as a list, or as base64 with their type."""
+    if not base64:
+        return {name: array(typecode, data).tolist()}
+    return {f"{name}_b64": b64encode(data).decode(), f"{name}_b64_dtype": "int32" if typecode == "i" else "float32"}
+
+
+def _flat_table(side: str, ids: bytes, logprobs: bytes, top_k: int, nulls: int, base64: bool) -> dict[str, Any]:
+    return {
+        f"{side}_top_logprobs_shape": [len(ids) // (4 * top_k), top_k],
+        f"{side}_top_logprobs_null_prefix": nulls,
+        **_flat_array(f"{side}_top_logprobs_idx_flat", "i", ids, base64),
+        **_flat_array(f"{side}_top_logprobs_val_flat", "f", logprobs, base64),
     }
-    for name, dtype, typecode, data in (
-        ("input_top_logprobs_idx_flat", "int32", "i", output.prompt_top_ids),
-        ("input_top_logprobs_val_flat", "float32", "f", output.prompt_top_logprobs),
-    ):
-        if base64:
-            fields |= {f"{name}_b64": b64encode(data).decode(), f"{name}_b64_dtype": dtype}
-        else:
-            fields[name] = array(typecode, data).tolist()
-    return fields
+
+
+def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
+    """Return a response's top logprobs as SGLang's flat arrays if they are asked for, and otherwise as slime's."""
+    top_k = asked.top_logprobs_num
+    ids = b"".join(row[: 4 * top_k] for row in output.packed_top_logprobs)
+    logprobs = b"".join(row[4 * top_k :] for row in output.packed_top_logprobs)
+    if asked.return_flat_raw_output_top_logprobs:
+        return _flat_table("output", ids, logprobs, top_k, 0, asked.return_flat_raw_top_logprobs_b64)
+    return {
+        "output_topk_token_ids": b64encode(ids).decode(),
+        "output_topk_log_probs": b64encode(logprobs).decode(),
+        "output_topk_shape": [len(output.packed_top_logprobs), top_k],
+    }
+
+
+def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[str, Any]:
+    """Return the forms of the sampling mask that only a finished response has: flat, or with whole distributions."""
+    whole = asked.sampling_logprobs_mode == "support"
+    if not asked.return_flat_raw_sampling_mask:
+        rows = [array("f", row).tolist() for row in output.nucleus_distributions]
+        return sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
+    logprobs = b"".join(output.nucleus_distributions) if whole else array("f", output.nucleus_logprobs).tobytes()
+    lengths = array("i", (len(nucleus) // 4 for nucleus in output.nucleus)).tobytes()
+    base64 = asked.return_flat_raw_sampling_mask_b64
+    return {
+        "output_token_sampling_mask_length": len(output.nucleus),
+        **_flat_array("output_token_sampling_mask_flat", "i", b"".join(output.nucleus), base64),
+        **_flat_array("output_token_sampling_mask_row_lengths", "i", lengths, base64),  # This is SGLang's name.
+        **_flat_array("output_token_sampling_mask_lengths", "i", lengths, base64),  # This is the one that Miles reads.
+        **_flat_array("output_token_sampling_logprobs_flat", "f", logprobs, base64),
+    }
 
 
 def top_p_fields(nuclei: list[bytes]) -> dict[str, str]:

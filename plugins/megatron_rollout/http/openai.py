@@ -2,33 +2,35 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
-import json
 import time
 import uuid
-import warnings
 from itertools import accumulate
 from typing import Any
 
-from jinja2.exceptions import TemplateError
-from pydantic import ConfigDict, Field
+from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http._chat_template import plain_message, render_chat
+from megatron_rollout.http._structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.errors import RequestError, bad_field, short_repr
-from megatron_rollout.http.images import chat_images, is_image_part
-from megatron_rollout.http.logprobs import top_rows
-from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, json_logprob, parse
-from megatron_rollout.http.sglang import PromptFields, RoutingReplayFields, check_experts, meta_info
-from megatron_rollout.http.tokenization import LONG_TEXT, Prompt, TokenText, is_token_ids, split_prompts
-from megatron_rollout.http.tool_arguments import escape_surrogates, parameter_types
+from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.images import chat_images
+from megatron_rollout.http.logprobs import _SamplerFields, top_rows
+from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, _ThinkingBudget, json_logprob, parse
+from megatron_rollout.http.sglang import PromptFields, RoutingReplayFields, _sampler_outputs, check_experts, meta_info
+from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
+from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.types import PromptScoring
 
 #: OpenAI's limit per token.
 MAX_TOP_LOGPROBS = 20
+_BASE64_OF = {
+    "return_flat_raw_top_logprobs_b64": "return_flat_raw_output_top_logprobs",
+    "return_flat_raw_sampling_mask_b64": "return_flat_raw_sampling_mask",
+}
+_MAX_TOKENS = AliasChoices("max_tokens", "max_new_tokens")
 
 
 class StreamOptions(RequestModel):
@@ -43,7 +45,11 @@ class _Body(SamplingFields):
     model: str | None = None
     stream: bool = False
     stream_options: StreamOptions = Field(default_factory=StreamOptions)
-    response_format: dict[str, Any] | None = None
+    response_format: ResponseFormat | None = None
+    structured_outputs: StructuredOutputs | None = None
+    guided_choice: list[str] | None = None
+    thinking_token_budget: _ThinkingBudget = -1
+    add_special_tokens: bool = False
     return_token_ids: bool = True
     return_prompt_token_ids: bool = False
     lora_path: Any = None
@@ -54,11 +60,10 @@ class CompletionRequest(_Body):
     """The body of `/v1/completions`. `prompt` is a text, token ids, or a list of those."""
 
     prompt: Any = None
-    max_tokens: int = Field(16, ge=0)
+    max_tokens: int = Field(16, ge=0, validation_alias=_MAX_TOKENS)
     echo: bool = False
     logprobs: int | None = Field(None, ge=0)
     best_of: int | None = None
-    add_special_tokens: bool = False
 
 
 class Parameters(RequestModel):
@@ -82,7 +87,21 @@ class Tool(RequestModel):
     function: Function
 
 
-class ChatRequest(_Body, RoutingReplayFields):
+class _Thinking(RequestModel):
+    """A chat's `thinking` or `reasoning` object, as various clients send it."""
+
+    type: str | None = None
+    enabled: bool | None = None
+    effort: str | None = None
+    budget: int = Field(-1, ge=-1, validation_alias=AliasChoices("budget_tokens", "max_tokens"))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_switch(cls, data: Any) -> Any:
+        return {"enabled": data} if isinstance(data, bool) else data
+
+
+class ChatRequest(_Body, RoutingReplayFields, _SamplerFields):
     """The body of `/v1/chat/completions`, with SGLang's extensions.
 
     `input_ids` replaces the rendered messages, `return_meta_info` adds SGLang's `meta_info` to each choice, and
@@ -90,19 +109,27 @@ class ChatRequest(_Body, RoutingReplayFields):
     """
 
     messages: list[dict[str, Any]] = Field(default_factory=list)
-    max_tokens: int | None = Field(None, ge=0)
+    max_tokens: int | None = Field(None, ge=0, validation_alias=_MAX_TOKENS)
     max_completion_tokens: int | None = Field(None, ge=0)
     logprobs: bool = False
     top_logprobs: int = Field(0, ge=0)
     tools: list[dict[str, Any]] | None = None
     tool_choice: Any = None
+    parallel_tool_calls: bool = True
     reasoning_effort: str | None = None
+    enable_thinking: bool | None = None
+    thinking: _Thinking = _Thinking.model_validate({})
+    reasoning: _Thinking = _Thinking.model_validate({})
+    documents: list[dict[str, Any]] | None = None
+    mm_processor_kwargs: Any = None
     add_generation_prompt: bool = True
     continue_final_message: bool = False
     chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     input_ids: Any = None
     return_meta_info: bool = False
     separate_reasoning: bool = True
+    return_flat_raw_sampling_mask_b64: bool = True
+    return_flat_raw_top_logprobs_b64: bool = True
 
 
 Body = CompletionRequest | ChatRequest
@@ -146,8 +173,13 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
     body = await frontend.body(request, ChatRequest)
     if body.top_logprobs and not body.logprobs:
         raise bad_field("top_logprobs", "needs logprobs to be true")
-    if body.tool_choice not in (None, "auto", "none"):
-        raise bad_field("tool_choice", "only auto and none are supported: output is not constrained")
+    if body.return_flat_raw_output_top_logprobs and not body.top_logprobs:
+        raise bad_field("return_flat_raw_output_top_logprobs", "needs top_logprobs")
+    for encoding, field in _BASE64_OF.items():
+        if encoding in body.model_fields_set and getattr(body, encoding) and not getattr(body, field):
+            raise bad_field(encoding, f"needs {field}")
+    if chat_images(body.messages):
+        await frontend.images.check("messages")  # A template for text would fail on them with an obscure error.
     if body.input_ids is not None and not is_token_ids(body.input_ids):
         raise bad_field("input_ids", "must be a non-empty list of token ids")
     prompt = body.input_ids or await render_chat(frontend.tokens.tokenizer, body, frontend.settings.chat_template)
@@ -159,33 +191,42 @@ async def _answer(
     frontend: Frontend, request: Request, body: Body, prompts: dict[str, Prompt], limit: int | None, top_logprobs: int
 ) -> Response:
     """Generate n choices per prompt, in prompt order. The keys of `prompts` name them in error messages."""
-    if body.response_format is not None and body.response_format.get("type", "text") != "text":
-        raise bad_field("response_format", "only text is supported")
+    constraint = Constraint(body, body.response_format, body.structured_outputs, body.guided_choice)
     if len(prompts) * body.n > (most := frontend.max_samples_per_call):
         raise bad_field("n", f"{len(prompts)} prompts times n={body.n} are more than the {most} samples of one call")
-    if top_logprobs > (most := min(MAX_TOP_LOGPROBS, frontend.client.architecture.vocab_size)):
+    vocabulary = frontend.client.architecture.vocab_size
+    flat = isinstance(body, ChatRequest) and body.return_flat_raw_output_top_logprobs
+    if top_logprobs > (most := vocabulary if flat else min(MAX_TOP_LOGPROBS, vocabulary)):
         raise bad_field("top_logprobs", f"{top_logprobs} is more than {most}")
-    tools: dict[str, dict[str, Any]] = {}
+    schemas: dict[str, dict[str, Any]] = {}
+    budget = body.thinking_token_budget
     if isinstance(body, ChatRequest):
         name, kind = "chatcmpl", "chat.completion.chunk" if body.stream else "chat.completion"
-        scored = add_special_tokens = False
+        scored = False
         if body.tools and body.tool_choice != "none":
             functions = [parse(Tool, tool, f"tools.{i}").function for i, tool in enumerate(body.tools)]
-            tools = {function.name: parameter_types(dict(function.parameters)) for function in functions}
+            schemas = {function.name: dict(function.parameters) for function in functions}
             body.skip_special_tokens = False  # Some formats use special tokens.
+        constraint.allow_tools(frontend, schemas, body.tool_choice, body.parallel_tool_calls)
+        budget = budget if budget >= 0 else max(body.thinking.budget, body.reasoning.budget)
     else:
         name, kind = "cmpl", "text_completion"
-        scored, add_special_tokens = body.echo and body.logprobs is not None, body.add_special_tokens
+        scored = body.echo and body.logprobs is not None
     call_id = f"{name}-{uuid.uuid4().hex}"
     # Any model name is accepted, because RL code sends its own.
     head = {"id": call_id, "object": kind, "created": int(time.time()), "model": body.model or frontend.model_name}
     samples: list[Sample] = []
     sources = chat_images(body.messages) if isinstance(body, ChatRequest) else []
+    thinking = None
     for position, (where, prompt) in enumerate(prompts.items()):
-        ids = await frontend.prompt_ids(prompt, where, add_special_tokens)
-        ids, images = await frontend.images.load(ids, sources, where)
+        ids = await frontend.prompt_ids(prompt, where, body.add_special_tokens)
+        ids, images = await frontend.images.load(ids, sources, where, getattr(body, "mm_processor_kwargs", None))
+        outputs = {}
         if isinstance(body, ChatRequest):
             check_experts(frontend, body, len(ids))
+            outputs = _sampler_outputs(body, body)
+            thinking = _starts_in_reasoning(frontend, body, ids)
+        grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
         name = f"{call_id}-{position}"
         frontend.add_samples(
             samples,
@@ -197,9 +238,12 @@ async def _answer(
             prompt_logprobs=scored,
             scoring=PromptScoring(top_k=top_logprobs),
             images=images,
+            **outputs,
+            **grammar,
         )
 
-    readers = [_reader(frontend, body, tools, sample) for sample in samples]
+    tools = {name: parameter_types(schema) for name, schema in schemas.items()}
+    readers = [_reader(frontend, body, tools, thinking) for _ in samples]
 
     def whole() -> dict[str, Any]:
         choices = [_choice(frontend, body, sample, readers[sample.index]) for sample in samples]
@@ -218,19 +262,26 @@ async def _answer(
     return await frontend.answer(request, call_id, samples, whole)
 
 
-def _reader(frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], sample: Sample) -> MessageReader | None:
+def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) -> bool | None:
+    """Return whether the prompt ends inside `<think>`, or None if reasoning stays in the content."""
+    if not (body.separate_reasoning and frontend.settings.separate_reasoning):
+        return None
+    if body.input_ids and frontend.tokens.ends_in_thought(ids):
+        return True
+    continues = body.continue_final_message and body.messages
+    continued = plain_message(body.messages[-1], "messages")["content"] if continues else ""
+    tail = ids[-(len(continued.encode()) + 16) :]  # A token has at least one byte.
+    return ends_in_reasoning(frontend.tokens.decode(tail, skip_special_tokens=False), continued)
+
+
+def _reader(
+    frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], thinking: bool | None
+) -> MessageReader | None:
     """Return the parser for a chat response, or None if all of it is content."""
-    if not isinstance(body, ChatRequest):
+    if not isinstance(body, ChatRequest) or (not tools and thinking is None):
         return None
-    thinking = None
-    if body.separate_reasoning and frontend.settings.separate_reasoning:
-        continues = body.continue_final_message and body.messages
-        continued = plain_message(body.messages[-1], "messages")["content"] if continues else ""
-        tail = sample.request.prompt_ids[-(len(continued.encode()) + 16) :]  # A token has at least one byte.
-        thinking = ends_in_reasoning(frontend.tokens.decode(tail, skip_special_tokens=False), continued)
-    if not tools and thinking is None:
-        return None
-    return MessageReader(tools, thinking=thinking, parser=frontend.settings.tool_call_parser)
+    parser = frontend.settings.tool_call_parser
+    return MessageReader(tools, thinking=thinking, parser=parser, parallel=body.parallel_tool_calls)
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:
@@ -275,15 +326,20 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
             for token, logprob, top in zip(sample.ids[start:], sample.logprobs[start:], tops, strict=False)
         ]
         choice["logprobs"] = {"content": content, "refusal": None}
-    if (body.return_meta_info or body.return_routed_experts) and sample.output is not None:
+    if _wants_meta_info(body) and sample.output is not None:
         asked = PromptFields(
             return_logprob=True,
             return_text_in_logprobs=True,
             top_logprobs_num=body.top_logprobs,
-            **body.model_dump(include=set(RoutingReplayFields.model_fields)),
+            **body.model_dump(include={*RoutingReplayFields.model_fields, *_SamplerFields.model_fields}),
         )
         choice["meta_info"] = meta_info(frontend, sample, asked)
     return choice
+
+
+def _wants_meta_info(body: ChatRequest) -> bool:
+    sampler = body.wants_mask or body.sampling_logprobs_mode or body.return_flat_raw_output_top_logprobs
+    return bool(body.return_meta_info or body.return_routed_experts or sampler)
 
 
 def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> dict[str, Any]:
@@ -330,100 +386,3 @@ def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
     """Return the weight version of the last token and the spans of all versions."""
     spans = () if sample.output is None else sample.output.weight_versions
     return {"weight_version": frontend.version_of(sample), "weight_versions": spans}
-
-
-async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = None) -> str:
-    """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails."""
-    if not body.messages:
-        raise bad_field("messages", "is required")
-    if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
-        raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
-    # This is only a warning, because the messages themselves may describe the tools.
-    if body.tools and "tools" not in str(template or tokenizer.chat_template):
-        warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
-    # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
-    own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
-    if reserved := sorted(own & body.chat_template_kwargs.keys()):
-        raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
-    try:
-        plain = [_template_message(message, f"messages.{position}") for position, message in enumerate(body.messages)]
-    except ValueError as error:
-        raise RequestError(400, str(error), str(error).partition(":")[0]) from None
-
-    variables: dict[str, Any] = {"reasoning_effort": body.reasoning_effort} if body.reasoning_effort else {}
-    if body.reasoning_effort == "none":  # Chat templates use two names for the thinking switch.
-        variables.update(enable_thinking=False, thinking=False)
-
-    def render() -> str:
-        try:
-            return apply(plain)
-        except TypeError:  # DeepSeek's templates need the arguments as JSON text.
-            return apply([sent | {"content": made["content"]} for sent, made in zip(body.messages, plain, strict=True)])
-
-    def apply(messages: list[dict[str, Any]]) -> str:
-        return tokenizer.apply_chat_template(
-            messages,
-            chat_template=template,
-            tools=None if body.tool_choice == "none" else body.tools,
-            add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
-            continue_final_message=body.continue_final_message,
-            tokenize=False,
-            **variables | body.chat_template_kwargs,
-        )
-
-    try:
-        long = sum(len(message["content"]) for message in plain) > LONG_TEXT
-        return escape_surrogates(await asyncio.to_thread(render) if long else render())
-    except (TemplateError, ValueError, TypeError, KeyError) as error:
-        raise bad_field("messages", f"the chat template rejected them: {error}") from error
-
-
-def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
-    """Like `plain_message`, but content with images stays a list of parts, from which the template makes placeholders."""
-    if not chat_images([message]):
-        return plain_message(message, where)
-    parts = [
-        {"type": "image"} if is_image_part(part) else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
-        for i, part in enumerate(message["content"])
-    ]
-    return plain_message(message | {"content": ""}, where) | {"content": parts}
-
-
-def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
-    """Normalize a message for chat templates: string content and decoded call arguments. Raises ValueError."""
-    if not isinstance(message.get("role"), str):
-        raise ValueError(f"{where}.role: is required")
-    content = message.get("content")
-    if content is None:
-        content = ""
-    elif isinstance(content, list):
-        content = "".join(_part_text(part, f"{where}.content.{i}") for i, part in enumerate(content))
-    elif not isinstance(content, str):
-        raise ValueError(f"{where}.content: must be a string or a list of parts, got {short_repr(content)}")
-    plain = {**message, "content": content}
-    if isinstance(calls := message.get("tool_calls"), list):
-        plain["tool_calls"] = [_parsed_call(call, f"{where}.tool_calls.{i}") for i, call in enumerate(calls)]
-    return plain
-
-
-def _part_text(part: Any, where: str) -> str:
-    kind = part.get("type") if isinstance(part, dict) else None
-    if kind == "text" and isinstance(part.get("text"), str):
-        return part["text"]
-    if isinstance(kind, str) and kind != "text":
-        raise ValueError(f"{where}: {kind} parts are not supported here")
-    raise ValueError(f"{where}: must be a text part, got {short_repr(part)}")
-
-
-def _parsed_call(call: Any, where: str) -> dict[str, Any]:
-    """Decode the arguments of a tool call, which clients send back as JSON text."""
-    function = call.get("function") if isinstance(call, dict) else None
-    if not isinstance(function, dict):
-        raise ValueError(f"{where}.function: must be an object, got {short_repr(function)}")
-    arguments = function.get("arguments")
-    if isinstance(arguments, str):
-        try:
-            arguments = json.loads(arguments or "{}")
-        except (ValueError, RecursionError) as error:
-            raise ValueError(f"{where}.function.arguments: not valid JSON: {error}") from None
-    return {**call, "function": {**function, "arguments": {} if arguments is None else arguments}}

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 from collections.abc import AsyncGenerator
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Self
 
 import orjson
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
@@ -22,13 +23,13 @@ logger = logging.getLogger(__name__)
 SEND_TIMEOUT_S = 120.0
 #: Fields that change the output. Where an endpoint does not implement one, or a `return_*` field, it is rejected.
 _NOT_SUPPORTED = {
-    "min_p", "logit_bias", "allowed_token_ids", "bad_words",
-    "use_beam_search", "stop_regex", "suffix", "truncate_prompt_tokens", "custom_params",
-    "custom_logit_processor", "json_schema", "regex", "ebnf", "structural_tag", "structured_outputs", "guided_json",
-    "guided_regex", "guided_choice", "guided_grammar", "functions", "function_call", "input_embeds", "image_data",
-    "video_data", "audio_data", "session_params", "token_ids_logprob", "token_ids_logprob_positions",
-    "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode", "positional_embed_overrides", "lora_id",
-    "max_thinking_tokens", "multi_item_delimiter_indices",
+    "allowed_token_ids", "bad_words", "use_beam_search", "beam_width", "stop_regex", "suffix", "truncate_prompt_tokens",
+    "custom_params", "custom_logit_processor", "logits_processors", "structural_tag", "structured_outputs",
+    "guided_choice", "response_format", "watermark", "sampling_params", "chat_template", "echo", "audio",
+    "web_search_options", "prompt_embeds", "token_ids_logprob_rows", "token_indices_to_pool", "functions",
+    "function_call", "input_embeds", "image_data", "video_data", "audio_data", "session_params", "token_ids_logprob",
+    "token_ids_logprob_positions", "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode",
+    "positional_embed_overrides", "lora_id", "multi_item_delimiter_indices",
 }  # fmt: skip
 
 
@@ -108,6 +109,8 @@ def _describe_error(name: str, item: Any) -> str:
     if item["type"] == "missing":
         return f"{name}: is required"
     message = item["msg"].removeprefix("Value error, ")
+    if item["type"] == "value_error" and isinstance(item.get("input"), dict):  # The message names the field and value.
+        return f"{name}: {message}" if item["loc"] else message
     return f"{name}: {message[:1].lower()}{message[1:]}, got {short_repr(item.get('input'))}"
 
 
@@ -115,6 +118,22 @@ def _one_or_many(value: Any) -> Any:
     return [value] if isinstance(value, str | int) else value
 
 
+def _schema_text(value: Any) -> Any:
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value
+
+
+def _token_id_keys(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value or {}
+    return {int(key) if isinstance(key, str) and key.isdecimal() else key: bias for key, bias in value.items()}
+
+
+#: A JSON schema, as an object or as text.
+_Schema = Annotated[str | None, BeforeValidator(_schema_text)]
+#: The most tokens of reasoning, under vLLM's and SGLang's name. -1 means no limit.
+_ThinkingBudget = Annotated[
+    int, Field(ge=-1, validation_alias=AliasChoices("thinking_token_budget", "max_thinking_tokens"))
+]
 #: One value or a list. Stop strings are limited in length because they are searched after every token.
 Strings = Annotated[list[Annotated[str, Field(max_length=1024)]], BeforeValidator(_one_or_many)]
 Integers = Annotated[list[int], BeforeValidator(_one_or_many)]
@@ -136,9 +155,20 @@ class SamplingFields(RequestModel):
     frequency_penalty: float = 0.0
     presence_penalty: float = 0.0
     min_new_tokens: int = Field(0, validation_alias=AliasChoices("min_new_tokens", "min_tokens"))
-    seed: int | None = None
+    seed: int | None = Field(None, validation_alias=AliasChoices("seed", "sampling_seed"))
     skip_special_tokens: bool = True
     no_stop_trim: bool = False
+    include_stop_str_in_output: bool = False
+    min_p: float = 0.0
+    logit_bias: Annotated[dict[int, float], BeforeValidator(_token_id_keys)] = Field(default_factory=dict)
+    json_schema: _Schema = Field(None, validation_alias=AliasChoices("json_schema", "guided_json"))
+    regex: str | None = Field(None, validation_alias=AliasChoices("regex", "guided_regex"))
+    grammar: str | None = Field(None, validation_alias=AliasChoices("ebnf", "grammar", "guided_grammar"))
+
+    @model_validator(mode="after")
+    def _keep_stop(self) -> Self:
+        self.no_stop_trim |= self.include_stop_str_in_output  # These are SGLang's and vLLM's names.
+        return self
 
 
 class EventStream(StreamingResponse):

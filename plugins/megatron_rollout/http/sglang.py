@@ -12,32 +12,42 @@ from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http._structured import Constraint
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
     LogprobFields,
+    _final_mask_fields,
+    _packed_top_fields,
+    _SamplerFields,
     entries,
     prompt_fields,
     prompt_scoring,
     sampling_mask_fields,
     top_p_fields,
 )
-from megatron_rollout.http.protocol import RequestModel, SamplingFields, parse
+from megatron_rollout.http.protocol import RequestModel, SamplingFields, _ThinkingBudget, parse
 from megatron_rollout.http.tokenization import Prompt, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput
 
+#: Sampling parameters that a client may have put beside `sampling_params`, and their names in it.
+_MISPLACED = {
+    "max_tokens": "max_new_tokens", "sampling_seed": "seed", "min_tokens": "min_new_tokens", "ebnf": "grammar",
+    "guided_json": "json_schema", "guided_regex": "regex", "guided_grammar": "grammar", "max_new_tokens": "max_new_tokens",
+} | {name: name for name in SamplingFields.model_fields}  # fmt: skip
 #: How deeply one prompt's value of these fields is nested in lists. A batch adds one level.
 _LIST_DEPTH = {"token_ids_logprob": 1, "token_ids_logprob_positions": 2}
 
 
 class CustomParams(RequestModel):
-    """`sampling_params.custom_params`, by which slime asks for each token's nucleus."""
+    """`sampling_params.custom_params`, by which slime asks for each token's nucleus and its logprobs."""
 
     model_config = ConfigDict(extra="forbid")
     asks_for_output = True
 
     return_top_p_token_ids: bool | None = None
+    return_top_p_log_probs: bool = False
 
 
 class SGLangSampling(SamplingFields):
@@ -69,6 +79,8 @@ class PromptFields(RoutingReplayFields, LogprobFields):
 
     sampling_params: SGLangSampling = Field(default_factory=lambda: SGLangSampling.model_validate({}))
     return_prompt_token_ids: bool = False
+    require_reasoning: bool = False
+    thinking_token_budget: _ThinkingBudget = -1
 
 
 class GenerateRequest(RequestModel):
@@ -94,10 +106,16 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     for i, fields in enumerate(_per_prompt(body, len(prompts))):
         where = f"{param}[{i}]" if listed else param
         one = parse(PromptFields, fields, where if listed else "")
-        if len(samples) + one.sampling_params.n > (limit := frontend.max_samples_per_call):
+        _check_placement(fields, one.sampling_params)
+        if (n := one.sampling_params.n) > (limit := frontend.max_samples_per_call):
+            raise bad_field("sampling_params.n", f"{n} is more than the {limit} samples of one call")
+        if len(samples) + n > limit:
             raise bad_field(param, f"{len(prompts)} prompts have more than the {limit} samples of one call")
         ids = await frontend.prompt_ids(prompts[i], where)
-        ids, images = await frontend.images.load(ids, sources[i], f"image_data[{i}]" if listed else "image_data")
+        image_field = f"image_data[{i}]" if listed else "image_data"
+        ids, images = await frontend.images.load(ids, sources[i], image_field, body.get("mm_processor_kwargs"))
+        constraint = Constraint(one.sampling_params)
+        grammar = await constraint.compiled(frontend, ids, one.thinking_token_budget, reasons=one.require_reasoning)
         check_experts(frontend, one, len(ids))
         vocab_size = frontend.client.architecture.vocab_size
         scoring = prompt_scoring(one, len(ids), vocab_size, one.sampling_params.max_new_tokens)
@@ -110,9 +128,10 @@ async def generate(frontend: Frontend, request: Request) -> Response:
             top_logprobs=one.top_logprobs_num if one.return_logprob else 0,
             prompt_logprobs=scoring is not None,
             scoring=scoring,
-            return_nucleus=_needs_nucleus(frontend, one),
             own_seed=own_seeds,
             images=images,
+            **_generate_outputs(frontend, one),
+            **grammar,
         )
         asked += [one] * one.sampling_params.n
     batch = listed or len(samples) > 1
@@ -139,21 +158,47 @@ def _wants_top_p_ids(frontend: Frontend, asked: PromptFields) -> bool:
     params = asked.sampling_params
     if params.custom_params.return_top_p_token_ids is not None:
         return params.custom_params.return_top_p_token_ids
+    if params.custom_params.return_top_p_log_probs:
+        return True
     return frontend.settings.return_top_p_token_ids and asked.return_logprob and params.top_p < 1
 
 
-def _needs_nucleus(frontend: Frontend, asked: PromptFields) -> bool:
-    """Return whether the engine must record nuclei. Raises RequestError 400 if each would be the whole vocabulary."""
-    params = asked.sampling_params
+def _sampler_outputs(asked: _SamplerFields, params: SamplingFields, top_p_ids: bool = False) -> dict[str, bool]:
+    """Return what the engine must record. Raises RequestError 400 if each nucleus would be the whole vocabulary."""
     wanted = {
-        "return_top_p_token_ids": _wants_top_p_ids(frontend, asked),
+        "return_top_p_token_ids": top_p_ids,
         "return_sampling_mask": asked.return_sampling_mask,
+        "return_flat_raw_sampling_mask": asked.return_flat_raw_sampling_mask,
         "sampling_logprobs_mode": asked.sampling_logprobs_mode,
     }
     field = next((name for name, value in wanted.items() if value), None)
-    if field and not (params.top_p < 1 or params.top_k > 0 or params.temperature < GREEDY_BELOW):
-        raise bad_field(field, "is not supported without top_p < 1 or top_k: the nucleus would be the whole vocabulary")
-    return field is not None
+    if field and not (params.top_p < 1 or params.top_k > 0 or params.min_p or params.temperature < GREEDY_BELOW):
+        problem = "is not supported without top_p < 1, top_k or min_p: the nucleus would be the whole vocabulary"
+        raise bad_field(field, problem)
+    return {
+        "return_nucleus": field is not None,
+        "return_nucleus_distribution": asked.sampling_logprobs_mode == "support",
+        "pack_top_logprobs": asked.return_flat_raw_output_top_logprobs,
+    }
+
+
+def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]:
+    """Like `_sampler_outputs`, with what slime asks for in `custom_params` or by a server option."""
+    params = asked.sampling_params
+    top_p_ids = _wants_top_p_ids(frontend, asked)
+    centering = frontend.settings.score_centering
+    outputs = _sampler_outputs(asked, params, top_p_ids)
+    outputs["return_nucleus_distribution"] |= top_p_ids and (centering or params.custom_params.return_top_p_log_probs)
+    outputs["pack_top_logprobs"] |= centering and not asked.return_text_in_logprobs
+    return outputs
+
+
+def _check_placement(fields: dict[str, Any], params: SGLangSampling) -> None:
+    """Raise RequestError 400 for a sampling parameter outside `sampling_params` that differs from the one in effect."""
+    for name in sorted(fields.keys() & _MISPLACED.keys()):
+        given, used = fields[name], getattr(params, _MISPLACED[name])
+        if given is not None and given != used and (given or used or name.endswith("seed")):
+            raise bad_field(name, f"belongs in sampling_params, got {short_repr(given)}")
 
 
 def _prompts(body: GenerateRequest) -> tuple[str, list[Prompt], bool]:
@@ -243,23 +288,30 @@ def _speculation_fields(drafts: DraftCounts, tokens: int) -> dict[str, float]:
 
 def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     fields: dict[str, Any] = {}
+    output = sample.output
+    sampling = sample.request.sampling
     logprobs: Iterable[float | None] = sample.logprobs
     if _wants_top_p_ids(frontend, asked):
         fields |= top_p_fields(sample.nuclei)
         logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
-    if asked.return_sampling_mask:
-        fields |= sampling_mask_fields(sample.nuclei)
-    if asked.return_sampling_mask or asked.sampling_logprobs_mode:
+        if output is not None and sampling.return_nucleus_distribution:
+            fields["top_p_log_probs"] = b64encode(b"".join(output.nucleus_distributions)).decode()
+    if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
+        fields |= {} if output is None else _final_mask_fields(output, asked)
+    elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
+        fields |= sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
         fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
     if not asked.return_logprob:
         return fields
     texts = frontend.tokens if asked.return_text_in_logprobs else None
     fields["output_token_logprobs"] = entries(zip(sample.ids, logprobs, strict=True), texts)
     fields["output_token_logprobs_length"] = len(sample.ids)
-    if asked.top_logprobs_num:
+    if asked.top_logprobs_num and sampling.pack_top_logprobs:
+        fields |= {} if output is None else _packed_top_fields(output, asked)
+    elif asked.top_logprobs_num:
         fields["output_top_logprobs"] = [entries(top, texts) for top in sample.tops]
-    if sample.output is not None:
-        fields |= prompt_fields(sample.output, sample.request.sampling.prompt_scoring, asked, texts)
+    if output is not None:
+        fields |= prompt_fields(output, sampling.prompt_scoring, asked, texts)
     return fields
 
 

@@ -5,19 +5,23 @@ from __future__ import annotations
 import asyncio
 import codecs
 import functools
+import re
 from collections.abc import Collection, Sequence
 from os.path import commonprefix
 from typing import Any
 
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import SamplingFields
-from megatron_rollout.http.tools import partial_match_length
+from megatron_rollout.http.tools import ends_in_reasoning, partial_match_length
 
 #: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
 #: An upper estimate, used to size the prefix by which an overlong text is detected.
 _CHARACTERS_PER_TOKEN = 8
 _REPLACEMENT = "\ufffd"
+#: Added tokens that separate turns although they may not be special, and those that occur within a turn although they are.
+_ROLE_TAG = re.compile("(?i)user|assistant|output|response|observation")
+_INNER_TAG = re.compile("think|call|arg|sep")
 
 Prompt = str | list[int]
 
@@ -29,9 +33,17 @@ class TokenText:
         self.tokenizer = tokenizer
         #: The token ids that `skip_special_tokens` omits.
         self.special: frozenset[int] = frozenset()
+        #: The ids of all added tokens, by their text.
+        self.added: dict[str, int] = {}
         if tokenizer is not None:
-            added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
-            self.special = frozenset(added | set(tokenizer.all_special_ids))
+            added = tokenizer.added_tokens_decoder
+            self.special = frozenset({*(i for i, token in added.items() if token.special), *tokenizer.all_special_ids})
+            self.added = {token.content: token_id for token_id, token in added.items()}
+        self._turn_marks = {
+            token_id
+            for text, token_id in self.added.items()
+            if (token_id in self.special or _ROLE_TAG.search(text)) and not _INNER_TAG.search(text)
+        }
         self.utf8 = functools.cache(self._utf8)
 
     def decode(self, ids: Sequence[int], skip_special_tokens: bool) -> str:
@@ -54,6 +66,16 @@ class TokenText:
             return alone.encode()
         twice = self.decode((token_id, token_id), skip_special_tokens=False)
         return twice[len(alone) :].encode()
+
+    def last_turn(self, ids: Sequence[int]) -> str:
+        """Return the text of a prompt after its last token that separates turns."""
+        start = next((i + 1 for i in reversed(range(len(ids))) if ids[i] in self._turn_marks), 0)
+        return self.decode(ids[start:], skip_special_tokens=False)
+
+    def ends_in_thought(self, ids: Sequence[int]) -> bool:
+        """Return whether a prompt ends with `<think>`, or within a thought that opens the assistant's turn."""
+        rest = self.last_turn(ids).rpartition("</think>")[2]
+        return ends_in_reasoning(rest) or re.search(r"(?:\A|assistant)\W{0,16}<think>", rest) is not None
 
     def text(self, token_id: int) -> str:
         """Return one token's text, with replacement characters for invalid bytes."""

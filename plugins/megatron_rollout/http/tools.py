@@ -1,10 +1,8 @@
 """Split a complete or streamed chat response into reasoning content, content and tool calls.
 
 Reasoning and content stream as they arrive. From the first tag that can start a tool call, the text is held back and
-parsed
-when the response ends, because only the rest shows whether a closing tag was part of a value. The result therefore does
-not
-depend on how the response was chunked. The formats are in `tool_formats.py`.
+parsed when the response ends, because only the rest shows whether a closing tag was part of a value. The result
+therefore does not depend on how the response was chunked. The formats are in `tool_formats.py`.
 """
 
 from __future__ import annotations
@@ -30,9 +28,11 @@ class MessageReader:
         tools: `{name: {parameter: JSON schema}}`. Without tools, calls are plain text.
         thinking: Whether the prompt ends inside `<think>`. None leaves reasoning in the content.
         parser: One of `TOOL_CALL_PARSERS`, or "auto" to detect the format from the response.
+        parallel: Whether the message may have several calls. Otherwise it has only the first.
     """
 
-    def __init__(self, tools: Tools, *, thinking: bool | None, parser: str = "auto") -> None:
+    def __init__(self, tools: Tools, *, thinking: bool | None, parser: str = "auto", parallel: bool = True) -> None:
+        self._parallel = parallel
         self.calls = 0
         self._tools = tools
         self._thinking = bool(thinking)
@@ -118,6 +118,8 @@ class MessageReader:
             self._space += text
 
     def _add_call(self, call: ToolCall) -> None:
+        if self.calls and not self._parallel:
+            return
         call_id = call.id or f"call_{uuid.uuid4().hex[:24]}"
         function = {"name": call.name, "arguments": call.arguments}
         entry = {"index": self.calls, "id": call_id, "type": "function", "function": function}

@@ -67,7 +67,7 @@ def test_output_fields_are_answered_or_rejected_by_name(client, path):
     for field, (value, key) in FIELDS.items():
         reply = client.post(path, json=BODIES[path] | {field: value})
         if reply.status_code == 200:
-            assert f'"{key}":' in reply.text, field
+            assert f'"{key}":' in reply.text or f'"{key}_b64":' in reply.text, field
         else:
             assert reply.status_code == 400 and field in reply.json()["message"].partition(", got")[0], reply.text
 
@@ -80,8 +80,8 @@ def test_output_fields_are_answered_or_rejected_by_name(client, path):
         ({"token_ids_logprob": [4], "sampling_params": {}}, "set max_new_tokens to 0"),
         ({"token_ids_logprob_positions": [[4]]}, "has 1 lists for a prompt of 3"),
         ({"top_logprobs_num": 51}, "102 prompt logprobs, more than the 100"),
-        ({"sampling_logprobs_mode": "support"}, "sampling_logprobs_mode"),
-        ({"sampling_params": {"custom_params": {"return_top_p_log_probs": True}}}, "return_top_p_log_probs is not"),
+        ({"sampling_logprobs_mode": "all"}, "sampling_logprobs_mode"),
+        ({"sampling_params": {"custom_params": {"return_top_p_ranks": True}}}, "return_top_p_ranks is not"),
         ({"sampling_params": {"custom_params": {"budget": 3}}}, "custom_params.budget"),
     ],
 )
@@ -130,7 +130,7 @@ def test_the_request_timeout_is_an_option():
     engine.hold = 1
     with served(engine, settings=settings_of("--request-timeout", "0.05")) as handle:
         reply = httpx.post(f"{handle.url}/generate", json={"input_ids": [5]})
-    assert reply.status_code == 504 and "after 0.05 s" in reply.text
+    assert reply.status_code == 504 and "for 0.05 s" in reply.text
     with pytest.raises(ValueError, match="must be a positive number"):
         settings_of("--request-timeout", "0")
 

@@ -247,7 +247,11 @@ BAD = [
     ({"text": "x", "sampling_params": {"temperature": -0.5}}, "temperature must be a finite number >= 0, got -0.5"),
     ({"text": "x", "sampling_params": {"top_p": 1.5}}, "top_p must be in [0, 1], got 1.5"),
     ({"text": "x", "sampling_params": {"max_new_token": 5}}, "max_new_token: extra inputs are not permitted, got 5"),
-    ({"text": "x", "sampling_params": {"min_p": 0.1}}, "min_p is not supported by the Megatron engine (got 0.1)"),
+    ({"text": "x", "sampling_params": {"min_p": 1.1}}, "min_p must be in [0, 1], got 1.1"),
+    ({"text": "x", "sampling_params": {"stop_regex": "a"}}, "stop_regex is not supported by the Megatron engine"),
+    ({"text": "x", "sampling_params": {"n": 10**9}}, "sampling_params.n: 1000000000 is more than the 1024 samples"),
+    ({"text": "x", "temperature": 0}, "temperature: belongs in sampling_params, got 0"),
+    ({"text": "x", "regex": "a"}, "regex: belongs in sampling_params, got 'a'"),
     (
         {"text": "x", "sampling_params": {"custom_params": {"return_top_p_token_ids": True}}},
         "return_top_p_token_ids: is not supported without top_p < 1",

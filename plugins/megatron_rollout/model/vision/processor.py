@@ -10,7 +10,7 @@ import contextlib
 import functools
 import hashlib
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -57,7 +57,7 @@ class ImageProcessor:
         self._cache: ImageCache[PromptImage] = ImageCache(_CACHED_TOKENS)
 
     def __call__(
-        self, ids: Sequence[int], sources: Sequence[Any], max_tokens: int
+        self, ids: Sequence[int], sources: Sequence[Any], max_tokens: int, limits: Sequence[Mapping[str, int]] = ()
     ) -> tuple[list[int], tuple[PromptImage, ...]]:
         """Return the prompt with one placeholder per image token, and its images.
 
@@ -65,6 +65,7 @@ class ImageProcessor:
             ids: A prompt in which each image has a single placeholder, or already one per image token.
             sources: The images in order, as data URIs, base64 strings, file contents or PIL images.
             max_tokens: The context length.
+            limits: For each image, `min_pixels` and `max_pixels` in place of the processor's, as far as they are given.
 
         Raises:
             ValueError: An image is broken or exceeds a limit, or the placeholders do not match the images.
@@ -77,14 +78,16 @@ class ImageProcessor:
         for index, (source, (start, end)) in enumerate(zip(sources, runs, strict=True)):
             with _errors_of(index):
                 digest, image = _open(source)
-                tokens = self._count_tokens(image)
+                size = self._size(limits[index] if limits else {})
+                digest = _digest(digest, size) if size else digest
+                tokens = self._count_tokens(image, size)
                 if end - start not in (1, tokens):
                     raise ValueError(
                         f"its {image.width} x {image.height} pixels make {tokens} tokens, but the prompt has "
                         f"{end - start} placeholders for it; use the same processor settings as the server"
                     )
             expanded += ids[copied:start]
-            opened.append((digest, image, tokens, len(expanded)))
+            opened.append((digest, image, size, tokens, len(expanded)))
             expanded += [self.config.image_token_id] * tokens
             copied = end
         expanded += ids[copied:]
@@ -92,21 +95,39 @@ class ImageProcessor:
             raise ValueError(f"the prompt has {len(expanded)} tokens with its images, the context holds {max_tokens}")
         images: list[PromptImage] = []
         while opened:  # Popping frees each full-size image before the next is decoded.
-            digest, image, tokens, start = opened.pop(0)
+            digest, image, size, tokens, start = opened.pop(0)
             with _errors_of(len(images)):
-                decoded = self._cache.get(digest, tokens, functools.partial(self._decode, image))
+                decoded = self._cache.get(digest, tokens, functools.partial(self._decode, image, size))
             images.append(replace(decoded, start=start))
         return expanded, tuple(images)
 
-    def _count_tokens(self, image: Image.Image) -> int:
+    def _size(self, limits: Mapping[str, int]) -> tuple[int, int] | None:
+        """Return the least and the most pixels, or None without limits. A given limit overrides both default ones."""
+        if not limits:
+            return None
+        if not self._processor.do_resize:
+            raise ValueError(f"{', '.join(limits)} cannot apply, because this model's processor does not resize")
+        least = limits.get(
+            "min_pixels", min(self._processor.size["shortest_edge"], limits.get("max_pixels", MAX_PIXELS))
+        )
+        most = limits.get("max_pixels", max(self._processor.size["longest_edge"], least))
+        if least > most:
+            raise ValueError(f"min_pixels is {least}, more than max_pixels, {most}")
+        return least, most
+
+    def _count_tokens(self, image: Image.Image, size: tuple[int, int] | None) -> int:
         """Count from the header alone. An EXIF rotation does not change the result."""
         patch, merge, _ = self.config.patch_shape
         if self._processor.do_resize:
-            return self._processor.get_number_of_image_patches(image.height, image.width, {}) // merge**2
+            limits = {"min_pixels": size[0], "max_pixels": size[1]} if size else {}
+            return self._processor.get_number_of_image_patches(image.height, image.width, limits) // merge**2
         return image.height * image.width // (patch * merge) ** 2
 
-    def _decode(self, image: Image.Image) -> PromptImage:
-        processed = self._processor(images=[_upright(image)], do_rescale=False, do_normalize=False, return_tensors="pt")
+    def _decode(self, image: Image.Image, size: tuple[int, int] | None) -> PromptImage:
+        options: dict[str, Any] = dict(do_rescale=False, do_normalize=False, return_tensors="pt")
+        if size:
+            options["size"] = {"shortest_edge": size[0], "longest_edge": size[1]}
+        processed = self._processor(images=[_upright(image)], **options)
         patch, merge, frames = shape = self.config.patch_shape
         patches = processed["pixel_values"].numpy().reshape(-1, 3, frames, patch * patch)
         pixels = patches[:, :, 0].astype(np.uint8).tobytes()  # The frames of a still image are equal.

@@ -1,0 +1,170 @@
+"""Renders a chat with its template, and makes sure that the template has left no message out."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+import uuid
+import warnings
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from jinja2.exceptions import TemplateError
+
+from megatron_rollout.http.errors import RequestError, bad_field, short_repr
+from megatron_rollout.http.images import chat_images, is_image_part
+from megatron_rollout.http.tokenization import LONG_TEXT
+from megatron_rollout.http.tool_arguments import escape_surrogates
+
+if TYPE_CHECKING:
+    from megatron_rollout.http.openai import ChatRequest
+
+_Messages = list[dict[str, Any]]
+_TEMPLATE_ERRORS = (TemplateError, ValueError, TypeError, KeyError)
+#: A shorter text may occur in a prompt by chance.
+_DISTINCT = 32
+
+
+async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = None) -> str:
+    """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails."""
+    if not body.messages:
+        raise bad_field("messages", "is required")
+    if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
+        raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
+    source = str(template or tokenizer.chat_template)
+    # This is only a warning, because the messages themselves may describe the tools.
+    if body.tools and "tools" not in source:
+        warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
+    # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
+    own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
+    if reserved := sorted(own & body.chat_template_kwargs.keys()):
+        raise bad_field("chat_template_kwargs", f"{', '.join(reserved)} may not be set")
+    try:
+        plain = [_template_message(message, f"messages.{position}") for position, message in enumerate(body.messages)]
+    except ValueError as error:
+        raise RequestError(400, str(error), str(error).partition(":")[0]) from None
+    if "developer" not in source:  # OpenAI's clients send this role in place of "system".
+        plain = [message | {"role": "system"} if message["role"] == "developer" else message for message in plain]
+
+    def apply(messages: _Messages) -> str:
+        return tokenizer.apply_chat_template(
+            messages,
+            chat_template=template,
+            tools=None if body.tool_choice == "none" else body.tools,
+            add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
+            continue_final_message=body.continue_final_message,
+            tokenize=False,
+            **_variables(body),
+        )
+
+    def render() -> str:
+        messages = plain
+        try:
+            prompt = apply(messages)
+        except TypeError:  # DeepSeek's templates need the arguments as JSON text.
+            pairs = zip(body.messages, plain, strict=True)
+            messages = [made | {key: sent[key] for key in made.keys() & {"tool_calls"}} for sent, made in pairs]
+            prompt = apply(messages)
+        _check_all_shown(messages, prompt, apply)
+        return prompt
+
+    try:
+        long = sum(len(message["content"]) for message in plain) > LONG_TEXT
+        return escape_surrogates(await asyncio.to_thread(render) if long else render())
+    except _TEMPLATE_ERRORS as error:
+        raise bad_field("messages", f"the chat template rejected them: {error}") from error
+
+
+def _variables(body: ChatRequest) -> dict[str, Any]:
+    """Return the template's variables. Clients have several ways to switch thinking, and templates two names for it."""
+    variables: dict[str, Any] = {"documents": body.documents} if body.documents else {}
+    effort = body.thinking.effort or body.reasoning.effort or body.reasoning_effort
+    if effort:
+        variables["reasoning_effort"] = effort
+    by_type = body.thinking.type and body.thinking.type != "disabled"
+    switches = (body.enable_thinking, by_type, body.reasoning.enabled, False if effort == "none" else None)
+    if (thinks := next((switch for switch in switches if switch is not None), None)) is not None:
+        variables.update(enable_thinking=thinks, thinking=thinks)
+    return variables | body.chat_template_kwargs
+
+
+def _check_all_shown(messages: _Messages, prompt: str, apply: Callable[[_Messages], str]) -> None:
+    """Raise RequestError 400 if the template skips a message, as most do with a role that they do not know.
+
+    A template may also escape or trim a text. So doubtful messages are rendered again with markers as their content.
+    The assistant's messages are exempt, because templates remove its earlier reasoning on purpose.
+    """
+    markers = {}
+    for position, message in enumerate(messages):
+        role, text = message["role"], message["content"]
+        if role == "assistant" or not text or (role == "user" and (not isinstance(text, str) or text in prompt)):
+            continue
+        if not isinstance(text, str) or len(text) < _DISTINCT or text not in prompt:
+            markers[position] = uuid.uuid4().hex
+    if not markers:
+        return
+    with contextlib.suppress(*_TEMPLATE_ERRORS):  # A template that reads a marker and fails has not skipped it.
+        marked = apply([one | {"content": markers[i]} if i in markers else one for i, one in enumerate(messages)])
+        for position, marker in markers.items():
+            if marker not in marked:
+                problem = (
+                    f"the chat template leaves out this message of the role {short_repr(messages[position]['role'])}"
+                )
+                raise bad_field(f"messages.{position}", f"{problem}; use another role, or see --chat-template")
+
+
+def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
+    """Like `plain_message`, but content with images stays a list of parts, from which the template makes placeholders."""
+    if isinstance(message.get("reasoning"), str) and message.get("reasoning_content") is None:  # This is vLLM's name.
+        message = message | {"reasoning_content": message["reasoning"]}
+    if not chat_images([message]):
+        return plain_message(message, where)
+    parts = [
+        {"type": "image"} if is_image_part(part) else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
+        for i, part in enumerate(message["content"])
+    ]
+    return plain_message(message | {"content": ""}, where) | {"content": parts}
+
+
+def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
+    """Normalize a message for chat templates: string content and decoded call arguments. Raises ValueError."""
+    if not isinstance(message.get("role"), str):
+        raise ValueError(f"{where}.role: is required")
+    content = message.get("content")
+    if content is None:
+        content = ""
+    elif isinstance(content, list):
+        content = "".join(_part_text(part, f"{where}.content.{i}") for i, part in enumerate(content))
+    elif not isinstance(content, str):
+        raise ValueError(f"{where}.content: must be a string or a list of parts, got {short_repr(content)}")
+    plain = {**message, "content": content}
+    if not (calls := message.get("tool_calls")):  # Some templates take the mere key for a call, and drop the content.
+        plain.pop("tool_calls", None)
+    elif isinstance(calls, list):
+        plain["tool_calls"] = [_parsed_call(call, f"{where}.tool_calls.{i}") for i, call in enumerate(calls)]
+    return plain
+
+
+def _part_text(part: Any, where: str) -> str:
+    kind = part.get("type") if isinstance(part, dict) else None
+    if kind == "text" and isinstance(part.get("text"), str):
+        return part["text"]
+    if isinstance(kind, str) and kind != "text":
+        raise ValueError(f"{where}: {kind} parts are not supported here")
+    raise ValueError(f"{where}: must be a text part, got {short_repr(part)}")
+
+
+def _parsed_call(call: Any, where: str) -> dict[str, Any]:
+    """Decode the arguments of a tool call, which clients send back as JSON text."""
+    function = call.get("function") if isinstance(call, dict) else None
+    if not isinstance(function, dict):
+        raise ValueError(f"{where}.function: must be an object, got {short_repr(function)}")
+    arguments = function.get("arguments")
+    if isinstance(arguments, str):
+        try:
+            arguments = json.loads(arguments or "{}")
+        except (ValueError, RecursionError) as error:
+            raise ValueError(f"{where}.function.arguments: not valid JSON: {error}") from None
+    return {**call, "function": {**function, "arguments": {} if arguments is None else arguments}}
