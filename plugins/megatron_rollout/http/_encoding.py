@@ -1,0 +1,178 @@
+"""Encode long replies in small pieces, with rests in which the step loop gets the GIL.
+
+An answer of 32k tokens with routed experts is 66 MB of JSON. Handlers therefore put `Rows` and `Base64` into their
+replies in place of lists and strings. These are formatted only while the reply is sent, and only once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import AsyncGenerator, Buffer, Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+import orjson
+import pybase64
+from starlette.responses import Response, StreamingResponse
+from starlette.types import Message, Receive, Scope, Send
+
+logger = logging.getLogger(__name__)
+
+#: All replies together work for this long, and then rest for as long. The step loop needs the GIL again after each
+#: call into torch, and without the rests it would wait 5 ms each time.
+_SLICE_S = 1e-3
+#: Pieces of these sizes take a fraction of a slice.
+_ROWS_BYTES, _BINARY_BYTES = 8 << 10, 192 << 10
+#: Smaller pieces are sent together.
+_CHUNK_BYTES = 64 << 10
+#: A reply up to this size is sent whole, with a Content-Length.
+_WHOLE_BYTES = 1 << 20
+#: Valid JSON never contains this byte.
+_GAP = b"\0"
+
+
+class Rows:
+    """A JSON array whose items are made on demand. They may contain further `Rows` and `Base64`."""
+
+    def __init__(self, rows: Iterable[Any]) -> None:
+        self._rows = iter(rows)
+
+    def pieces(self) -> Iterator[bytes]:
+        yield b"["
+        count, separator = 1, b""
+        while batch := list(islice(self._rows, count)):
+            text, postponed = _with_gaps(batch)
+            yield from _filled(separator + text[1:-1], postponed)
+            count = max(1, min(16 * count, count * _ROWS_BYTES // len(text)))
+            separator = b","
+        yield b"]"
+
+
+class Base64:
+    """A JSON string with the base64 of `parts` end to end."""
+
+    def __init__(self, parts: Iterable[Buffer]) -> None:
+        self._parts = parts
+
+    def pieces(self) -> Iterator[bytes]:
+        yield b'"'
+        pending = bytearray()
+        for part in self._parts:
+            data = memoryview(part).cast("B")
+            for start in range(0, len(data), _BINARY_BYTES):
+                pending += data[start : start + _BINARY_BYTES]
+                if len(pending) >= _BINARY_BYTES:
+                    whole = len(pending) - len(pending) % 3  # Only the last piece may end in padding.
+                    yield pybase64.b64encode(memoryview(pending)[:whole])
+                    pending = pending[whole:]
+        yield pybase64.b64encode(pending) + b'"'
+
+
+def json_pieces(content: Any) -> Iterator[bytes]:
+    """Yield the JSON of `content`, which may contain `Rows` and `Base64`."""
+    yield from _filled(*_with_gaps(content))
+
+
+def _with_gaps(content: Any) -> tuple[bytes, list[Rows | Base64]]:
+    postponed: list[Rows | Base64] = []
+
+    def postpone(value: Any) -> orjson.Fragment:
+        if not isinstance(value, Rows | Base64):
+            raise TypeError
+        postponed.append(value)
+        return orjson.Fragment(_GAP)
+
+    return orjson.dumps(content, default=postpone), postponed
+
+
+def _filled(text: bytes, postponed: list[Rows | Base64]) -> Iterator[bytes]:
+    first, *rest = text.split(_GAP)
+    yield first
+    for value, after in zip(postponed, rest, strict=True):
+        yield from value.pieces()
+        yield after
+
+
+class Pacer:
+    """Lets the replies of one event loop take turns. They rest only while `is_stepping` says that the engine is at work."""
+
+    def __init__(self, is_stepping: Callable[[], bool] = lambda: False) -> None:
+        self._is_stepping = is_stepping
+        self._spent_s = 0.0
+        self._turn = asyncio.Lock()
+
+    async def paced[T](self, items: Iterable[T]) -> AsyncGenerator[T]:
+        """Yield the items. The time to make and to use each one counts as work."""
+        remaining = iter(items)
+        while True:
+            if self._spent_s >= _SLICE_S:
+                await self._rest()
+            started = time.perf_counter()
+            try:
+                item = next(remaining)
+            except StopIteration:
+                return
+            yield item
+            self._spent_s += time.perf_counter() - started
+
+    async def _rest(self) -> None:
+        async with self._turn:
+            if self._spent_s >= _SLICE_S:  # The call before this one may have left some of its slice.
+                await asyncio.sleep(_SLICE_S if self._is_stepping() else 0)
+                self._spent_s = 0.0
+
+    async def chunks(self, pieces: Iterable[bytes]) -> AsyncGenerator[bytes]:
+        """Join pieces into chunks that are worth a system call."""
+        pending: list[bytes] = []
+        size = 0
+        async for piece in self.paced(pieces):
+            pending.append(piece)
+            size += len(piece)
+            if size >= _CHUNK_BYTES:
+                yield b"".join(pending)
+                pending.clear()
+                size = 0
+        if pending:
+            yield b"".join(pending)
+
+    async def reply(self, content: Any, send_timeout_s: float) -> Response:
+        """Return `content` as a JSON response. A long one is encoded as fast as its client reads it."""
+        chunks = self.chunks(json_pieces(content))
+        head = bytearray()
+
+        async def head_and_rest() -> AsyncGenerator[bytes]:
+            yield bytes(head)
+            head.clear()
+            async for chunk in chunks:
+                yield chunk
+
+        async for chunk in chunks:
+            head += chunk
+            if len(head) > _WHOLE_BYTES:
+                return TimedStream(head_and_rest(), chunks, send_timeout_s, media_type="application/json")
+        return Response(bytes(head), media_type="application/json")
+
+
+class TimedStream(StreamingResponse):
+    """Sends `chunks` until the client has not read for `timeout_s`, and always closes `source`, which they come from."""
+
+    def __init__(
+        self, chunks: AsyncGenerator[bytes], source: AsyncGenerator[Any], timeout_s: float, **options: Any
+    ) -> None:
+        super().__init__(chunks, **options)
+        self._source = source
+        self._timeout_s = timeout_s
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_in_time(message: Message) -> None:
+            async with asyncio.timeout(self._timeout_s):
+                await send(message)
+
+        async with contextlib.aclosing(self._source):
+            try:
+                await self.stream_response(send_in_time)
+            except TimeoutError:  # uvicorn closes the connection of an incomplete response.
+                logger.warning("closed a stream whose client had not read for %g s", self._timeout_s)
