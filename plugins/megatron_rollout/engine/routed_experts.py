@@ -2,9 +2,39 @@
 
 from __future__ import annotations
 
+from collections.abc import Buffer
+from typing import Any, cast
+
 import numpy as np
 
 from megatron_rollout.engine.sample import Sample
+
+
+class _Int32Bytes:
+    """Acts as the bytes of `values` in int32, but widens only what is read, and in the reader's thread.
+
+    The experts of a long answer take 50 MB in int32, and the step loop must not wait for that. Pickling gives `bytes`.
+    """
+
+    def __init__(self, values: np.ndarray) -> None:
+        self._values = values.reshape(-1)
+
+    def __len__(self) -> int:
+        return 4 * len(self._values)
+
+    def __getitem__(self, part: slice) -> bytes:
+        start, stop, _ = part.indices(len(self))
+        widened = self._values[start // 4 : -(-stop // 4)].astype(np.int32).tobytes()
+        return widened[start % 4 : start % 4 + stop - start]
+
+    def __buffer__(self, flags: int) -> memoryview:
+        return self._values.astype(np.int32).view(np.uint8).data
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Buffer) and bytes(self) == bytes(other)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return np.ndarray.tobytes, (self._values.astype(np.int32),)
 
 
 class RoutedExperts:
@@ -32,4 +62,4 @@ class RoutedExperts:
     def export(self, sample: Sample) -> bytes | None:
         """Return `GenerationOutput.routed_experts` of a finished sample, or None if it got no token here."""
         self.save(sample)
-        return None if sample.routing is None else sample.routing.astype(np.int32).tobytes()
+        return None if sample.routing is None else cast(bytes, _Int32Bytes(sample.routing))
