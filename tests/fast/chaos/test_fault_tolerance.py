@@ -42,6 +42,7 @@ def run(directory: Path, setup: Setup, breaks: list[tuple[Fault, ...]]) -> list[
     return read_events(newest / "events.jsonl")
 
 
+@pytest.mark.e2e
 def test_a_death_before_the_first_step_gives_the_baseline_weights(tmp_path: Path) -> None:
     """Afterwards, the only rollout cell also dies during generation."""
     first, second = Fault("before_vote", "SIGKILL", "trainer", 0), Fault("generate", "SIGKILL", "rollout", 0)

@@ -79,7 +79,7 @@ def test_the_dispatcher_counts_the_samples_of_each_cell():
         outputs = dispatcher.submit([GenerationRequest(name, (1,), SamplingParams()) for name in "abc"])
         assert [output.result(WAIT_S).cell for output in outputs] == [0, 0, 0]
         assert dispatcher.completed == {0: 3, 1: 0}
-    for cell in dispatcher.cells.values():
+    for cell in list(dispatcher.cells.values()):  # The dispatcher's threads remove each cell that dies.
         cell.dead.set()
 
 

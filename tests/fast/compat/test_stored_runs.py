@@ -62,7 +62,7 @@ def tensors(tree, path=()):
 @pytest.mark.parametrize(
     ("release", "run"),
     [
-        ("b584427", "grpo"),
+        pytest.param("b584427", "grpo", marks=pytest.mark.e2e),
         *(pytest.param(release, "ppo", marks=pytest.mark.slow) for release in RELEASES),
         *(pytest.param(release, "grpo", marks=pytest.mark.slow) for release in RELEASES[1:]),
     ],

@@ -61,7 +61,7 @@ def start() -> Iterator[Start]:
 
     yield make
     for dispatcher in started:
-        for cell in dispatcher.cells.values():
+        for cell in list(dispatcher.cells.values()):  # The dispatcher's threads remove each cell that dies.
             cell.dead.set()  # type: ignore[attr-defined]
         dispatcher.close()
 

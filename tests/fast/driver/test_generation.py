@@ -32,7 +32,7 @@ from megatron_rollout.ray_utils import get
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 CELLS = 4
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from megatron_rollout.nemo_rl import MegatronGeneration
 from megatron_rollout.placement import Cluster
 from megatron_rollout.ray_utils import get
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -69,6 +69,7 @@ def free(kind: str, amount: float) -> None:
     wait_for(lambda: ray.available_resources().get(kind, 0) == amount)
 
 
+@pytest.mark.e2e
 def test_every_cell_of_a_run_is_on_one_node(nodes: Any) -> None:
     """Rollout cells must leave room for whole trainer cells, whichever role is requested first."""
     places = place_cells({"rollout": Cells(4, 1), "actor": Cells(2, 4, 4)}, gpus=1)
@@ -81,6 +82,7 @@ def test_every_cell_of_a_run_is_on_one_node(nodes: Any) -> None:
         give_back(cell[0].placement_group for cell in cells)
 
 
+@pytest.mark.e2e
 def test_a_placement_timeout_lists_free_resources_and_reserves_nothing(
     nodes: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +105,7 @@ def test_a_placement_timeout_lists_free_resources_and_reserves_nothing(
     free("GPU", 12)
 
 
+@pytest.mark.e2e
 def test_actors_run_in_their_bundles_and_bundles_are_released(nodes: Any) -> None:
     import ray
 
@@ -167,6 +170,7 @@ def is_free(port: int) -> bool:
     return True
 
 
+@pytest.mark.e2e
 def test_reservation_adoption_and_release_on_two_nodes(made: list[Cluster]) -> None:
     """Two runs share one machine, and the first uses a NeMo RL configuration."""
     import ray
@@ -201,6 +205,7 @@ def test_reservation_adoption_and_release_on_two_nodes(made: list[Cluster]) -> N
         wait_for(lambda url=url: is_free(port_of(url)))
 
 
+@pytest.mark.e2e
 def test_more_ranks_than_bundles_are_rejected_before_reserving(made: list[Cluster]) -> None:
     cluster = Cluster([1], use_gpus=False)
     made.append(cluster)
@@ -212,6 +217,7 @@ def test_more_ranks_than_bundles_are_rejected_before_reserving(made: list[Cluste
 # -- node failures -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.e2e
 def test_a_cell_whose_node_is_lost_is_placed_on_another(nodes: Any) -> None:
     import ray
 

@@ -12,6 +12,7 @@ import pytest
     "families",
     [("qwen3", "glm4_moe_lite"), pytest.param(("qwen3_5_text", "glm4", "qwen2_moe"), marks=pytest.mark.slow)],
 )
+@pytest.mark.interpreter
 def test_kernels_equal_torch(checkpoints, families):
     command = [sys.executable, interpreted_kernels.__file__, *(str(checkpoints[family]) for family in families)]
     environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}

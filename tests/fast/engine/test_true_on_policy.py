@@ -7,7 +7,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,43 +16,34 @@ import pytest
 SUPPORT = Path(__file__).parents[1] / "support"
 
 
-@pytest.fixture(scope="module")
-def interpreted(checkpoints: dict[str, Path]) -> Iterator[Callable[[str], str]]:
-    """Run the slow Triton interpreter cases in parallel subprocesses, and provide their output."""
+def interpreted(*arguments: str | Path) -> str:
+    """Run Python with these arguments and with Triton's interpreter, and return its output."""
     paths = [str(SUPPORT), str(SUPPORT.parents[1] / "gpu"), *sys.path]
-    environment = {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
-    script = [str(SUPPORT / "true_on_policy.py"), str(checkpoints["qwen3"])]
-    experts = "import test_kernels as t; t.check_experts(40, 'cpu', t.torch.float32, tolerance=1e-4)"
-    commands = {"logprobs": [*script, "logprobs"], "gradients": [*script, "gradients"], "experts": ["-c", experts]}
-    pipes: dict[str, Any] = dict(stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    running = {
-        name: subprocess.Popen([sys.executable, *command], env=os.environ | environment, **pipes)
-        for name, command in commands.items()
-    }
-
-    def printed(name: str) -> str:
-        output, errors = running[name].communicate(timeout=280)
-        assert running[name].returncode == 0, errors[-3000:]
-        return output
-
-    yield printed
-    for process in running.values():
-        process.kill()
-        process.wait()
+    environment = os.environ | {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+    ended = subprocess.run([sys.executable, *arguments], env=environment, capture_output=True, text=True, timeout=280)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    return ended.stdout
 
 
-def test_moe_kernels_match_torch(interpreted: Callable[[str], str]) -> None:
+@pytest.mark.interpreter
+def test_moe_kernels_match_torch() -> None:
     """Run the MoE kernel check of `tests/gpu/test_kernels.py` in Triton's interpreter."""
-    interpreted("experts")
+    interpreted("-c", "import test_kernels as t; t.check_experts(40, 'cpu', t.torch.float32, tolerance=1e-4)")
 
 
-def test_training_and_rollout_logprobs_are_bitwise_equal(interpreted: Callable[[str], str]) -> None:
+@pytest.mark.interpreter
+def test_training_and_rollout_logprobs_are_bitwise_equal(checkpoints: dict[str, Path]) -> None:
     """Run the GPU kernels in Triton's interpreter, with varied batches and three temperatures, packed and padded."""
-    found = json.loads(interpreted("logprobs").splitlines()[-1])
+    found = json.loads(interpreted(SUPPORT / "true_on_policy.py", checkpoints["qwen3"], "logprobs").splitlines()[-1])
     assert found["tokens"] >= 45
     assert found["exact"] == {"packed": True, "padded": True}
     assert 0 < found["ordinary"] < 1e-4, "without the option the difference is rounding, but not nothing"
-    assert float(interpreted("gradients").splitlines()[-1]) < 1e-4
+
+
+@pytest.mark.interpreter
+def test_the_option_changes_gradients_only_by_rounding(checkpoints: dict[str, Path]) -> None:
+    printed = interpreted(SUPPORT / "true_on_policy.py", checkpoints["qwen3"], "gradients")
+    assert float(printed.splitlines()[-1]) < 1e-4
 
 
 def test_float32_is_not_rounded_to_tf32() -> None:

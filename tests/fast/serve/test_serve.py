@@ -63,6 +63,7 @@ def model(tmp_path_factory) -> Path:
     return make_checkpoint(tmp_path_factory.mktemp("model"), characters="abcdefghij", kind="llama", tied=False)
 
 
+@pytest.mark.e2e
 def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
     """`--rollout-backend sglang`, with two of our own servers in the place of SGLang's, one of them with TP 2."""
     prompts = tmp_path / "prompts.jsonl"
@@ -115,6 +116,7 @@ def test_training_on_external_servers_and_their_shutdown(model, tmp_path):
 
 
 @pytest.mark.parametrize("follows", [True, False])
+@pytest.mark.e2e
 def test_a_server_can_be_told_to_exit_with_its_parent(model, follows):
     """This also holds during startup, and with a shell in between as in Miles."""
     command = [sys.executable, "-m", "megatron_rollout.serve", "--model-path", str(model), "--tp", "2"]
@@ -131,6 +133,7 @@ def test_a_server_can_be_told_to_exit_with_its_parent(model, follows):
     wait_for(lambda: all(map(is_gone, [server, *ranks])))
 
 
+@pytest.mark.e2e
 def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, monkeypatch, caplog):
     host = "[::1]" if Path("/proc/net/if_inet6").exists() and Path("/proc/net/if_inet6").read_text() else "127.0.0.1"
     with bind_socket(host) as one, bind_socket(host) as other:
@@ -160,6 +163,7 @@ def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, mo
         assert leader.wait(120) == 1, "a host looks at the first machine alone"
 
 
+@pytest.mark.e2e
 def test_a_failed_start_prints_its_cause_in_one_line(tmp_path):
     command = [sys.executable, "-m", "megatron_rollout.serve", "--hf-checkpoint"]
     ended = subprocess.run([*command, str(tmp_path)], capture_output=True, text=True, timeout=START_S)

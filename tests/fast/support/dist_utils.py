@@ -27,10 +27,12 @@ import traceback
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from ipaddress import ip_address
+from multiprocessing import forkserver
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from types import TracebackType
 from typing import Any
+from unittest import mock
 
 DEFAULT_TIMEOUT_S = 280.0  # The first process imports torch and megatron-core, possibly on a busy machine.
 # After one rank fails, the others have this long to report their own, possibly clearer, errors.
@@ -43,9 +45,13 @@ class RankError(RuntimeError):
 
 
 def fork_context() -> Any:
-    """Return the multiprocessing context of the fork server."""
+    """Start the fork server unless it is running, and return its multiprocessing context."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["preloaded"])
+    # Before Python 3.12.8, the server ignores this process's `sys.path`, and silently skips modules that it cannot find.
+    paths = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
+    with mock.patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths)):
+        forkserver.ensure_running()
     return context
 
 

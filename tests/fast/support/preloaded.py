@@ -7,6 +7,8 @@ from megatron_rollout.patches.cpu_runtime import import_uncompiled
 
 import_uncompiled()
 
+import pytest  # Every process imports the main module of its parent, and most import a test module.
+
 import megatron_rollout.rank.rollout_rank
 import trainer_hooks.cells.collectives
 import trainer_hooks.trainer.step.training_rank

@@ -66,6 +66,15 @@ def test_a_pool_returns_results_in_rank_order_and_starts_again_after_a_failure()
         assert float(again["sum"]) == 1.0, "others take their place"
 
 
+def _is_preloaded(rank: int, world: int) -> bool:
+    return "preloaded" in sys.modules
+
+
+def test_ranks_inherit_the_heavy_imports_from_the_fork_server() -> None:
+    """The server ignores import errors. Every rank would then spend seconds on importing torch and megatron-core."""
+    assert run_ranks(_is_preloaded, 1) == [True]
+
+
 def test_a_timeout_names_the_rank_and_shows_its_stack() -> None:
     with RankPool(1) as pool:
         assert pool.run(_hang_on, 7) == [0]  # Start the rank first, so that imports do not use up the next timeout.

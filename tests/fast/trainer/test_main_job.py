@@ -7,13 +7,11 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from job_support import _COMMAND, DEADLINE_S, _end, _left_behind, learned, metrics_of, run, run_to_end
+from job_support import _COMMAND, DEADLINE_S, _end, _left_behind, learned, run, run_to_end
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events
@@ -59,50 +57,33 @@ def test_the_default_job_learns(tmp_path: Path) -> None:
     assert audited.returncode == 0, audited.stdout
 
 
-#: Runs with one trainer cell and one rollout cell, which use about one core each.
-PAIRS = {
-    "no learning rate": "--lr 0 --num-rollout 4",
-    "no rollouts": "--num-rollout 0",
-    "no generation": "--warmup-steps 1 --num-rollout 1 --enable-fault-injection"
-    " --inject-fault generate:exception:rollout:0@0",
-}
-
-
-@pytest.fixture(scope="module")
-def ended(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], tuple[Path, str, int]]]:
-    """Run `PAIRS` in parallel, and provide each one's (output directory, printed text, exit status)."""
-    outputs = {name: tmp_path_factory.mktemp("pairs") / "run" for name in PAIRS}
-    with ThreadPoolExecutor(len(PAIRS)) as pool:
-        runs = {
-            name: pool.submit(run_to_end, outputs[name], "--num-trainer-cells", "1", *options.split())
-            for name, options in PAIRS.items()
-        }
-        yield lambda name: (outputs[name], *runs[name].result())
+ONE_CELL = ["--num-trainer-cells", "1"]
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-def test_without_a_learning_rate_nothing_is_learned(ended: Callable[[str], tuple[Path, str, int]]) -> None:
-    output, text, status = ended("no learning rate")
-    assert status == 0, text
-    assert not learned(metrics_of(output))
+@pytest.mark.e2e
+def test_without_a_learning_rate_nothing_is_learned(tmp_path: Path) -> None:
+    assert not learned(run(tmp_path / "run", *ONE_CELL, "--lr", "0", "--num-rollout", "4"))
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-def test_without_rollouts_it_only_evaluates(ended: Callable[[str], tuple[Path, str, int]]) -> None:
-    output, text, status = ended("no rollouts")
-    assert status == 0, text
-    (evaluation,) = metrics_of(output)
+@pytest.mark.e2e
+def test_without_rollouts_it_only_evaluates(tmp_path: Path) -> None:
+    (evaluation,) = run(tmp_path / "run", *ONE_CELL, "--num-rollout", "0")
     assert evaluation["eval/samples"] == 256 and "rollout/reward" not in evaluation
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
-def test_run_fails_when_all_generations_fail(ended: Callable[[str], tuple[Path, str, int]]) -> None:
-    _, text, status = ended("no generation")
+@pytest.mark.e2e
+def test_run_fails_when_all_generations_fail(tmp_path: Path) -> None:
+    options = "--warmup-steps 1 --num-rollout 1 --enable-fault-injection --inject-fault generate:exception:rollout:0@0"
+    text, status = run_to_end(tmp_path / "run", *ONE_CELL, *options.split())
     assert status == 1
     assert "error: " in text and "injected at 'generate'" in text
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
+@pytest.mark.e2e
 def test_custom_model_data_and_reward_colocated(tmp_path: Path) -> None:
     """Train an MoE model on a JSONL file with custom keys and a custom reward, in one colocated two-rank cell."""
     model = make_checkpoint(tmp_path / "model", characters="0123456789+=", kind="qwen3_moe", tied=False)

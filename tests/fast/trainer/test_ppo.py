@@ -168,6 +168,7 @@ def events(directory: Path) -> list[Event]:
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
+@pytest.mark.e2e
 def test_a_critic_cell_dies_heals_and_every_sample_is_trained_once_by_each_model(tmp_path: Path) -> None:
     """The first rollout trains only the critic. In the second, a critic cell dies before its vote.
 
