@@ -10,6 +10,7 @@ import itertools
 import json
 import shutil
 import uuid
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -428,6 +429,13 @@ def _describes(name: str) -> bool:
     return Path(name).suffix in _DESCRIBING and not name.startswith(".") and not name.endswith(".index.json")
 
 
+def _name_dtype(config: dict[str, Any], dtype: torch.dtype) -> None:
+    """Replace the original dtype by that of the saved weights, because transformers converts them to what it says."""
+    name = str(dtype).removeprefix("torch.")
+    for level in (config, *(value for value in config.values() if isinstance(value, dict))):
+        level.update(dict.fromkeys(level.keys() & {"dtype", "torch_dtype"}, name))
+
+
 def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, writes: bool = True) -> None:
     """Save the model as a Hugging Face checkpoint, switching the index last. Collective over TP and PP.
 
@@ -447,6 +455,7 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
         if leads and pp.rank() == 0:
             stage(directory)
     files: dict[str, str] = {}
+    elements: Counter[torch.dtype] = Counter()
     tensors = whole_tensors(part)
     with together(pp, tp):
         try:
@@ -456,6 +465,8 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
                     target = staged / f"{layer}-{save}.safetensors"
                     save_file(whole, target, metadata={"format": "pt"})
                     files |= dict.fromkeys(whole, target.name)
+                    for tensor in whole.values():
+                        elements[tensor.dtype] += tensor.numel()
         finally:  # Even after an error, the other TP ranks wait for this rank's slices.
             for _ in tensors:
                 pass
@@ -474,5 +485,6 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
             config = json.loads((staged / "config.json").read_text())
             for level in (config, config.get("text_config", {})):
                 level.pop("quantization_config", None)  # The saved weights are dequantized.
+            _name_dtype(config, max(elements, key=elements.__getitem__))
             (staged / "config.json").write_text(json.dumps(config, indent=2))
             publish(directory, last=INDEX)
