@@ -56,9 +56,10 @@ KINDS: dict[str, Kind] = {
     "run_started": Kind(
         "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
         "`weights` after each committed version and each refit (default true). colocated: trainer cell i is rollout cell i, "
-        "and they die together. generates: whether samples come from rollout cells of this run (default true).",
+        "and they die together. generates: whether samples come from rollout cells of this run (default true). "
+        "model: its name, for display.",
         {"run": str, "trainer_cells": int, "rollout_cells": int},
-        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool},
+        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str},
         durable=True,
     ),
     "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),

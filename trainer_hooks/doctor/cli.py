@@ -22,6 +22,8 @@ _TIMEOUT_S = 600.0
 
 def run_probe(python: str | None, *arguments: str) -> checks.Facts:
     """Run a probe in this environment or, as the launcher starts a server, in that of `python`."""
+    if python and os.path.isdir(python):
+        return {"error": f"--rollout-python {python} is a directory; give its interpreter, {python}/bin/python"}
     environment = {k: v for k, v in os.environ.items() if not (python and k in ("PYTHONPATH", "PYTHONHOME"))}
     # -P keeps a checkout in the working directory from hiding what the other environment has installed.
     command = [*([python, "-P"] if python else [sys.executable]), "-m", "trainer_hooks.doctor.probe", *arguments]
@@ -53,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="megatron-rollout doctor", description=__doc__)
     parser.add_argument("--framework", choices=_FRAMEWORKS, help="RL framework to check (default: the installed one)")
     parser.add_argument("--rollout-python", help="interpreter of the servers' environment (default: this one)")
-    parser.add_argument("--hf-checkpoint", default="", help="Hugging Face checkpoint directory to check")
+    parser.add_argument("--hf-checkpoint", default="", help="checkpoint to check; a Hub name is downloaded")
     parser.add_argument("--rollout-num-gpus-per-engine", type=int, default=1, help="GPUs per server (default: 1)")
     args = parser.parse_args(argv)
     if args.rollout_num_gpus_per_engine < 1:

@@ -58,6 +58,7 @@ class Checkpoints:
         self._thread = ThreadPoolExecutor(1, "checkpoint")  # Waits for the files while training continues.
         self._writing: Future[None] | None = None
         self._failures = 0
+        self._abandoned = False
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
             shutil.rmtree(unfinished)
         self.spill = Spill(Path(args.output_dir) / "spill", args)
@@ -133,6 +134,19 @@ class Checkpoints:
             if self._failures:
                 self._begin(rollout_id)
 
+    def interrupt(self, note: Callable[[str], None]) -> None:
+        """Let the checkpoint that is being written finish, unless interrupted again, and tell `note` how to resume."""
+        if self._writing is not None and not self._writing.done():
+            note("waiting for the checkpoint that is being written; press Ctrl-C again to skip it")
+            try:
+                self._writing.exception()
+            except KeyboardInterrupt:
+                self._abandoned = True
+        found = complete(self.directory) if self.args.save or self.args.save_interval else []
+        if found:
+            how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(found)
+            note(f"the latest checkpoint is {found[-1]}; {how}")
+
     def _begin(self, rollout_id: int) -> None:
         """Let a cell of each role copy its state and begin to write it."""
         partial = self.directory / f"rollout-{rollout_id:07d}.partial"
@@ -178,8 +192,9 @@ class Checkpoints:
             os.replace(partial, target)
         except Exception as error:  # The cells still hold the state, so the save can be retried.
             shutil.rmtree(partial, ignore_errors=True)
-            self.log.append("checkpoint_failed", checkpoint=partial.stem, cause=first_line(error))
-            logger.warning("checkpoint %s failed: %s", partial.stem, first_line(error))
+            if not self._abandoned:
+                self.log.append("checkpoint_failed", checkpoint=partial.stem, cause=first_line(error))
+                logger.warning("checkpoint %s failed: %s", partial.stem, first_line(error))
             raise
         self.log.append(
             "checkpoint",

@@ -147,7 +147,7 @@ class PromptData:
         self.day = day or datetime.now()
         self.prompts: list[Prompt] = []
         content = hashlib.sha256()
-        for where, record in read_records(path, option):
+        for where, record in read_records(path, option, [input_key, label_key] if label_key else [input_key]):
             value = _value(record, input_key, "--input-key", where)
             label = _value(record, label_key, "--label-key", where) if label_key else None
             metadata = _json_column(record.get(metadata_key))

@@ -33,7 +33,7 @@ def run(job: Job) -> int:
     args = job.args
     report = Report(args.output_dir, args.num_rollout)
     with job.open, report.bar:
-        report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout cells; starting")
+        report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout servers; starting")
         try:
             with ExitStack() as started:
                 train(job, Runtime(args, started), report)
@@ -50,8 +50,16 @@ def run(job: Job) -> int:
 
 def train(job: Job, runtime: Runtime, report: Report) -> None:
     """Run `--num-rollout` rollouts from where `--load` left off (or from the start)."""
+    checkpoints = Checkpoints(job.args, runtime.run, runtime.groups, job.prompts)
+    try:
+        _train(job, runtime, checkpoints, report)
+    except KeyboardInterrupt:
+        checkpoints.interrupt(report.note)
+        raise
+
+
+def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:
     args = job.args
-    checkpoints = Checkpoints(args, runtime.run, runtime.groups, job.prompts)
     start = checkpoints.resume()
     if start:
         left = max(0, args.num_rollout - start)

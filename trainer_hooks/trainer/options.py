@@ -17,6 +17,7 @@ from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
 from megatron_rollout.device import runs_triton
+from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.packing import packing_problems
@@ -49,6 +50,10 @@ top_k = Number(int, "-1 (off), 0 (off) or positive", lambda n: n >= -1)
 def directory(text: str) -> str:
     """Make a path absolute, because the cells' processes have different working directories."""
     return os.path.abspath(text) if text else ""
+
+
+def _checkpoint(text: str) -> str:
+    return text if is_hub_name(text) else directory(text)
 
 
 def json_object(text: str) -> dict[str, Any]:
@@ -88,9 +93,14 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Model, data and reward")
-    add("--hf-checkpoint", directory, "Hugging Face checkpoint of the initial policy (default: a tiny model).")
+    add(
+        "--hf-checkpoint",
+        _checkpoint,
+        "Directory or Hub name of the initial policy (default: a tiny model).",
+        metavar="MODEL",
+    )
     add("--model-family", tuple(KINDS), "Architecture of the built-in tiny model.", "qwen3")
-    add("--prompt-data", str, "JSONL, JSON or Parquet prompts. FILE@[0:100] selects a slice (default: built-in).")
+    add("--prompt-data", str, "JSONL, JSON, Parquet, CSV or TSV. FILE@[0:100] is a slice (default: built-in).")
     add("--eval-prompt-data", str, "Held-out prompt file, decoded greedily before and after training.")
     add("--input-key", str, "Field that holds the prompt.", "input", needs="--prompt-data")
     add("--label-key", str, "Field that holds the label for the reward.", needs="--prompt-data")
@@ -123,7 +133,7 @@ def _add_rollout(parser: argparse.ArgumentParser) -> None:
     add("--rollout-stop", str, "Stop strings.", [], nargs="+")
     add("--rollout-stop-token-ids", int, "Stop token ids.", [], nargs="+")
     add("--rollout-seed", seed, "Seed for sampling and prompt order.", 42)
-    add("--partial-rollout", None, "Resume a failed rollout cell's samples from their last token.")
+    add("--partial-rollout", None, "Resume a failed server's samples from their last token.")
 
 
 def _add_training(parser: argparse.ArgumentParser) -> None:
@@ -178,7 +188,13 @@ def _add_critic(parser: argparse.ArgumentParser) -> None:
     add("--normalize-advantages", None, "Whiten advantages over the whole rollout.")
     add("--value-clip", amount, "Clip range of the value loss.", 0.2, needs=ppo)
     add("--num-critic-only-steps", natural, "Number of initial rollouts that train only the critic.", 0, needs=ppo)
-    add("--critic-load", directory, "Hugging Face checkpoint of the initial critic (default: the policy).", needs=ppo)
+    add(
+        "--critic-load",
+        _checkpoint,
+        "Directory or Hub name of the initial critic (default: the policy).",
+        needs=ppo,
+        metavar="MODEL",
+    )
     add("--critic-lr", amount, "Learning rate of the critic (default: --lr).", needs=ppo)
     add("--critic-lr-warmup-iters", natural, "Optimizer steps of learning rate warm-up for the critic.", 0, needs=ppo)
     add("--critic-num-gpus", count, "Total GPUs of the critic cells (default: the actor's).", needs=ppo)
@@ -192,7 +208,7 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
     add("--colocate", None, "Generate in the trainer's processes.", needs="--rollout-backend megatron")
     add("--use-fault-tolerance", None, "Replace cells that fail.")
     add("--actor-num-gpus", count, "Total GPUs of the trainer cells.")
-    add("--rollout-num-gpus", count, "Total GPUs of the rollout cells.")
+    add("--rollout-num-gpus", count, "Total GPUs of the servers.")
     add("--tensor-model-parallel-size", count, "Tensor-parallel (TP) size of a trainer cell.", 1)
     add("--pipeline-model-parallel-size", count, "Pipeline-parallel (PP) size of a trainer cell.", 1)
     add("--context-parallel-size", count, "Context-parallel (CP) size of a trainer cell.", 1)
@@ -227,12 +243,12 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
 
 def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     ours = "--rollout-backend megatron"
-    add = option_group(parser, "Rollout cells")
-    add("--num-rollout-cells", count, "Number of rollout cells (default: from the GPUs, or one per trainer cell).")
+    add = option_group(parser, "Servers")
+    add("--num-rollout-cells", count, "Number of servers (default: from the GPUs, or one per trainer cell).")
     transports = ("reshard", "broadcast", "disk")
-    add("--refit-transport", transports, "Weight transport to rollout cells that are not colocated.", "reshard")
+    add("--refit-transport", transports, "Weight transport to servers that are not colocated.", "reshard")
     add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs, TP 1).", needs=ours)
-    add = option_group(parser, "Advanced: rollout cells")
+    add = option_group(parser, "Advanced: servers")
     add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
     add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
     add("--speculative-algorithm", ("mtp", "ngram"), "Draft with the MTP head or with suffix matches.", needs=ours)
@@ -243,7 +259,7 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     add("--balance-by", ("tokens", "flops"), "The cost that --balance-data balances.", "tokens", needs=even)
     add("--balance-sizes", ("free", "equal"), "Whether shards may differ in sample count.", "free", needs=even)
     add("--rollout-context-parallel-size", int, "Must be 1. Generation does not support context parallelism.", 1)
-    add("--rollout-data-parallel-size", int, "Must be 1. Use more rollout cells instead.", 1)
+    add("--rollout-data-parallel-size", int, "Must be 1. Use more servers instead.", 1)
 
 
 #: Megatron's MoE load-balancing options, which are unsupported.
@@ -318,7 +334,7 @@ def _without_effect(parser: argparse.ArgumentParser, args: argparse.Namespace) -
 
 def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterator[str]:
     for action in parser._actions:
-        if action.type is directory and getattr(args, action.dest) == "":
+        if action.type in (directory, _checkpoint) and getattr(args, action.dest) == "":
             yield f"{action.option_strings[0]} is empty: name a directory"
     for name in ("prompt_data", "eval_prompt_data", "warmup_data"):
         path = getattr(args, name)
@@ -331,7 +347,13 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
     if args.hf_checkpoint is not None:
         if args.prompt_data is None:
             yield "--hf-checkpoint needs --prompt-data: the built-in task fits its own tiny model only"
-        yield from model_problems(args)
+        try:
+            args.hf_checkpoint = local_checkpoint(args.hf_checkpoint)
+            args.critic_load = args.critic_load and local_checkpoint(args.critic_load)
+        except OSError as error:
+            yield str(error)
+        else:
+            yield from model_problems(args)
 
 
 def model_problems(args: argparse.Namespace) -> Iterator[str]:

@@ -61,12 +61,15 @@ class Report:
             disable=not sys.stderr.isatty(),
             transient=True,
         )
-        self._task = self.bar.add_task("start", total=total, info="")
+        self._task = self.bar.add_task(
+            "start", total=total, completed=self.rows[-1]["rollout_id"] + 1 if self.rows else 0, info=""
+        )
 
     def begin(self, rollout_id: int, *, live_cells: tuple[int, int]) -> None:
         """Start the metrics row of a rollout. `live_cells` counts the (trainer, rollout) cells."""
         self._row = {"rollout_id": rollout_id, "cells/trainer": live_cells[0], "cells/rollout": live_cells[1]}
         self._started = time.monotonic()
+        self.bar.update(self._task, completed=rollout_id)
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
@@ -121,8 +124,11 @@ class Report:
         row |= {"weight_version": version, "seconds/total": seconds}
         row["tokens_per_s"] = tokens / max(row.get("seconds/generate", seconds), 1e-9)
         self._write(row)
-        info = f"reward {row.get('rollout/reward', 0):.3f}  {row['tokens_per_s']:.0f} tokens/s"
+        info = f"reward {row.get('rollout/reward', 0):.3f}  length {row.get('rollout/response_length', 0):.1f}"
+        if tokens:  # A rollout that was kept from before a restart generates nothing.
+            info += f"  {row['tokens_per_s']:.0f} tokens/s"
         info += f"  cells {row['cells/trainer']}+{row['cells/rollout']}"
+        self.note(f"rollout {row['rollout_id']}: {info}  {seconds:.1f} s")
         self.bar.update(self._task, completed=row["rollout_id"] + 1, info=info)
         self._row = {}
         return float(row["tokens_per_s"])
@@ -134,7 +140,7 @@ class Report:
 
     def note(self, text: str) -> None:
         """Print a line to stderr without disturbing the progress bar."""
-        self.console.print(text, highlight=False)
+        self.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def _keep(self, row: dict[str, Any]) -> None:
         """Keep a row for the summary, dropping the rows that a rollback has superseded."""

@@ -20,6 +20,7 @@ from megatron_rollout.config import rollout_spec
 from megatron_rollout.device import on_gpu
 from megatron_rollout.driver.external import external_engine
 from megatron_rollout.generation import Generation
+from megatron_rollout.model._hub import model_name
 from megatron_rollout.placement import Cells, place_cells, start_ray
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.threads import Threads
@@ -105,6 +106,7 @@ class Runtime:
             resumed=args.load is not None,
             checksums=args.check_weights,
             colocated=args.colocate,
+            model=model_name(args.hf_checkpoint) if "hf_checkpoint" in args.given else "built-in task",
         )
         self._start_cells(store, started)
         self.faults = FaultPlan([parse_fault(f) for f in args.inject_fault], self._actors_of, self.log)

@@ -11,7 +11,6 @@ The configuration is a plain mapping. These keys are used:
 from __future__ import annotations
 
 import logging
-import os
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -32,6 +31,7 @@ from megatron_rollout.config import (
 )
 from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
+from megatron_rollout.model._hub import local_checkpoint as local_checkpoint
 from megatron_rollout.placement import Cells, Cluster
 from megatron_rollout.ray_utils import get
 from megatron_rollout.types import SamplingParams
@@ -214,15 +214,6 @@ def sampling_of(config: Mapping[str, Any]) -> SamplingParams:
         return SamplingParams(**chosen, stop=stop, stop_token_ids=stop_ids)  # type: ignore[arg-type]
     except ValueError as error:
         raise ConfigError([f"generation: {error}"]) from None
-
-
-def local_checkpoint(checkpoint: str) -> str:
-    """Return a checkpoint's local directory. A Hugging Face Hub name is downloaded unless it is cached."""
-    if os.path.isdir(checkpoint) or checkpoint.startswith((".", "/")):
-        return checkpoint
-    from huggingface_hub import snapshot_download
-
-    return str(snapshot_download(checkpoint, allow_patterns=["*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"]))
 
 
 # -- processes --------------------------------------------------------------------------------------------------------

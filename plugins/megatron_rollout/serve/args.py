@@ -7,10 +7,11 @@ ignored with a warning, and all others are rejected in one error.
 from __future__ import annotations
 
 import argparse
+import difflib
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,10 +21,11 @@ from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConf
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
+from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve._slowdowns import Server, slowdowns
-from megatron_rollout.serve.ignored_flags import HARMLESS
+from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, _SAMPLE_CHANGING, HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
@@ -44,7 +46,13 @@ def parser() -> argparse.ArgumentParser:
     made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
     add = made.add_argument
     add("--version", action="version", version=f"megatron-rollout {__version__}")
-    add("--model-path", "--model", "--hf-checkpoint", required=True, help="Hugging Face checkpoint directory")
+    add(
+        "--model-path",
+        "--model",
+        "--hf-checkpoint",
+        required=True,
+        help="checkpoint directory, or name on the Hugging Face Hub",
+    )
     add("--host", default="127.0.0.1", help=f"address to listen on; protect it with --api-key or ${TOKEN_VARIABLE}")
     add("--port", type=int, default=0, help="port to listen on (default: any free port)")
     add("--api-key", default=os.environ.get(TOKEN_VARIABLE), help="bearer token that callers must send")
@@ -169,7 +177,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     if not 0 <= (args.mem_fraction_static or 0) <= 1:
         problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: must be between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
-        problems.append(f"--dp-size {args.dp_size}: a rollout cell is one replica; start more servers")
+        problems.append(f"--dp-size {args.dp_size}: a server is one replica; start more servers")
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -178,13 +186,16 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             problems.append(f"--rollout-pipeline-model-parallel-size {stages} must divide the {ranks} ranks")
         else:
             args.tp_size, args.pp_size = ranks // stages, stages
-    problems += model_problems(args.model_path, args.tp_size, args.pp_size, args.context_length)
+    if not problems:  # Do not download a model for a command that cannot run.
+        args.model_path = local_checkpoint(args.model_path)
+    if not is_hub_name(args.model_path):
+        problems += model_problems(args.model_path, args.tp_size, args.pp_size, args.context_length)
     if problems:
         raise ConfigError(problems)
     asked = args.tp_size, args.pp_size
     args.tp_size, args.pp_size = found = layout(read_architecture(args.model_path), *asked)
     if asked != found:
-        logger.warning("TP %d x PP %d does not divide this model: the cell has TP %d x PP %d", *asked, *found)
+        logger.warning("TP %d x PP %d does not divide this model: the server has TP %d x PP %d", *asked, *found)
     return args
 
 
@@ -196,15 +207,25 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
     """
     known, found = parser()._option_string_actions, []
     for name, value in options.items():
-        if name.startswith(HARMLESS) and f"--{name}" not in known:
-            logger.warning("%s has no effect on Megatron rollout cells", name)
+        if name.startswith(HARMLESS) and name not in _SAMPLE_CHANGING and f"--{name}" not in known:
+            logger.warning("%s has no effect on Megatron rollouts", name)
         elif (ours := known.get(f"--{name}")) is None:
-            found.append(f"{name}: Megatron rollouts do not support this flag; leave it out")
+            found.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
         elif ours.choices and value is not None and value not in ours.choices:
             found.append(f"{name} {value}: the supported values are {', '.join(ours.choices)}; leave it out")
         elif name == "chat-template" and value is not None and not (value.endswith(".jinja") and Path(value).is_file()):
             found.append(f"{name} {value}: SGLang's named templates are not supported; give a .jinja file")
     return found
+
+
+def _remedy(name: str, known: Iterable[str]) -> str:
+    """Suggest the flag that was probably meant."""
+    names = [flag.removeprefix("--") for flag in known]
+    close = difflib.get_close_matches(name, names, n=1, cutoff=0.87) or [
+        one for one in names if sorted(one) == sorted(name)
+    ]
+    meant = _OTHER_NAMES.get(name) or next(iter(close), None)
+    return f"did you mean --{meant}?" if meant else "leave it out"
 
 
 def layout(architecture: Architecture, tp: int, pp: int) -> tuple[int, int]:
@@ -323,7 +344,7 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
             requests //= 2
     requests = max(1, requests // tp) * tp
     if requests != engine.max_requests:
-        logger.warning("this cell decodes %d samples at once, not %d", requests, engine.max_requests)
+        logger.warning("this server decodes %d samples at once, not %d", requests, engine.max_requests)
     return requests
 
 

@@ -47,3 +47,15 @@ HARMLESS = (
     "bucket-", "crash-dump-folder", "decode-log-interval", "enable-metrics", "enable-mfu-metrics", "enable-nan-detection",
     "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
 )  # fmt: skip
+
+#: Flags that one of the prefixes above matches, although they change the tokens.
+_SAMPLE_CHANGING = ("tokenizer-path",)
+
+#: Our names for common flags of vLLM.
+_OTHER_NAMES = {
+    "max-model-len": "context-length",
+    "gpu-memory-utilization": "mem-fraction-static",
+    "max-num-seqs": "max-running-requests",
+    "max-num-batched-tokens": "chunked-prefill-size",
+    "no-enable-prefix-caching": "disable-radix-cache",
+}

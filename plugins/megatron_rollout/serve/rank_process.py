@@ -17,6 +17,7 @@ import sys
 import threading
 import time
 import traceback
+import warnings
 from collections.abc import Callable
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
@@ -105,6 +106,7 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
     """Run one rank, whose task arrives through `pipe`. Rank 0 also serves the rendezvous store and HTTP."""
     owner = Connection(pipe)
     logging.basicConfig(level="WARNING", format="%(levelname)s %(message)s")
+    _hide_import_warnings()
     end_with_parent()  # Nothing reads the pipe during imports.
     if warm_up_for and not owner.poll() and not _warm_up(warm_up_for):
         return 1
@@ -135,6 +137,13 @@ def run_rank(pipe: int, warm_up_for: str = "") -> int:
     worker.wait()
     time.sleep(_DRAIN_S)
     os._exit(1)  # Closing the process groups could hang, and an open port would make the server look alive.
+
+
+def _hide_import_warnings() -> None:
+    """Hide the warnings about libraries and settings that only training needs."""
+    unused = r"(Transformer Engine|Apex|absl\.logging) .*not installed|full scope is deprecated"
+    warnings.filterwarnings("ignore", unused, UserWarning)
+    logging.getLogger("torch.utils.cpp_extension").addFilter(lambda record: "No CUDA runtime" not in str(record.msg))
 
 
 def _warm_up(checkpoint: str) -> bool:

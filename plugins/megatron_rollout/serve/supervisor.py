@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import socket
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -14,6 +15,9 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
+from megatron_rollout.engine.cache_size import cache_size
+from megatron_rollout.model._hub import model_name
+from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_settings, make_spec
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, run_rank
 from megatron_rollout.types import RolloutSpec
@@ -92,6 +96,24 @@ def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
     return make_spec(args)
 
 
+def _summary(spec: RolloutSpec) -> str:
+    """Say what the server runs on, and how long a request may be."""
+    from megatron_rollout.device import gpu_count
+
+    engine = spec.engine
+    ranks = spec.tp * spec.pp
+    hardware = f"{ranks} GPU{'s' * (ranks > 1)}" if gpu_count() else "the CPU"
+    blocks = cache_size(read_architecture(spec.hf_checkpoint), engine, tp=spec.tp, pp=spec.pp).blocks
+    tokens = blocks * engine.block_size_tokens
+    text = (
+        f"{model_name(spec.hf_checkpoint)} on {hardware} in {engine.dtype}, with a context of "
+        f"{engine.max_sequence_length:,} tokens and a KV cache of {tokens:,}."
+    )
+    if tokens < engine.max_sequence_length:
+        text += " Longer requests than that need a larger --rollout-kv-cache-gb."
+    return text
+
+
 def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> None:
     """Run this node's part of the cell, and print the URL once it serves.
 
@@ -111,6 +133,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         unused.process.kill()
         unused.process.wait(10.0)
     spec = started[0].call(_checked_spec, args, local) if started else _checked_spec(args, local)
+    summary = started[0].call(_summary, spec) if started else _summary(spec)
     settings = make_settings(args)
     host, _, port = (args.dist_init_addr if args.nnodes > 1 else "127.0.0.1:0").rpartition(":")
     store, http = (host.strip("[]"), int(port)), None
@@ -133,6 +156,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
             ranks.append(Rank(args, args.node_rank * local + i, i, started[i] if i < len(started) else None, **task))
         _wait_until_up(ranks)
         if http:
+            print(f"The server is ready: {summary}", file=sys.stderr, flush=True)
             print(http.url, flush=True)
         while all(rank.process.poll() is None for rank in ranks):
             time.sleep(_POLL_S)

@@ -1,0 +1,177 @@
+"""Read CSV and TSV files as spreadsheets and data frames save them. Cells stay text, so a label such as 007 is kept."""
+
+from __future__ import annotations
+
+import ast
+import codecs
+import csv
+import io
+import json
+import logging
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+
+logger = logging.getLogger(__name__)
+
+SUFFIXES = (".csv", ".tsv", ".tab", ".txt")
+_DELIMITERS = ",;\t|"
+#: Titles and notes may precede the header by this many lines.
+_HEADER_LINES = 50
+_BOMS = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_RESAVE = 'save it as "CSV UTF-8"'
+
+type _Row = tuple[int, list[str]]
+
+
+@dataclass
+class _Header:
+    """The line that names the columns. `index` counts from 0, and `padded` says whether spaces follow the delimiters."""
+
+    index: int
+    delimiter: str
+    names: list[str]
+    padded: bool
+
+
+def read_table(data: bytes, source: str, keys: Sequence[str]) -> Iterator[tuple[str, dict[str, object]]]:
+    """Yield each row's location and its cells by column.
+
+    Args:
+        keys: The columns that every row must fill. The first holds the prompt, and identifies the header.
+
+    Raises:
+        ValueError: The table is damaged or ambiguous.
+    """
+    csv.field_size_limit(2**31 - 1)
+    lines = io.StringIO(_decode(data, source), newline=None).readlines()
+    if not any(line.strip() for line in lines):
+        return
+    header, rows = _parse(lines, source, keys)
+    for name in keys:
+        if header.names.count(name) > 1:
+            raise ValueError(f"{source}, line {header.index + 1}: two columns are called {name!r}; rename one")
+    for number, cells in rows:
+        where = f"{source}, line {number}"
+        if not any(cell.strip() for cell in cells) or _names(cells, keys) == header.names:
+            continue
+        if _overflows(cells, header):
+            raise ValueError(
+                f"{where}: more cells than the {len(header.names)} columns of the header; "
+                f"put a value that contains {header.delimiter!r} in double quotes"
+            )
+        cells += [""] * (len(header.names) - len(cells))
+        record = {name: cell for name, cell in zip(header.names, cells, strict=False) if name}
+        for name in keys:
+            if name in record and not record[name].strip():
+                raise ValueError(f"{where}: the column {name!r} is empty; fill it, or remove the row")
+        yield where, {name: _conversation(cell) if name in keys[:1] else cell for name, cell in record.items()}
+
+
+def _decode(data: bytes, source: str) -> str:
+    encoding = next((name for mark, name in _BOMS.items() if data.startswith(mark)), "utf-8-sig")
+    if encoding == "utf-8-sig" and b"\0" in data[:2]:
+        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
+    try:
+        return data.decode(encoding).removesuffix("\x1a")
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        # Western text has few accented letters in a row. Other scripts, and damaged UTF-8, would be misread.
+        if encoding == "utf-8-sig" and not re.search(rb"[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2\x80", data):
+            with suppress(UnicodeDecodeError):
+                text = data.decode("cp1252")
+                shown = text[max(0, error.start - 20) : error.start + 20]
+                logger.warning(
+                    "%s is not UTF-8, and is read as Windows-1252. If %r looks wrong, %s.", source, shown, _RESAVE
+                )
+                return text
+        raise ValueError(f"{source}, line {line}: not UTF-8 text; {_RESAVE}") from error
+
+
+def _parse(lines: list[str], source: str, keys: Sequence[str]) -> tuple[_Header, list[_Row]]:
+    """Return the header and the rows below it. With a single column, only the rows can tell the delimiter."""
+    problem = None
+    tables = []
+    for header in _headers(lines, source, keys):
+        try:
+            tables.append((header, _rows(lines, header, source)))
+        except ValueError as error:
+            problem = problem or error
+    if problem and not tables:
+        raise problem
+    return min(tables, key=lambda table: sum(_overflows(cells, table[0]) for _, cells in table[1]))
+
+
+def _headers(lines: list[str], source: str, keys: Sequence[str]) -> list[_Header]:
+    """Return the readings of the first line that names the most of `keys`, with the most columns."""
+    found = []
+    for index, line in enumerate(islice(lines, _HEADER_LINES)):
+        for delimiter in _DELIMITERS:
+            names = _names(next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), []), keys)
+            if names and not re.fullmatch(r'"?sep=.\W*', line):
+                found.append(_Header(index, delimiter, names, padded=f"{delimiter} " in line))
+
+    def merit(header: _Header) -> tuple[int, int, int]:
+        return sum(key in header.names for key in keys), -header.index, len(header.names)
+
+    best = max(found, key=merit, default=None)
+    if best is None or (keys and keys[0] not in best.names):
+        columns = ", ".join(best.names)[:200] if best else "none"
+        raise ValueError(
+            f"{source}: no column {''.join(keys[:1])!r} (--input-key); a header row must name the columns, "
+            f"and this one has {columns}"
+        )
+    return [header for header in found if merit(header) == merit(best)]
+
+
+def _names(cells: list[str], keys: Sequence[str]) -> list[str]:
+    """Return the column names. One that differs from a key only in case takes the key's spelling."""
+    names = [cell.strip().lstrip("\ufeff") for cell in cells]
+    spelling = {key.casefold(): key for key in keys if key not in names}
+    while names and not names[-1]:
+        names.pop()
+    return [spelling.get(name.casefold(), name) for name in names]
+
+
+def _rows(lines: list[str], header: _Header, source: str, *, quoted: bool = True) -> list[_Row]:
+    first = header.index + 2
+    reader = csv.reader(
+        lines[header.index + 1 :],
+        delimiter=header.delimiter,
+        skipinitialspace=header.padded,
+        quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
+        strict=True,
+    )
+    rows = []
+    number = first
+    try:
+        for cells in reader:
+            rows.append((number, cells))
+            number = first + reader.line_num
+    except csv.Error as error:
+        if quoted and header.delimiter == "\t" and len(header.names) > 1:  # Many programs write TSV without quoting.
+            return _rows(lines, header, source, quoted=False)
+        raise ValueError(f'{source}, line {number}: {error}; within a quoted value, write " as ""') from error
+    return rows
+
+
+def _overflows(cells: list[str], header: _Header) -> bool:
+    return any(cell.strip() for cell in cells[len(header.names) :])
+
+
+def _conversation(cell: str) -> object:
+    """Return the messages in a cell that holds them as JSON or, as pandas writes them, as a Python literal."""
+    if re.match(r"\s*\[\s*\{", cell):
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                messages = json.loads(json.dumps(parse(cell.strip())))
+                if all(isinstance(message, dict) and "role" in message for message in messages):
+                    return messages
+    return cell
