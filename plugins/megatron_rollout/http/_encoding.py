@@ -10,8 +10,9 @@ import asyncio
 import contextlib
 import logging
 import time
+from array import array
 from collections.abc import AsyncGenerator, Buffer, Callable, Iterable, Iterator
-from itertools import islice
+from itertools import batched, islice
 from typing import Any
 
 import orjson
@@ -52,23 +53,36 @@ class Rows:
 
 
 class Base64:
-    """A JSON string with the base64 of `parts` end to end."""
+    """A JSON string with the base64 of `parts` end to end. Each takes a turn, so small ones should be `joined`."""
 
     def __init__(self, parts: Iterable[Buffer]) -> None:
         self._parts = parts
 
     def pieces(self) -> Iterator[bytes]:
         yield b'"'
-        pending = bytearray()
+        carried = b""
         for part in self._parts:
-            data = memoryview(part).cast("B")
-            for start in range(0, len(data), _BINARY_BYTES):
-                pending += data[start : start + _BINARY_BYTES]
-                if len(pending) >= _BINARY_BYTES:
-                    whole = len(pending) - len(pending) % 3  # Only the last piece may end in padding.
-                    yield pybase64.b64encode(memoryview(pending)[:whole])
-                    pending = pending[whole:]
-        yield pybase64.b64encode(pending) + b'"'
+            for piece in sliced(memoryview(part).cast("B")):
+                data = memoryview(carried + piece) if carried else piece
+                whole = len(data) - len(data) % 3  # Only the last piece may end in padding.
+                carried = bytes(data[whole:])
+                yield pybase64.b64encode(data[:whole])
+        yield pybase64.b64encode(carried) + b'"'
+
+
+def sliced[B: (bytes, memoryview)](data: B, start: int = 0) -> Iterator[B]:
+    """Yield `data` from `start` on, in parts for `Base64`."""
+    return (data[at : at + _BINARY_BYTES] for at in range(start, len(data), _BINARY_BYTES))
+
+
+def joined(rows: Iterable[bytes]) -> Iterator[bytes]:
+    """Join the bytes of many tokens into parts for `Base64`."""
+    return map(b"".join, batched(rows, 256))
+
+
+def packed(typecode: str, values: Iterable[float]) -> Iterator[bytes]:
+    """Pack numbers as `array` does, into parts for `Base64`."""
+    return (array(typecode, batch).tobytes() for batch in batched(values, 2048))
 
 
 def json_pieces(content: Any) -> Iterator[bytes]:

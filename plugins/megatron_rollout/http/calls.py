@@ -13,8 +13,8 @@ import hashlib
 import logging
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Sequence
-from concurrent.futures import Future
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import errors, protocol, tokenization
+from megatron_rollout.http._encoding import Pacer
 from megatron_rollout.http._in_flight import EVERYTHING, Abort, Call, InFlight
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
@@ -46,6 +47,8 @@ logger = logging.getLogger(__name__)
 #: Streams are paced so that all of them together take a small share of the GIL: each streamed sample adds this much to
 #: the pause between two events, and more for each token that an event repeats.
 _PAUSE_PER_STREAM_S, _PAUSE_PER_REPEATED_TOKEN_S, _MAX_PAUSE_S = 8e-3, 2e-5, 10.0
+#: The engine counts as at work for this long after a step.
+_STEPPING_S = 0.5
 #: Request fields with these names are passed to the engine as they are.
 _SAMPLING = {field.name for field in fields(SamplingParams)}
 
@@ -93,28 +96,36 @@ class Sample:
             name = f"sample {self.index} ({self.request.request_id})"
             raise RequestError(500, f"{name}: {output.error or 'the engine gave no cause'}")
         self.deltas.clear()
-        self._extend([output], len(self.ids))  # The output repeats the tokens of all deltas.
+        for _ in self.catch_up(output):
+            pass
         self.output = output
+
+    def catch_up(self, output: GenerationOutput) -> Iterator[None]:
+        """Take the tokens that the sample lacks from its final output, and yield after every few."""
+        count = 1 + 1024 // (1 + self.request.sampling.top_logprobs)
+        for start in range(len(self.ids), len(output.output_ids), count):
+            self._extend([output], slice(start, start + count))
+            yield
 
     def decode(self) -> None:
         """Bring a streamed sample's tokens and text up to date, with all pending deltas at once."""
         assert self.decoder is not None
-        self._extend(self.deltas, 0)
+        self._extend(self.deltas, slice(None))
         self.deltas.clear()
         self.text += self.decoder.push(self.ids[self.decoded_tokens :])
         self.decoded_tokens = len(self.ids)
         if self.output is not None:
             self.text += self.decoder.finish(self.output.matched_stop)
 
-    def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], start: int) -> None:
-        self.ids += [token for part in parts for token in part.output_ids][start:]
-        self.logprobs += [json_logprob(logprob) for part in parts for logprob in part.logprobs][start:]
-        if self.request.sampling.top_logprobs:
-            tops = [top for part in parts for top in part.top_logprobs][start:]
-            self.tops += [[(token, json_logprob(logprob)) for token, logprob in top] for top in tops]
-        if self.request.sampling.return_nucleus:
-            self.nuclei += [nucleus for part in parts for nucleus in part.nucleus][start:]
-            self.nucleus_logprobs += [logprob for part in parts for logprob in part.nucleus_logprobs][start:]
+    def _extend(self, parts: Sequence[TokenDelta | GenerationOutput], span: slice) -> None:
+        for part in parts:
+            self.ids += part.output_ids[span]
+            self.logprobs += map(json_logprob, part.logprobs[span])
+            if part.top_logprobs:
+                self.tops += [[(token, json_logprob(value)) for token, value in top] for top in part.top_logprobs[span]]
+            if part.nucleus:
+                self.nuclei += part.nucleus[span]
+                self.nucleus_logprobs += part.nucleus_logprobs[span]
 
 
 def choice_seed(seed: int | None, index: int) -> int | None:
@@ -147,6 +158,8 @@ class Frontend:
         #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
         self.in_flight = InFlight(client)
+        self._pacer = Pacer(lambda: time.monotonic() - client.status().stepped_at < _STEPPING_S)
+        self._decoding = ThreadPoolExecutor(1, "detokenizer")
         self.samples_in_flight = 0
         self._streamed_samples = 0
         if settings.request_timeout_s is not None:
@@ -270,17 +283,22 @@ class Frontend:
 
     async def answer(self, request: Request, call_id: str, samples: list[Sample], reply: Callable[[], Any]) -> Response:
         """Generate all samples, then respond with `reply()`. Raises as `_generate` does."""
-        tables = self._check_prompt_tables(samples)
+        self._check_prompt_tables(samples)
         async for _ in self._generate(request, call_id, samples):
             pass
-        for sample in samples:
+        async for sample in self._pacer.paced(samples):
             matched = sample.output.matched_stop if sample.output is not None else None
-            sample.text = tokenization.response_text(self.tokens, sample.ids, matched, sample.shown)
-        # Formatting large tables takes seconds, during which health checks must still be answered.
-        return protocol.JSONReply(await asyncio.to_thread(reply) if tables else reply())
+            text = partial(tokenization.response_text, self.tokens, sample.ids, matched, sample.shown)
+            long = len(sample.ids) > tokenization._LONG_RESPONSE
+            sample.text = await asyncio.wrap_future(self._decoding.submit(text)) if long else text()
+        return await self.reply(reply())
 
-    def _check_prompt_tables(self, samples: list[Sample]) -> int:
-        """Count the top and chosen-token prompt logprobs of a call. Raises RequestError 400 if they are too many."""
+    async def reply(self, content: Any) -> Response:
+        """Respond with JSON of any size, without holding up the step loop or other calls."""
+        return await self._pacer.reply(content, protocol.SEND_TIMEOUT_S)
+
+    def _check_prompt_tables(self, samples: list[Sample]) -> None:
+        """Raise RequestError 400 if a call asks for too many top and chosen-token prompt logprobs."""
         count = sum(s.request.sampling.prompt_scoring.table_size(len(s.request.prompt_ids)) for s in samples)
         if count > (limit := self.max_prompt_logprobs_per_call):
             raise RequestError(
@@ -288,7 +306,6 @@ class Frontend:
                 f"top_logprobs_num and token_ids_logprob ask for {count} prompt logprobs, more than the {limit} of one "
                 "call; raise logprob_start_len or use token_ids_logprob_positions (Miles: --opd-topk-per-position)",
             )
-        return count
 
     async def stream(
         self,
@@ -317,7 +334,7 @@ class Frontend:
             async with contextlib.aclosing(self._generate(request, call_id, samples, pause_s)) as groups:
                 async for group in groups:
                     made = []
-                    for sample in group:
+                    async for sample in self._pacer.paced(group):
                         sample.decode()
                         if (one := event(sample)) is not None:
                             made.append(one)
@@ -327,7 +344,7 @@ class Frontend:
             yield end()
 
         events = make_events()
-        return protocol.EventStream(await anext(events), events)  # An early failure still sets the status.
+        return protocol.EventStream(await anext(events), events, self._pacer)  # An early failure still sets the status.
 
     async def _generate(
         self, request: Request, call_id: str, samples: list[Sample], pause_s: Callable[[], float] | None = None
@@ -371,6 +388,9 @@ class Frontend:
                         if isinstance(news, RequestError):
                             raise news
                         sample, item = news
+                        if isinstance(item, Future):
+                            async for _ in self._pacer.paced(sample.catch_up(item.result())):
+                                pass
                         sample.add(item)
                         grown[sample] = None
                     yield list(grown)

@@ -1,19 +1,19 @@
 """Prompt logprobs and top-p nuclei in the SGLang API: request fields, validation and `meta_info` entries.
 
-A token's *nucleus* is the set of tokens from which it was drawn, after top-k, top-p, min-p and any grammar.
+A token's *nucleus* is the set of tokens from which it was drawn, after top-k, top-p, min-p and any grammar. The
+fields are `Rows` and `Base64`, which are formatted while the reply is sent.
 """
 
 from __future__ import annotations
 
 from array import array
-from base64 import b64encode
 from collections.abc import Iterable, Iterator
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, Literal
 
-import orjson
 from pydantic import Field
 
+from megatron_rollout.http._encoding import Base64, Rows, joined, packed
 from megatron_rollout.http.errors import bad_field
 from megatron_rollout.http.protocol import RequestModel, json_logprob
 from megatron_rollout.http.tokenization import TokenText
@@ -109,15 +109,20 @@ def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, 
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
+def _long_entries(row: Row, texts: TokenText | None) -> Rows:
+    """Like `entries`, for a pair per token of a prompt or a response."""
+    return Rows((logprob, token, None if texts is None else texts.text(token)) for token, logprob in row)
+
+
 def top_rows(output: GenerationOutput, top_k: int) -> Iterator[Row]:
     """Yield the most likely tokens of each scored prompt position."""
-    ids, logprobs = array("i", output.prompt_top_ids), array("f", output.prompt_top_logprobs)
+    ids, logprobs = memoryview(output.prompt_top_ids).cast("i"), memoryview(output.prompt_top_logprobs).cast("f")
     for start in range(0, len(ids), top_k):
         yield zip(ids[start : start + top_k], map(json_logprob, logprobs[start : start + top_k]), strict=True)
 
 
 def _chosen_rows(output: GenerationOutput, scoring: PromptScoring) -> Iterator[Row]:
-    logprobs, start = array("f", output.prompt_chosen_logprobs), 0
+    logprobs, start = memoryview(output.prompt_chosen_logprobs).cast("f"), 0
     for position in range(scoring.start, len(output.prompt_ids)):
         ids = scoring.token_ids_at(position)
         yield zip(ids, map(json_logprob, logprobs[start : start + len(ids)]), strict=True)
@@ -130,18 +135,20 @@ def prompt_fields(
     """Return the `input_*` fields. They are empty if the prompt was not scored, as after an early abort."""
     scored = output.prompt_logprobs is not None
 
-    def table(rows: Iterable[Row]) -> list[Any]:
-        # Each row is serialized at once: as Python objects, a large table would take several times the memory.
-        return [None, *(orjson.Fragment(orjson.dumps(entries(row, texts)).decode()) for row in rows)] if scored else []
+    def table(rows: Iterable[Row]) -> Rows:
+        return Rows(chain([None], (entries(row, texts) for row in rows)) if scored else ())
 
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
-        own = [None, *map(json_logprob, output.prompt_logprobs[scoring.start :])]
-        fields["input_token_logprobs"] = entries(zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts)
+        own = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
+        fields["input_token_logprobs"] = _long_entries(
+            zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts
+        )
     if top_k := asked.top_logprobs_num:
         if asked.return_flat_raw_top_logprobs:
-            flat = output.prompt_top_ids, output.prompt_top_logprobs
-            fields |= _flat_table("input", *flat, top_k, int(scored), asked.return_flat_raw_top_logprobs_b64)
+            flat = [output.prompt_top_ids], [output.prompt_top_logprobs]
+            shape = len(output.prompt_top_ids) // (4 * top_k), top_k
+            fields |= _flat_table("input", *flat, shape, int(scored), asked.return_flat_raw_top_logprobs_b64)
         else:
             fields["input_top_logprobs"] = table(top_rows(output, top_k))
     if scoring.token_ids:
@@ -150,16 +157,18 @@ def prompt_fields(
     return fields
 
 
-def _flat_array(name: str, typecode: str, data: bytes, base64: bool) -> dict[str, Any]:
+def _flat_array(name: str, typecode: Literal["i", "f"], parts: Iterable[bytes], base64: bool) -> dict[str, Any]:
     """Format int32 ("i") or float32 ("f") values as a list, or as base64 with their type."""
     if not base64:
-        return {name: array(typecode, data).tolist()}
-    return {f"{name}_b64": b64encode(data).decode(), f"{name}_b64_dtype": "int32" if typecode == "i" else "float32"}
+        return {name: Rows(chain.from_iterable(memoryview(part).cast(typecode) for part in parts))}
+    return {f"{name}_b64": Base64(parts), f"{name}_b64_dtype": "int32" if typecode == "i" else "float32"}
 
 
-def _flat_table(side: str, ids: bytes, logprobs: bytes, top_k: int, nulls: int, base64: bool) -> dict[str, Any]:
+def _flat_table(
+    side: str, ids: Iterable[bytes], logprobs: Iterable[bytes], shape: tuple[int, int], nulls: int, base64: bool
+) -> dict[str, Any]:
     return {
-        f"{side}_top_logprobs_shape": [len(ids) // (4 * top_k), top_k],
+        f"{side}_top_logprobs_shape": shape,
         f"{side}_top_logprobs_null_prefix": nulls,
         **_flat_array(f"{side}_top_logprobs_idx_flat", "i", ids, base64),
         **_flat_array(f"{side}_top_logprobs_val_flat", "f", logprobs, base64),
@@ -169,14 +178,15 @@ def _flat_table(side: str, ids: bytes, logprobs: bytes, top_k: int, nulls: int, 
 def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
     """Return a response's top logprobs as SGLang's flat arrays if they are asked for, and otherwise as slime's."""
     top_k = asked.top_logprobs_num
-    ids = b"".join(row[: 4 * top_k] for row in output.packed_top_logprobs)
-    logprobs = b"".join(row[4 * top_k :] for row in output.packed_top_logprobs)
+    shape = len(output.packed_top_logprobs), top_k
+    ids = joined(row[: 4 * top_k] for row in output.packed_top_logprobs)
+    logprobs = joined(row[4 * top_k :] for row in output.packed_top_logprobs)
     if asked.return_flat_raw_output_top_logprobs:
-        return _flat_table("output", ids, logprobs, top_k, 0, asked.return_flat_raw_top_logprobs_b64)
+        return _flat_table("output", ids, logprobs, shape, 0, asked.return_flat_raw_top_logprobs_b64)
     return {
-        "output_topk_token_ids": b64encode(ids).decode(),
-        "output_topk_log_probs": b64encode(logprobs).decode(),
-        "output_topk_shape": [len(output.packed_top_logprobs), top_k],
+        "output_topk_token_ids": Base64(ids),
+        "output_topk_log_probs": Base64(logprobs),
+        "output_topk_shape": shape,
     }
 
 
@@ -184,27 +194,27 @@ def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[
     """Return the forms of the sampling mask that only a finished response has: flat, or with whole distributions."""
     whole = asked.sampling_logprobs_mode == "support"
     if not asked.return_flat_raw_sampling_mask:
-        rows = [array("f", row).tolist() for row in output.nucleus_distributions]
+        rows = Rows(array("f", row).tolist() for row in output.nucleus_distributions)
         return sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
-    logprobs = b"".join(output.nucleus_distributions) if whole else array("f", output.nucleus_logprobs).tobytes()
-    lengths = array("i", (len(nucleus) // 4 for nucleus in output.nucleus)).tobytes()
+    logprobs = joined(output.nucleus_distributions) if whole else packed("f", output.nucleus_logprobs)
+    lengths, same = (packed("i", (len(nucleus) // 4 for nucleus in output.nucleus)) for _ in range(2))
     base64 = asked.return_flat_raw_sampling_mask_b64
     return {
         "output_token_sampling_mask_length": len(output.nucleus),
-        **_flat_array("output_token_sampling_mask_flat", "i", b"".join(output.nucleus), base64),
+        **_flat_array("output_token_sampling_mask_flat", "i", joined(output.nucleus), base64),
         **_flat_array("output_token_sampling_mask_row_lengths", "i", lengths, base64),  # This is SGLang's name.
-        **_flat_array("output_token_sampling_mask_lengths", "i", lengths, base64),  # This is the one that Miles reads.
+        **_flat_array("output_token_sampling_mask_lengths", "i", same, base64),  # This is the one that Miles reads.
         **_flat_array("output_token_sampling_logprobs_flat", "f", logprobs, base64),
     }
 
 
-def top_p_fields(nuclei: list[bytes]) -> dict[str, str]:
+def top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in slime's format: all ids end to end, and n + 1 offsets, both as base64 of int32."""
-    offsets = array("i", accumulate((len(nucleus) // 4 for nucleus in nuclei), initial=0))
-    return {"top_p_token_ids": b64encode(b"".join(nuclei)).decode(), "top_p_token_offsets": b64encode(offsets).decode()}
+    offsets = packed("i", accumulate((len(nucleus) // 4 for nucleus in nuclei), initial=0))
+    return {"top_p_token_ids": Base64(joined(nuclei)), "top_p_token_offsets": Base64(offsets)}
 
 
 def sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in SGLang's format, as a list of ids per token."""
-    masks = [array("i", nucleus).tolist() for nucleus in nuclei]
-    return {"output_token_sampling_mask": masks, "output_token_sampling_mask_length": len(masks)}
+    masks = Rows(array("i", nucleus).tolist() for nucleus in nuclei)
+    return {"output_token_sampling_mask": masks, "output_token_sampling_mask_length": len(nuclei)}

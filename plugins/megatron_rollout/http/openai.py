@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 import uuid
-from itertools import accumulate
+from collections.abc import Iterable
+from itertools import accumulate, chain, islice
 from typing import Any
 
 from pydantic import AliasChoices, ConfigDict, Field, model_validator
@@ -12,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http._chat_template import plain_message, render_chat
+from megatron_rollout.http._encoding import Rows
 from megatron_rollout.http._structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field
@@ -246,7 +248,7 @@ async def _answer(
     readers = [_reader(frontend, body, tools, thinking) for _ in samples]
 
     def whole() -> dict[str, Any]:
-        choices = [_choice(frontend, body, sample, readers[sample.index]) for sample in samples]
+        choices = Rows(_choice(frontend, body, sample, readers[sample.index]) for sample in samples)
         versions = _versions(frontend, samples[-1])
         return {**head, "choices": choices, "usage": _usage(samples, body.n), **versions}
 
@@ -321,10 +323,10 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
     choice: dict[str, Any] = {"delta" if body.stream else "message": message}
     if body.logprobs and (start < len(sample.ids) or not body.stream):
         tops = sample.tops[start:] or [[]] * len(sample.ids)
-        content = [
+        content = Rows(
             {**entry(token, logprob), "top_logprobs": [entry(*other) for other in top]}
             for token, logprob, top in zip(sample.ids[start:], sample.logprobs[start:], tops, strict=False)
-        ]
+        )
         choice["logprobs"] = {"content": content, "refusal": None}
     if _wants_meta_info(body) and sample.output is not None:
         asked = PromptFields(
@@ -349,21 +351,25 @@ def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> d
     if body.logprobs is None or (body.stream and start == len(sample.ids)):
         return choice
     ids, logprobs = sample.ids[start:], sample.logprobs[start:]
-    tops: list[Any] = sample.tops[start:]
+    tops: Iterable[Any] = sample.tops[start:]
+    has_tops = bool(tops)
     if body.echo and sample.output is not None:  # Without streaming, prompt and response share one logprobs table.
         ids = [*prompt_ids, *ids]
         logprobs = [*map(json_logprob, sample.output.prompt_logprobs or [None] * len(prompt_ids)), *logprobs]
-        tops = [(), *top_rows(sample.output, body.logprobs), *tops] if body.logprobs else []
-    texts = [tokens.text(token) for token in ids]
-    tables = [
-        None if logprob is None else {**{tokens.text(other): value for other, value in top}, text: logprob}
-        for text, logprob, top in zip(texts, logprobs, tops, strict=False)
-    ]
+        tops = chain([()], top_rows(sample.output, body.logprobs), tops)
+        has_tops = bool(body.logprobs)
+    tables = Rows(
+        None
+        if logprob is None
+        else {**{tokens.text(other): value for other, value in top}, tokens.text(token): logprob}
+        for token, logprob, top in zip(ids, logprobs, tops, strict=False)
+    )
+    offsets = accumulate((len(tokens.text(token)) for token in ids), initial=offset)
     choice["logprobs"] = {
-        "tokens": texts,
+        "tokens": Rows(map(tokens.text, ids)),
         "token_logprobs": logprobs,
-        "top_logprobs": tables or None,
-        "text_offset": list(accumulate(map(len, texts[:-1]), initial=offset)) if texts else [],
+        "top_logprobs": tables if has_tops else None,
+        "text_offset": Rows(islice(offsets, len(ids))),
     }
     return choice
 

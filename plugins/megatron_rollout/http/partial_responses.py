@@ -5,17 +5,16 @@ Unlike streaming, this needs no work in each engine step, and one call covers al
 
 from __future__ import annotations
 
-from array import array
-from base64 import b64encode
 from typing import Annotated, Any
 
 from pydantic import Field, NonNegativeInt
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http._encoding import Base64, packed
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.logprobs import top_p_fields
-from megatron_rollout.http.protocol import JSONReply, RequestModel
+from megatron_rollout.http.protocol import RequestModel
 from megatron_rollout.http.sglang import version_name
 from megatron_rollout.types import TokenDelta
 
@@ -30,16 +29,16 @@ async def partial_responses(frontend: Frontend, request: Request) -> Response:
     """Return the tokens of every unfinished request from `start` on, which is 0 unless the client knows that arrival."""
     body = await frontend.body(request, PartialResponsesRequest)
     found = await frontend.control("partial_responses", timeout_s=frontend.ping_timeout_s, known=body.known)
-    return JSONReply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in found})
+    return await frontend.reply({delta.request_id: _entry(arrival, start, delta) for arrival, start, delta in found})
 
 
 def _entry(arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
     entry = {
         "arrival": arrival,
         "start": start,
-        "output_ids": b64encode(array("i", delta.output_ids)).decode(),
+        "output_ids": Base64(packed("i", delta.output_ids)),
         # As in `/generate`, the logprobs of a request that returns its nuclei are renormalized over them.
-        "logprobs": b64encode(array("d", delta.nucleus_logprobs or delta.logprobs)).decode(),
+        "logprobs": Base64(packed("d", delta.nucleus_logprobs or delta.logprobs)),
         "weight_version": version_name(delta.weight_versions[-1][1] if delta.weight_versions else None),
     }
     return entry | top_p_fields(list(delta.nucleus)) if delta.nucleus else entry

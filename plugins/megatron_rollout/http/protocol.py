@@ -6,15 +6,15 @@ import asyncio
 import json
 import logging
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from typing import Annotated, Any, ClassVar, Self
 
 import orjson
 from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
-from starlette.types import Message, Receive, Scope, Send
+from starlette.responses import Response
 
+from megatron_rollout.http._encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ class JSONReply(Response):
     media_type = "application/json"
 
     def render(self, content: Any) -> bytes:
-        return orjson.dumps(content)
+        return b"".join(json_pieces(content))
 
 
 async def read_json_object(request: Request, limit: int, timeout_s: float) -> dict[str, Any]:
@@ -171,7 +171,7 @@ class SamplingFields(RequestModel):
         return self
 
 
-class EventStream(StreamingResponse):
+class EventStream(TimedStream):
     """Sends the items of `first` and of each group in `events` as server-sent events, followed by `[DONE]`.
 
     A failure after the first event is sent as an `error` event. The generator is always closed, but it must detect a
@@ -180,30 +180,25 @@ class EventStream(StreamingResponse):
 
     media_type = "text/event-stream"
 
-    def __init__(self, first: list[Any], events: AsyncGenerator[list[Any]]) -> None:
-        super().__init__(self._encoded(first), headers={"cache-control": "no-cache", "x-accel-buffering": "no"})
-        self._events = events
+    def __init__(self, first: list[Any], events: AsyncGenerator[list[Any]], pacer: Pacer | None = None) -> None:
+        headers = {"cache-control": "no-cache", "x-accel-buffering": "no"}
+        super().__init__(self._encoded(first, events, pacer or Pacer()), events, SEND_TIMEOUT_S, headers=headers)
 
-    async def _encoded(self, group: list[Any]) -> AsyncGenerator[bytes]:
-        def encode_group(group: list[Any]) -> bytes:
-            return b"".join(b"data: " + orjson.dumps(item) + b"\n\n" for item in group)
+    @staticmethod
+    async def _encoded(group: list[Any], events: AsyncGenerator[list[Any]], pacer: Pacer) -> AsyncGenerator[bytes]:
+        def pieces(group: list[Any]) -> Iterator[bytes]:
+            for item in group:
+                yield b"data: "
+                yield from json_pieces(item)
+                yield b"\n\n"
 
-        yield encode_group(group)
-        try:
-            async for group in self._events:
-                yield encode_group(group)
-        except Exception as error:  # Every error must reach the client.
-            yield encode_group([error_body(to_http_error(error))])
+        while True:
+            async for chunk in pacer.chunks(pieces(group)):
+                yield chunk
+            try:
+                group = await anext(events)
+            except StopAsyncIteration:
+                break
+            except Exception as error:  # Every error must reach the client.
+                group = [error_body(to_http_error(error))]
         yield b"data: [DONE]\n\n"
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_in_time(message: Message) -> None:
-            async with asyncio.timeout(SEND_TIMEOUT_S):
-                await send(message)
-
-        try:
-            await self.stream_response(send_in_time)
-        except TimeoutError:  # uvicorn closes the connection of an incomplete response.
-            logger.warning("closed a stream whose client had not read for %g s", SEND_TIMEOUT_S)
-        finally:
-            await self._events.aclose()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import uuid
-from base64 import b64encode
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import Any
@@ -12,6 +11,7 @@ from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout.http._encoding import Base64, Rows, joined, sliced
 from megatron_rollout.http._structured import Constraint
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
@@ -19,6 +19,7 @@ from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
     LogprobFields,
     _final_mask_fields,
+    _long_entries,
     _packed_top_fields,
     _SamplerFields,
     entries,
@@ -137,8 +138,8 @@ async def generate(frontend: Frontend, request: Request) -> Response:
     batch = listed or len(samples) > 1
 
     def whole() -> Any:
-        replies = [_reply(frontend, sample, asked[sample.index]) for sample in samples]
-        return replies if batch else replies[0]
+        replies = (_reply(frontend, sample, asked[sample.index]) for sample in samples)
+        return Rows(replies) if batch else next(replies)
 
     def event(sample: Sample) -> dict[str, Any] | None:
         """Return the response so far, at most once per `stream_interval` tokens."""
@@ -267,7 +268,7 @@ def meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[s
         ]
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:
         row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
-        meta["routed_experts"] = b64encode(output.routed_experts[asked.routed_experts_start_len * row :]).decode()
+        meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
     if output is not None and output.drafts.steps:
@@ -295,7 +296,7 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
         fields |= top_p_fields(sample.nuclei)
         logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
         if output is not None and sampling.return_nucleus_distribution:
-            fields["top_p_log_probs"] = b64encode(b"".join(output.nucleus_distributions)).decode()
+            fields["top_p_log_probs"] = Base64(joined(output.nucleus_distributions))
     if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
         fields |= {} if output is None else _final_mask_fields(output, asked)
     elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
@@ -304,12 +305,12 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     if not asked.return_logprob:
         return fields
     texts = frontend.tokens if asked.return_text_in_logprobs else None
-    fields["output_token_logprobs"] = entries(zip(sample.ids, logprobs, strict=True), texts)
+    fields["output_token_logprobs"] = _long_entries(zip(sample.ids, logprobs, strict=True), texts)
     fields["output_token_logprobs_length"] = len(sample.ids)
     if asked.top_logprobs_num and sampling.pack_top_logprobs:
         fields |= {} if output is None else _packed_top_fields(output, asked)
     elif asked.top_logprobs_num:
-        fields["output_top_logprobs"] = [entries(top, texts) for top in sample.tops]
+        fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
     if output is not None:
         fields |= prompt_fields(output, sampling.prompt_scoring, asked, texts)
     return fields
