@@ -95,6 +95,7 @@ STEPS = (
     Step("sglang-30b-a3b-tp8", _beside_sglang("30b-a3b-rank-of-8", "--skip-logprobs"), 420, ""),
     Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
     Step("job-long", "benchmarks/bench_job.py --model qwen3-4b --long --num-rollout 3 --output {out}", 300, ""),
+    Step("sampling", "benchmarks/bench_sampling.py", 90, "benchmarks/bench_sampling.py --quick"),
     Step("connections", "benchmarks/bench_connections.py", 90, ""),
     Step("small-products", "benchmarks/bench_small_products.py", 90, ""),
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
