@@ -265,7 +265,12 @@ class MegatronGeneration(Generation):
     # -- captured tokens ------------------------------------------------------------------------------------------
 
     def setup_token_capture(
-        self, dp_cfg: Any = None, staging_partition: str | None = None, *, capture_media: bool = False
+        self,
+        dp_cfg: Any = None,
+        staging_partition: str | None = None,
+        *,
+        capture_media: bool = False,
+        top_logprobs: int = 0,
     ) -> None:
         """Start recording the samples that are served over HTTP. Fetch them with `captured_tokens`.
 
@@ -273,8 +278,10 @@ class MegatronGeneration(Generation):
         output has the `images` of its prompt.
 
         Raises:
-            ValueError: HTTP is not exposed.
+            ValueError: HTTP is not exposed, or `top_logprobs` is not 0.
         """
+        if top_logprobs:
+            raise ValueError(f"top_logprobs is {top_logprobs}, but must be 0; ask for them in each request instead")
         if not self.config.expose_http:
             raise ValueError("setup_token_capture needs the HTTP servers, but expose_http is False")
         if dp_cfg is not None:

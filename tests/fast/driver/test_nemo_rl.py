@@ -180,7 +180,7 @@ LATER = {
     "frontend_ranks": ["cluster", "config"],
     "reserve_http_server_addresses": ["cluster", "policy_config"],
     "set_rollout_weight_version": ["version"],
-    "setup_token_capture": ["dp_cfg", "staging_partition", "capture_media"],
+    "setup_token_capture": ["dp_cfg", "staging_partition", "capture_media", "top_logprobs"],
     "shard_liveness_ref": ["shard_idx"],
     "validate_settings": ["master_config"],
     "verify_served_addresses": ["served_urls", "reserved_urls"],
