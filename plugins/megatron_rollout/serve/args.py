@@ -25,7 +25,7 @@ from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve._slowdowns import Server, slowdowns
-from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, _SAMPLE_CHANGING, HARMLESS
+from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
@@ -53,6 +53,8 @@ def parser() -> argparse.ArgumentParser:
         required=True,
         help="checkpoint directory, or name on the Hugging Face Hub",
     )
+    add("--tokenizer-path", "--tokenizer", help="tokenizer directory or Hub name (default: the checkpoint's tokenizer)")
+    add("--served-model-name", help="the model's name in responses (default: that of its directory)")
     add("--host", default="127.0.0.1", help=f"address to listen on; protect it with --api-key or ${TOKEN_VARIABLE}")
     add("--port", type=int, default=0, help="port to listen on (default: any free port)")
     add("--api-key", default=os.environ.get(TOKEN_VARIABLE), help="bearer token that callers must send")
@@ -134,6 +136,11 @@ def parser() -> argparse.ArgumentParser:
         help="Answer /generate requests that have top_p < 1 with each token's nucleus, as slime expects.",
     )
     add(
+        "--enable-score-centering",
+        action="store_true",
+        help="Answer /generate with binary top logprobs and the logprobs of each nucleus, as slime expects.",
+    )
+    add(
         "--scale-prompt-logprobs",
         action="store_true",
         help="Apply the sampling temperature to prompt logprobs too. SGLang does not.",
@@ -186,6 +193,10 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             problems.append(f"--rollout-pipeline-model-parallel-size {stages} must divide the {ranks} ranks")
         else:
             args.tp_size, args.pp_size = ranks // stages, stages
+    if args.tokenizer_path == args.model_path:  # SGLang fills this in as its default.
+        args.tokenizer_path = None
+    if (path := args.tokenizer_path) and not (is_hub_name(path) or Path(path, "tokenizer_config.json").is_file()):
+        problems.append(f"--tokenizer-path {path}: there is no tokenizer_config.json; give a tokenizer's directory")
     if not problems:  # Do not download a model for a command that cannot run.
         args.model_path = local_checkpoint(args.model_path)
     if not is_hub_name(args.model_path):
@@ -207,7 +218,7 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
     """
     known, found = parser()._option_string_actions, []
     for name, value in options.items():
-        if name.startswith(HARMLESS) and name not in _SAMPLE_CHANGING and f"--{name}" not in known:
+        if name.startswith(HARMLESS) and f"--{name}" not in known:
             logger.warning("%s has no effect on Megatron rollouts", name)
         elif (ours := known.get(f"--{name}")) is None:
             found.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
@@ -313,6 +324,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         load_weights=args.load_format != "dummy",
         releasable_weights=args.enable_memory_saver,
         trust_remote_code=args.trust_remote_code,
+        tokenizer_path=args.tokenizer_path,
     )
 
 
@@ -366,6 +378,8 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         request_timeout_s=args.request_timeout,
         return_top_p_token_ids=args.enable_return_top_p_token_ids,
         scale_prompt_logprobs=args.scale_prompt_logprobs,
+        score_centering=args.enable_score_centering,
+        served_model_name=args.served_model_name,
         separate_reasoning=args.reasoning_parser is not None,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )

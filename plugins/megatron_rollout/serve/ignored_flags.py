@@ -5,7 +5,7 @@ HARMLESS = (
     # Startup and process management
     "device", "dist-timeout", "download-dir", "enable-draft-weights-cpu-backup", "enable-p2p-check",
     "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "gpu-id-step", "model-loader-extra-config",
-    "nccl-port", "numa-node", "served-model-name", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
+    "nccl-port", "numa-node", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
     "warmups", "watchdog-timeout", "weight-loader-",
     # CUDA graphs and compilation
     "context-bucket", "cuda-graph-", "debug-cuda-graph", "disable-cuda-graph", "disable-decode-cuda-graph",
@@ -39,7 +39,8 @@ HARMLESS = (
     "enable-multimodal", "keep-mm-feature-on-device", "mm-enable-dp-encoder",
     # Tokenizer workers
     "detokenizer-worker-num", "disable-tokenizer-batch-decode", "dynamic-batch-tokenizer-",
-    "enable-dynamic-batch-tokenizer", "enable-tokenizer-batch-encode", "tokenizer-",
+    "enable-dynamic-batch-tokenizer", "enable-tokenizer-batch-encode", "tokenizer-backend", "tokenizer-metrics-",
+    "tokenizer-mode", "tokenizer-worker-num",
     # LoRA serving: the server holds one adapter and needs no flag for it
     "enable-lora", "experts-shared-outer-loras", "lora-backend", "lora-target-modules", "lora-use-virtual-experts",
     "max-device-loras", "max-host-loras", "max-lora",
@@ -47,9 +48,6 @@ HARMLESS = (
     "bucket-", "crash-dump-folder", "decode-log-interval", "enable-metrics", "enable-mfu-metrics", "enable-nan-detection",
     "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
 )  # fmt: skip
-
-#: Flags that one of the prefixes above matches, although they change the tokens.
-_SAMPLE_CHANGING = ("tokenizer-path",)
 
 #: Our names for common flags of vLLM.
 _OTHER_NAMES = {
