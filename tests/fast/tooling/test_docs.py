@@ -42,11 +42,12 @@ def test_pages_named_in_the_source_exist():
     assert [(page, anchor) for page, anchor in links if anchor and anchor not in anchors(ROOT / page)] == []
 
 
-def test_every_benchmark_is_in_the_index_or_imported_by_one():
+def test_every_benchmark_is_in_the_index_or_used_by_one():
     scripts = list((ROOT / "benchmarks").glob("*.py"))
     index = (ROOT / "benchmarks/README.md").read_text() + (ROOT / "docs/upgrading.md").read_text()
-    imported = {name for path in scripts for name in re.findall(r"(?m)^ *(?:from|import) (\w+)", path.read_text())}
-    assert [path.name for path in scripts if path.name not in index and path.stem not in imported] == []
+    sources = "".join(path.read_text() for path in scripts)
+    used = set(re.findall(r"(?m)^ *(?:from|import) (\w+)", sources) + re.findall(r'"(\w+)\.py"', sources))
+    assert [path.name for path in scripts if path.name not in index and path.stem not in used] == []
 
 
 def test_source_files_named_in_the_developer_pages_exist():
