@@ -1,7 +1,8 @@
 """Install the plugin beside slime or Miles without changing any of their packages.
 
 Run it with the Python of the training job. That environment receives the plugin and nothing else. The rollout servers get
-their own environment in DIRECTORY, with the tested versions of all dependencies. Run it again to upgrade.
+their own environment in DIRECTORY, with the tested versions of all dependencies, except that NCCL is the training job's. Run
+it again to upgrade, and after changing the job's torch.
 """
 
 import argparse
@@ -17,6 +18,13 @@ from pathlib import Path
 SOURCE = Path(__file__).resolve().parent
 #: Marks an environment that this script created, and that it may therefore change.
 MARKER = ".megatron-rollout"
+#: Prints the NCCL that torch loads, which may differ from the one that it was built with, and torch's CUDA version.
+_PROBE = """
+import ctypes, os, torch
+version = ctypes.c_int()
+ctypes.CDLL("libnccl.so.2", os.RTLD_NOLOAD).ncclGetVersion(ctypes.byref(version))
+print(f"{version.value // 10000}.{version.value // 100 % 100}.{version.value % 100}", torch.version.cuda)
+"""
 
 
 def run(*words: object) -> None:
@@ -35,6 +43,33 @@ def find_uv(scratch: str) -> str:
         sys.exit(f"error: {sys.executable} has no pip, and uv is not on PATH; install one of them")
     run(sys.executable, "-m", "pip", "install", "--quiet", "--target", scratch, "uv")
     return os.path.join(scratch, "bin", "uv")
+
+
+def _nccl_of(python: Path | str) -> tuple[str, str] | None:
+    """Return an environment's NCCL version and major CUDA version, or None if its torch loads no NCCL."""
+    isolated = [] if python == sys.executable else ["-I"]
+    done = subprocess.run([python, *isolated, "-c", _PROBE], capture_output=True, text=True, timeout=600)
+    if done.returncode:
+        return None
+    version, cuda = done.stdout.split()[-2:]
+    return version, cuda.partition(".")[0]
+
+
+def _match_nccl(uv: str, python: Path) -> None:
+    """Give the servers the trainer's NCCL, which cannot connect to another version of itself."""
+    if not (trainer := _nccl_of(sys.executable)) or not (servers := _nccl_of(python)) or trainer[0] == servers[0]:
+        return
+    package = f"nvidia-nccl-cu{servers[1]}"
+    install = [uv, "pip", "install", "--quiet", "--no-config", "--no-deps", "--python", str(python)]
+    print("+", shlex.join(command := [*install, f"{package}=={trainer[0]}"]), flush=True)
+    if subprocess.run(command).returncode == 0 and _nccl_of(python) == (trainer[0], servers[1]):
+        return
+    run(*install, f"{package}=={servers[0]}")
+    print(
+        f"warning: the servers' torch cannot use the trainer's NCCL {trainer[0]}, so it keeps {servers[0]}. Weights cannot "
+        f"be broadcast until the trainer has {servers[0]} too; --colocate and updates from disk work.",
+        file=sys.stderr,
+    )
 
 
 def main() -> None:
@@ -59,6 +94,7 @@ def main() -> None:
         # Another torch build needs other CUDA libraries than the pinned ones.
         pins = ["--no-config"] if backend else []
         run(*install, "--python", python, *backend, *pins, "." if args.cpu else ".[gpu]")
+        _match_nccl(uv, python)
         if importlib.util.find_spec("pip"):
             run(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--force-reinstall", ".")
         else:

@@ -39,6 +39,8 @@ _ALLOWED = {
 _DTYPES = {str(d).removeprefix("torch."): d for d in vars(torch).values() if isinstance(d, torch.dtype)}
 #: Positions among the arguments of torch's `rebuild_cuda_tensor`.
 _CUDA_DEVICE, _CUDA_HANDLE = 6, 7
+#: The size of `cudaIpcMemHandle_t`.
+_BARE_HANDLE_BYTES = 64
 
 
 class _PerRank(SimpleNamespace):
@@ -51,11 +53,13 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
 
     arguments = list(given)
     device, handle = given[_CUDA_DEVICE], given[_CUDA_HANDLE] or b""
-    # An IPC handle begins with its version and kind. torch 2.13 increased the version, but changed the format only for
-    # expandable segments (NVIDIA-NeMo/RL #4080).
-    if handle.startswith(b"\x03") and torch.__version__ < "2.13":
+    # An IPC handle begins with its version and kind. torch 2.13 and 2.14 write version 3, which changed the format only
+    # for expandable segments (NVIDIA-NeMo/RL #4080). The other kind holds just CUDA's own handle, which CUDA validates.
+    if handle[:1] >= b"\x03" and len(handle) != _BARE_HANDLE_BYTES and torch.__version__ < "2.13":
         if handle[1:2] == b"e":
             raise BadWeights("expandable_segments of the trainer's newer torch cannot be read; turn them off there")
+        if handle[0] > 3 and (handle[1:2] != b"c" or len(handle) != 2 + _BARE_HANDLE_BYTES):
+            raise BadWeights(f"the trainer's CUDA IPC handles have the unknown version {handle[0]}; do not --colocate")
         arguments[_CUDA_HANDLE] = b"\x02" + handle[1:]
     if isinstance(device, str):
         uuids = {str(torch.cuda.get_device_properties(i).uuid): i for i in range(torch.cuda.device_count())}

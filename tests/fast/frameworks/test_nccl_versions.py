@@ -1,10 +1,14 @@
 """Different NCCL versions in the trainer and its servers are reported at the start of a run."""
 
+import sys
 from argparse import Namespace
 
 import httpx
 import pytest
 
+from megatron_rollout.config import ConfigError
+from megatron_rollout.device import nccl_version
+from trainer_hooks.frameworks._nccl import check_nccl, dotted
 from trainer_hooks.frameworks.servers.process import check_backend
 
 
@@ -25,3 +29,14 @@ def test_a_run_that_can_work_gets_a_warning(caplog, colocate, transport):
     check_backend("server", args=Namespace(colocate=colocate, update_weight_transport=transport, num_trainer_cells=2))
     assert "NCCL 22705" in caplog.text
     assert ("servers of a dead cell" in caplog.text) == colocate
+
+
+def test_the_launcher_examines_the_servers_environment_before_it_starts_anything(monkeypatch):
+    args = Namespace(rollout_python=sys.executable, colocate=False)
+    message = f"NCCL 2.27.5 and --rollout-python has {dotted(nccl_version())}.* nvidia-nccl-cu1.==2.27.5"
+    with pytest.raises(ConfigError, match=message):
+        check_nccl(args)
+    check_nccl(Namespace(rollout_python=sys.executable, colocate=True))
+    check_nccl(Namespace(rollout_python="/only/on/other/nodes", colocate=False))
+    monkeypatch.setattr("megatron_rollout.device.nccl_version", nccl_version)
+    check_nccl(args)

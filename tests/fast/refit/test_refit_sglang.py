@@ -295,6 +295,9 @@ def test_ipc_handles_of_a_newer_torch_are_accepted_if_only_their_version_differs
     assert [opened(handle) for handle in (b"\x03c..", b"\x02e..", None)] == [b"\x02c..", b"\x02e..", None]
     with pytest.raises(ValueError, match="expandable_segments"):
         opened(b"\x03e..")
+    assert opened(b"\x04c" + bytes(64)) == b"\x02c" + bytes(64)
+    with pytest.raises(ValueError, match="unknown version 4"):
+        opened(b"\x04c" + bytes(72))
 
 
 def test_payload_memory_is_freed_without_garbage_collection() -> None:

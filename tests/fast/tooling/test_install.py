@@ -1,6 +1,7 @@
 """The package works outside the checkout, and install.py changes nothing else in the framework's environment."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -26,6 +27,28 @@ def test_the_installer_rejects_an_existing_environment(tmp_path):
     done = subprocess.run([sys.executable, ROOT / "install.py", tmp_path], capture_output=True, text=True, timeout=60)
     assert done.returncode == 2 and "choose a new directory" in done.stderr
     assert os.listdir(tmp_path) == ["pyvenv.cfg"]
+
+
+@pytest.mark.parametrize(
+    ("trainer", "installed"),
+    [(None, []), ("2.28.9", []), ("2.30.7", ["2.30.7"]), ("2.21.5", ["2.21.5", "2.28.9"])],
+)
+def test_the_servers_get_the_trainers_nccl_unless_their_torch_cannot_load_it(tmp_path, capsys, trainer, installed):
+    (log := tmp_path / "installed").touch()
+    (uv := tmp_path / "uv").write_text(f'#!/bin/sh\nfor last; do :; done\necho "$last" >> {log}\n')
+    uv.chmod(0o755)
+
+    def nccl_of(python):
+        if python == sys.executable:
+            return trainer and (trainer, "12")
+        version = (log.read_text() or "2.28.9").strip().rpartition("==")[2]
+        return (version, "13") if version >= "2.28" else None
+
+    match = runpy.run_path(str(ROOT / "install.py"))["_match_nccl"]
+    match.__globals__["_nccl_of"] = nccl_of
+    match(str(uv), tmp_path / "python")
+    assert log.read_text().split() == [f"nvidia-nccl-cu13=={version}" for version in installed]
+    assert ("warning" in capsys.readouterr().err) == (len(installed) == 2)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from typing import Any
 import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from trainer_hooks.frameworks._nccl import always_broadcasts
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 
@@ -90,11 +91,10 @@ def check_backend(url: str, api_key: str | None = None, args: Any = None) -> Non
     if ours and theirs and ours != theirs:
         problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
         remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
-        if args is not None and getattr(args, "update_weight_transport", "nccl") == "nccl":
-            if not args.colocate and not getattr(args, "debug_rollout_only", False):
-                raise RuntimeError(f"{problem}. {remedy}")
-            if getattr(args, "num_trainer_cells", None):
-                problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
+        if args is not None and always_broadcasts(args):
+            raise RuntimeError(f"{problem}. {remedy}")
+        if getattr(args, "num_trainer_cells", None) and getattr(args, "update_weight_transport", "nccl") == "nccl":
+            problem += ", and the run will end if a trainer cell has to update the servers of a dead cell"
         logger.warning("%s. %s", problem, remedy)
 
 

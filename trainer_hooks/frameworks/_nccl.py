@@ -1,0 +1,58 @@
+"""Compare the NCCL of the trainer with that of the servers, because NCCL cannot connect different versions of itself."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from argparse import Namespace
+
+from megatron_rollout.config import ConfigError
+
+_PROBE_S = 300.0
+#: Prints the NCCL version of an environment whose NCCL package is not the version in `sys.argv[1]`. Importing torch takes
+#: seconds, so the usual case avoids it.
+_PROBE = """
+import importlib.metadata, sys
+installed = {one.version for one in importlib.metadata.distributions() if one.name.startswith("nvidia-nccl-")}
+if installed != {sys.argv[1]}:
+    import torch
+    from megatron_rollout.device import nccl_version
+    print(nccl_version(), torch.version.cuda)
+"""
+
+
+def dotted(version: int) -> str:
+    """Return 22809 as 2.28.9."""
+    return f"{version // 10000}.{version // 100 % 100}.{version % 100}"
+
+
+def always_broadcasts(args: Namespace) -> bool:
+    """Return whether every weight update of a run with these options needs NCCL between trainer and servers."""
+    over_nccl = getattr(args, "update_weight_transport", "nccl") == "nccl"
+    return over_nccl and not args.colocate and not getattr(args, "debug_rollout_only", False)
+
+
+def check_nccl(args: Namespace) -> None:
+    """Raise ConfigError if `--rollout-python` on this node could not receive the run's weights.
+
+    An environment that cannot be examined here passes. Each server is checked again once it runs.
+    """
+    python = getattr(args, "rollout_python", None)
+    if not python or getattr(args, "rollout_external_engine_addrs", None) or not always_broadcasts(args):
+        return
+    from megatron_rollout.device import nccl_version  # The framework must import torch first.
+
+    if not (ours := nccl_version()):
+        return
+    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
+    try:
+        command = [python, "-P", "-c", _PROBE, dotted(ours)]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_PROBE_S)
+    except (OSError, subprocess.TimeoutExpired):
+        return
+    match done.stdout.split()[-2:]:
+        case [theirs, cuda] if theirs.isdecimal() and int(theirs) != ours:
+            package = f"nvidia-nccl-cu{cuda.partition('.')[0]}=={dotted(ours)}"
+            problem = f"the trainer has NCCL {dotted(ours)} and --rollout-python has {dotted(int(theirs))}"
+            remedy = f"run install.py again, or: uv pip install --no-config --python {python} {package}"
+            raise ConfigError([f"{problem}, so weights cannot be broadcast; on every node, {remedy}"])
