@@ -165,6 +165,8 @@ class EngineConfig:
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
         sampling_noise: "uniform" inverts the CDF at one random number, and "gumbel" adds noise to every logit. Both sample
             the same distribution, but a seed gives different tokens. With "gumbel", more MTP drafts are accepted.
+        one_shot_all_reduce: Try torch's one-shot all-reduce at the start, and use it for the message sizes at which it is
+            right and faster than NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
     """
 
@@ -189,6 +191,7 @@ class EngineConfig:
     speculative_num_steps: int = 3
     speculative_adaptive: bool = True
     sampling_noise: str = "uniform"
+    one_shot_all_reduce: bool = False
     _: KW_ONLY
     use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
 
@@ -256,6 +259,8 @@ class EngineConfig:
             yield "true_on_policy needs the trainer's exact weights; set fp8_weights to auto or dequantize, not keep"
         if self.true_on_policy and block % INVARIANT_TILE:
             yield f"true_on_policy needs a block_size_tokens divisible by {INVARIANT_TILE}, got {block}"
+        if self.one_shot_all_reduce and (self.deterministic or self.true_on_policy):
+            yield "deterministic and true_on_policy exclude one_shot_all_reduce, whose use depends on timings"
         if self.deterministic and self.enable_prefix_caching:
             yield "deterministic excludes enable_prefix_caching: what is cached depends on what a cell served before"
 

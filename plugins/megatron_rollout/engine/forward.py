@@ -24,7 +24,7 @@ from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.layers.lora import adapter_of, add_product
+from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
 
@@ -195,7 +195,9 @@ class Forward:
             x = self._add_norm(update, residual, layer.pre_mlp_layernorm)
             if isinstance(layer.mlp, SparseMLP):
                 routing = None if self.routing is None else self.routing[:, number]
-                update, _ = layer.mlp(x, routing=routing, run_shared=self._mlp)
+                sharded = layer.mlp.tp.size() > 1
+                run_shared = self._partial_mlp if sharded else self._mlp
+                update, _ = layer.mlp(x, routing=routing, run_shared=run_shared, shared_is_partial=sharded)
             else:
                 update = self._mlp(layer.mlp, x)
             if images is not None:
@@ -209,6 +211,15 @@ class Forward:
 
     def _mlp(self, mlp: Any, x: Tensor) -> Tensor:
         return mlp(x)[0]
+
+    def _partial_mlp(self, mlp: Any, x: Tensor) -> Tensor:
+        """Return this TP rank's summand of an MLP's output."""
+        activations = self._swiglu(mlp.linear_fc1(x)[0])
+        return lora_linear(activations, mlp.linear_fc2.weight, adapter_of(mlp.linear_fc2))
+
+    def _swiglu(self, x: Tensor) -> Tensor:
+        gate, up = x.chunk(2, -1)
+        return F.silu(gate) * up
 
     def _attention(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
         q, gate = self._project_and_cache(module, x, cache)

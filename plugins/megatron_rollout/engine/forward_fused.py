@@ -105,7 +105,10 @@ class FusedForward(_KernelForward):
         return add_rms_norm(update, residual, norm.weight, norm.eps, norm.centred, self.architecture.fp8)
 
     def _mlp(self, mlp: Any, x: Tensor) -> Tensor:
-        return mlp.linear_fc2(swiglu(mlp.linear_fc1(x)[0], self.architecture.fp8))[0]
+        return mlp.linear_fc2(self._swiglu(mlp.linear_fc1(x)[0]))[0]
+
+    def _swiglu(self, x: Tensor) -> Tensor:
+        return swiglu(x, self.architecture.fp8)
 
     def _project_and_cache(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor | None]:
         if type(module) not in (SelfAttention, GatedAttention):  # Other classes reorder or scale their heads.

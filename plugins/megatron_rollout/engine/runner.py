@@ -23,6 +23,7 @@ from torch import Tensor
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
 from megatron_rollout.engine._constraints import Constraints
+from megatron_rollout.distributed._one_shot import OneShotAllReduce
 from megatron_rollout.engine.attention_plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
@@ -171,6 +172,9 @@ class ModelRunner:
         rows = max(config.max_requests, MAX_PREFILL_GRAPH) if on_gpu() else 0
         self._graph_hidden = torch.zeros(rows, 1, architecture.hidden_size, dtype=self._dtype, device=device())
         self.graphs = CudaGraphs()
+        self._one_shot = None
+        if config.one_shot_all_reduce and groups.tp.size() > 1:
+            self._one_shot = OneShotAllReduce(groups.tp, architecture.hidden_size, self._dtype)
 
     @_generating()
     def warm_up(self) -> None:
@@ -198,7 +202,8 @@ class ModelRunner:
         for top_p in (1.0, 0.5):
             self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
             self.sampler.sample(logits, [config.max_requests])
-        self._capture()
+        with self._one_shot.applied() if self._one_shot else contextlib.nullcontext():
+            self._capture()
         synchronize()
         release_cached_memory()
 

@@ -147,9 +147,18 @@ class SparseMLP(MegatronModule):
         *,
         routing: Tensor | None = None,
         run_shared: Callable[[torch.nn.Module, Tensor], Tensor] = lambda mlp, x: mlp(x)[0],
+        shared_is_partial: bool = False,
         **_: Any,
     ) -> tuple[Tensor, None]:
-        """Apply the layer. The engine passes `routing` [tokens, k] to record the experts, and its fused MLP."""
+        """Apply the layer.
+
+        Args:
+            hidden: [S, B, H].
+            routing: [tokens, k], which receives the chosen experts.
+            run_shared: Computes the shared expert.
+            shared_is_partial: `run_shared` leaves out its all-reduce, so that the layer needs only one. The shared
+                gate's gradient would be incomplete, so this is for inference only.
+        """
         tokens = hidden.flatten(0, 1)
         scores, chosen = self.router(tokens)
         enter, leave = mappings.copy_to_tensor_model_parallel_region, mappings.reduce_from_tensor_model_parallel_region
@@ -162,13 +171,17 @@ class SparseMLP(MegatronModule):
         if isinstance(self.fc1, Fp8Weight) and not self.config.sequence_parallel:
             vars(tokens).update(vars(hidden))  # Keep the FP8 copy that the norm may have attached.
         out = self._experts(tokens, scores, chosen)
+        if self.shared is not None and shared_is_partial:
+            out = out + self._gated(run_shared(self.shared, hidden).flatten(0, 1), tokens)
         out = leave(out, group=self.tp).view_as(hidden)
-        if self.shared is not None:
-            shared = run_shared(self.shared, hidden)
-            if self.shared_gate is not None:
-                shared = shared * lora_linear(hidden, self.shared_gate, adapter_of(self, "shared_gate")).sigmoid()
-            out = out + shared
+        if self.shared is not None and not shared_is_partial:
+            out = out + self._gated(run_shared(self.shared, hidden), hidden)
         return out, None
+
+    def _gated(self, shared: Tensor, x: Tensor) -> Tensor:
+        if self.shared_gate is None:
+            return shared
+        return shared * lora_linear(x, self.shared_gate, adapter_of(self, "shared_gate")).sigmoid()
 
     def _experts(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
         """Return the weighted output of this rank's experts, [T, H]."""
