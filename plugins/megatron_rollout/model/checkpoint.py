@@ -154,11 +154,16 @@ class HFReader:
         piece = self.keeping_fp8(name, dim, start, stop)
         return piece.dequantize() if isinstance(piece, Fp8Matrix) else piece
 
-    def keeping_fp8(self, name: str, dim: int, start: int, stop: int) -> torch.Tensor | Fp8Matrix:
-        """Read like a call of the reader, but return an E4M3 weight as it is stored."""
+    def keeping_fp8(
+        self, name: str, dim: int, start: int, stop: int, *, device: torch.device | str = "cpu"
+    ) -> torch.Tensor | Fp8Matrix:
+        """Read like a call of the reader, but return an E4M3 weight as it is stored.
+
+        A quantized weight is moved to `device` before it is converted, which would take one CPU thread minutes per model.
+        """
         if f"{name}{PACKED}" in self._stored:
             rows = slice(start, stop) if dim == 0 else slice(None)
-            piece = unpacked(self._slice(f"{name}{PACKED}")[rows], self._slice(f"{name}_scale")[rows])
+            piece = unpacked(*(self._slice(f"{name}{end}")[rows].to(device) for end in (PACKED, "_scale")))
             return piece if dim == 0 else piece[:, start:stop]
         stored, index = self._fused.get(name, (name, None))
         tensor = self._slice(stored)
@@ -168,7 +173,7 @@ class HFReader:
         for end in SCALES:
             if f"{name}{end}" in self._stored:
                 convert = Fp8Matrix if piece.dtype == torch.float8_e4m3fn else dequantize
-                return convert(piece, self._slice(f"{name}{end}")[...], dim, start)
+                return convert(piece.to(device), self._slice(f"{name}{end}")[...].to(device), dim, start)
         return piece
 
     def shape(self, name: str) -> tuple[int, ...]:

@@ -202,7 +202,7 @@ class SGLangUpdates:
             self.vision.check_files(reader)
 
         def load() -> None:
-            self.loader.load(self.loader.names_in(reader), reader.keeping_fp8)
+            self.loader.load_files(self.loader.names_in(reader), reader)
             self.vision.load_files(reader)
 
         self.updates.refit(version, check, load)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import re
 from collections import ChainMap, Counter
@@ -217,6 +218,11 @@ class HFLoader:
         """Overwrite this rank's slices of these tensors, converted to the model's dtype. Names must have been checked."""
         for piece in self.own(names):
             piece.read(read)
+
+    def load_files(self, names: Iterable[str], read: HFReader) -> None:
+        """Overwrite this rank's slices from a checkpoint."""
+        for piece in self.own(names):
+            piece.read(functools.partial(read.keeping_fp8, device=piece.view.device))
 
     def load_tensors(self, tensors: Iterable[tuple[str, torch.Tensor | Fp8Matrix]]) -> None:
         """Overwrite this rank's slices from whole tensors."""

@@ -212,7 +212,7 @@ class DiskTransfer:
         loader = self._destination.loader
         for name in loader.names_in(reader):
             self.link.check_time(f"reading {reader.directory}")
-            loader.load([name], reader.keeping_fp8)
+            loader.load_files([name], reader)
 
 
 #: The transports between separate processes, by their --refit-transport name.

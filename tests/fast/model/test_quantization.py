@@ -90,6 +90,20 @@ def test_fp8_blocks_are_dequantized(one_rank: RankPool) -> None:
     assert off < 0.05 and same == [True, True]
 
 
+@pytest.mark.parametrize("kind", ["fp8", "int4"])
+def test_weights_are_converted_on_the_target_device(tmp_path: Path, kind: str) -> None:
+    import torch
+    from safetensors.torch import save_file
+
+    from megatron_rollout.model.checkpoint import HFReader
+    from megatron_rollout.model.quantization import Fp8Matrix
+
+    save_file(QUANTISED[kind][0]("a.weight", torch.randn(32, 64))[0], tmp_path / "model.safetensors")
+    piece = HFReader(tmp_path).keeping_fp8("a.weight", 1, 16, 48, device="meta")
+    piece = piece.dequantize() if isinstance(piece, Fp8Matrix) else piece
+    assert piece.is_meta and piece.shape == (32, 32)
+
+
 def _quantized(rank: int, world: int, checkpoint: str, directory: str, kind: str) -> dict[str, Any]:
     import torch
     from refit_payloads import _checksums, _payload, _said
