@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu, synchronize
-from megatron_rollout.engine.memory import StaticMemory
+from megatron_rollout.engine.memory import StaticMemory, _free_pinned_memory
 from megatron_rollout.model.architecture import Architecture
 
 _ALIGNMENT = 1024
@@ -94,7 +94,7 @@ class KVCache:
         if not self.resident:
             return
         for tensors, kept in ((self._by_block, blocks), (self._by_slot, slots)):
-            # Pieces of one size need little device memory, and torch can reuse their pinned buffers the next time.
+            # Pieces of one size need little device memory.
             pieces = torch.tensor(kept, dtype=torch.long, device=device()).split(128) if kept else ()
             for tensor, index in itertools.product(tensors, pieces):
                 self._offloaded.append((tensor, index, tensor[index].to("cpu", non_blocking=True)))
@@ -113,7 +113,13 @@ class KVCache:
         else:
             self._static.restore()
         self.clear()
+        had_copy = bool(self._offloaded)
+        self._copy_back()
+        self._offloaded, self.resident = [], True
+        if had_copy:
+            _free_pinned_memory()
+
+    def _copy_back(self) -> None:
         for tensor, index, saved in self._offloaded:
             tensor[index] = saved.to(tensor.device, non_blocking=True)
         synchronize()
-        self._offloaded, self.resident = [], True

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -102,11 +104,28 @@ class WeightMemory:
     Args:
         model: The model whose parameters are managed.
         captured: Move the weights to `StaticMemory` for CUDA graphs. Do this before building the engine.
+        loaded: Whether the parameters have values yet. If not, moving them needs no host memory.
+        kept: Parameters that are offloaded even when the others are discarded.
     """
 
-    def __init__(self, model: torch.nn.Module, *, captured: bool = False) -> None:
-        self._static = _moved(list(model.parameters())) if captured and on_gpu() else None
-        storages = {p.untyped_storage().data_ptr(): p.untyped_storage() for p in model.parameters()}
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        *,
+        captured: bool = False,
+        loaded: bool = True,
+        kept: Iterable[torch.nn.Parameter] = (),
+    ) -> None:
+        kept = set(kept)
+        parameters = sorted(model.parameters(), key=lambda p: p not in kept)  # The kept ones begin a shared storage.
+        self._static = _moved(parameters, loaded) if captured and on_gpu() else None
+        storages: dict[int, _Storage] = {}
+        for parameter in parameters:
+            memory = parameter.untyped_storage()
+            storage = storages.setdefault(memory.data_ptr(), _Storage(memory, memory.nbytes()))
+            if parameter in kept:
+                end = parameter.storage_offset() * parameter.itemsize + parameter.nbytes
+                storage.kept = storage.size if self._static is None else end
         self._storages = list(storages.values())
         self._host: list[list[torch.Tensor]] = []  # The offloaded pieces of each storage.
 
@@ -116,42 +135,65 @@ class WeightMemory:
         return not self._host
 
     def release(self, *, discard: bool = False) -> int:
-        """Offload or discard the weights unless they are already released, and return their size in bytes."""
+        """Offload or discard the weights unless they are already released, and return their size in bytes.
+
+        Discarded weights take no host memory, and their values are undefined after `restore`.
+        """
         if self.resident:
-            keep = _zeros_for if discard else _on_host
             for storage in self._storages:
-                self._host.append([keep(piece) for piece in _pieces(storage)])
+                pieces = storage.pieces(storage.kept if discard else storage.size)
+                self._host.append([_on_host(piece) for piece in pieces])
                 if self._static is None:
-                    storage.resize_(0)
+                    storage.memory.resize_(0)
             if self._static is not None:
                 self._static.release()
             release_cached_memory()
-        return sum(len(piece) for host in self._host for piece in host)
+        return sum(storage.size for storage in self._storages)
 
     def restore(self) -> None:
-        """Copy offloaded weights back to the device. The call is idempotent."""
+        """Copy offloaded weights back to the device, and free the host copy. The call is idempotent."""
+        if self.resident:
+            return
         if self._static is not None:
             self._static.restore()
+        self._copy_back()
+        self._host = []
+        _free_pinned_memory()
+
+    def _copy_back(self) -> None:
         for storage, host in zip(self._storages, self._host, strict=False):
             if self._static is None:
-                storage.resize_(sum(map(len, host)))
-            for piece, kept in zip(_pieces(storage), host, strict=True):
+                storage.memory.resize_(storage.size)
+            for piece, kept in zip(storage.pieces(sum(map(len, host))), host, strict=True):
                 piece.copy_(kept)
-        self._host = []
 
 
-def _moved(parameters: list[torch.nn.Parameter]) -> StaticMemory:
+@dataclass
+class _Storage:
+    """Device memory of `size` bytes, of which the first `kept` are never discarded."""
+
+    memory: torch.UntypedStorage
+    size: int
+    kept: int = 0
+
+    def pieces(self, size: int) -> tuple[torch.Tensor, ...]:
+        whole = torch.empty(0, dtype=torch.uint8, device=self.memory.device).set_(self.memory)
+        return whole[:size].split(_PIECE) if size else ()
+
+
+def _moved(parameters: list[torch.nn.Parameter], loaded: bool) -> StaticMemory:
     starts, end = [], 0
     for parameter in parameters:
         starts.append(end)
         end += -(-parameter.nbytes // _ALIGNMENT) * _ALIGNMENT
-        parameter.data = parameter.data.cpu()  # The device may have no room for a second copy.
+        # The device may have no room for a second copy.
+        parameter.data = parameter.data.cpu() if loaded else parameter.new_empty(1).expand(parameter.shape)
     release_cached_memory()
     static = StaticMemory(end, device())
     memory = static.tensor((end,), torch.uint8)
     for parameter, start in zip(parameters, starts, strict=True):
         place = memory[start : start + parameter.nbytes].view(parameter.dtype).view(parameter.shape)
-        parameter.data = place.copy_(parameter.data)
+        parameter.data = place.copy_(parameter.data) if loaded else place
     return static
 
 
@@ -159,10 +201,7 @@ def _on_host(piece: torch.Tensor) -> torch.Tensor:
     return torch.empty(len(piece), dtype=torch.uint8, pin_memory=on_gpu()).copy_(piece)
 
 
-def _zeros_for(piece: torch.Tensor) -> torch.Tensor:
-    """Return a view of a single zero, which takes no memory."""
-    return piece.new_zeros(1, device="cpu").expand(len(piece))
-
-
-def _pieces(storage: torch.UntypedStorage) -> tuple[torch.Tensor, ...]:
-    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage).split(_PIECE)
+def _free_pinned_memory() -> None:
+    """Return unused pinned memory to the system. torch would keep it, and a colocated trainer offloads next."""
+    if on_gpu():
+        torch._C._host_emptyCache()

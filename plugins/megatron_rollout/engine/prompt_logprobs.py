@@ -1,12 +1,14 @@
 """Prompt logprobs: of the prompt's own tokens, of the top-k tokens and of chosen tokens.
 
-A prompt is scored by one forward pass outside the KV cache. Logits exist for one chunk of positions at a time, so
-memory does not grow with prompt length times vocabulary size.
+A prompt is scored by one forward pass outside the KV cache. Logits and the activations of the MLPs exist for one chunk of
+positions at a time, so only the hidden states and one layer's attention grow with the prompt.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -16,10 +18,17 @@ from megatron.core.inference.utils import InferenceMode
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 
 from megatron_rollout.device import device
+from megatron_rollout.patches import patched
 from megatron_rollout.types import GenerationRequest, PromptScoring
 
 #: Positions whose logits exist at once: 0.3 GB in float32 for a vocabulary of 150,000.
 _POSITIONS = 512
+#: Positions that pass through an MLP at once. The engine's own steps are as large by default.
+_MLP_POSITIONS = 8192
+
+
+class _TooLong(RuntimeError):
+    """A prompt cannot be scored in the free memory. All ranks raise this together, so the cell can go on."""
 
 
 def score_prompt(
@@ -36,12 +45,66 @@ def score_prompt(
 
     Returns:
         The prompt-related fields of `GenerationOutput`, or nothing if the request does not ask for them.
+
+    Raises:
+        RuntimeError: The prompt is too long for the free memory.
     """
     params, scoring = request.sampling, request.sampling.prompt_scoring
     if not params.prompt_logprobs:
         return {}
     scaled = scoring.use_temperature and not (params.greedy or raw_logprobs)
-    return _score(model, request.prompt_ids, scoring, params.temperature if scaled else 1.0, vocab_size, groups)
+    length = len(request.prompt_ids)
+    problem = (
+        f"the device has too little free memory to score a prompt of {length} tokens; shorten it, or lower "
+        "--mem-fraction-static"
+    )
+    alone = groups.tp.size() * groups.pp.size() == 1
+    if not alone and length > _MLP_POSITIONS and not _all_have_room(model.config, length, groups):
+        raise _TooLong(problem)
+    try:
+        return _score(model, request.prompt_ids, scoring, params.temperature if scaled else 1.0, vocab_size, groups)
+    except torch.OutOfMemoryError:
+        if not alone:  # The other ranks are waiting in a collective.
+            raise
+    raise _TooLong(problem)
+
+
+def _all_have_room(config: Any, length: int, groups: Any) -> bool:
+    """Try to allocate about what the hidden states and one attention layer will take. Collective over the cell."""
+    attention = config.num_attention_heads // groups.tp.size() * config.kv_channels
+    room = torch.ones(1)
+    try:
+        _reserve(length * (6 * config.hidden_size + 8 * attention) * config.params_dtype.itemsize)
+    except torch.OutOfMemoryError:
+        room.zero_()
+    for group in (groups.tp, groups.pp):
+        dist.all_reduce(room, dist.ReduceOp.MIN, group=group)
+    return bool(room)
+
+
+def _reserve(size: int) -> None:
+    torch.empty(size, dtype=torch.uint8, device=device())
+
+
+@contextlib.contextmanager
+def _chunked_mlps(model: torch.nn.Module, positions: int) -> Iterator[None]:
+    """Run each MLP on `positions` rows at a time. Unchunked, the experts of a large model take 30 GB at 128k tokens."""
+
+    def in_chunks(forward: Callable[..., Any], hidden: torch.Tensor, **options: Any) -> tuple[torch.Tensor, Any]:
+        if len(hidden) <= positions:
+            return forward(hidden, **options)
+        out = torch.empty_like(hidden)
+        for chunk, place in zip(hidden.split(positions), out.split(positions), strict=True):
+            result, bias = forward(chunk, **options)
+            place.copy_(result)
+        return out, bias
+
+    with contextlib.ExitStack() as stack:
+        for layer in model.decoder.layers:
+            chunked = functools.partial(in_chunks, layer.mlp.forward)
+            reason = "Bound the memory of scoring a long prompt."
+            stack.enter_context(patched(layer.mlp, "forward", chunked, reason=reason))
+        yield
 
 
 def prompt_logprobs(
@@ -134,8 +197,10 @@ def _forward(
         model.set_input_tensor(arriving)
     serving = InferenceMode.is_active()
     InferenceMode.unset_active()  # Run as in training, without the paged KV cache.
+    positions = torch.arange(len(padded), device=device())
     try:
-        output = model(padded[None], torch.arange(len(padded), device=device())[None], None, output_processor=project)
+        with _chunked_mlps(model, _MLP_POSITIONS // shards):
+            output = model(padded[None], positions[None], None, output_processor=project)
     finally:
         if serving:
             InferenceMode.set_active()

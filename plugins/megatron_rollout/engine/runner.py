@@ -22,8 +22,8 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
-from megatron_rollout.engine._constraints import Constraints
 from megatron_rollout.distributed._one_shot import OneShotAllReduce
+from megatron_rollout.engine._constraints import Constraints
 from megatron_rollout.engine.attention_plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from megatron_rollout import __version__
 from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
@@ -23,6 +24,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.mtp import MTPHead
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
+from megatron_rollout.rank._agreement import require_same, with_smallest_sizes
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
 from megatron_rollout.refit.peer_copy import PeerCopy
@@ -57,10 +59,11 @@ class RolloutRank(SGLangUpdates, PeerCopy):
     ) -> None:
         from megatron.core.process_groups_config import ProcessGroupCollection
 
-        self.spec = spec = without_unusable_drafts(spec)
         self.groups = pg_collection or ProcessGroupCollection.use_mpu_process_groups()
         self.cell_group: dist.ProcessGroup = cell_group or dist.group.WORLD
         self.cell_rank = self.cell_group.rank()
+        spec = without_unusable_drafts(spec)
+        self.spec = spec = replace(spec, engine=with_smallest_sizes(spec.engine, self.cell_group))
         self.architecture: Architecture = read_architecture(spec.hf_checkpoint).over(spec.tp)
         tokenizer = _tokenizer(spec)
         # A chat model's config may not list the tokenizer's EOS token.
@@ -73,6 +76,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             raise ValueError(f"return_routed_experts: the model of {spec.hf_checkpoint} has no experts")
         if model is None:
             self.architecture = with_fp8(self.architecture, spec.hf_checkpoint, spec.engine)
+        self._require_same_settings(tokenizer)
+        if model is None:
             config = transformer_config(
                 self.architecture,
                 tp=spec.tp,
@@ -90,18 +95,19 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             )
         self.model = model
         self.weight_map = WeightMap.of(self.architecture, model.config, self.groups)
+        self.mtp = MTPHead(self.architecture, model) if spec.engine.speculative_algorithm == "mtp" else None
+        self._memory = None
+        if spec.releasable_weights and not self.shares_model:
+            weights = model if self.mtp is None else torch.nn.ModuleList([model, self.mtp])
+            head = () if self.mtp is None else self.mtp.parameters()  # An update need not bring it.
+            self._memory = WeightMemory(weights, captured=True, loaded=False, kept=head)
         if spec.load_weights and not self.shares_model:
             load_hf(model, self.weight_map, spec.hf_checkpoint)
-        self.mtp = MTPHead(self.architecture, model) if spec.engine.speculative_algorithm == "mtp" else None
-        weights = model if self.mtp is None else torch.nn.ModuleList([model, self.mtp])
-        self._memory = (
-            WeightMemory(weights, captured=True) if spec.releasable_weights and not self.shares_model else None
-        )
         self.vision = VisionEncoder(spec.hf_checkpoint, model.config.params_dtype)
         self.loader = HFLoader(self)
         if self.mtp is not None:  # It is loaded even without `load_weights`, because no refit has to bring it.
             self.loader.add_optional(self.mtp, self.mtp.weight_map)
-            self.loader.load(self.loader.optional, HFReader(spec.hf_checkpoint).keeping_fp8)
+            self.loader.load_files(self.loader.optional, HFReader(spec.hf_checkpoint))
         self.adapter = Adapter(self.loader)
         has_weights = self.shares_model or spec.load_weights
         self.engine = Engine(
@@ -130,6 +136,13 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self._trainer = trainer
         self._trace: tuple[torch.profiler.profile, Path] | None = None
         self._start_wire()
+
+    def _require_same_settings(self, tokenizer: Any) -> None:
+        settings = vars(self.spec) | vars(self.spec.engine)
+        del settings["engine"], settings["hf_checkpoint"]  # Each node may have its own copy of the checkpoint.
+        settings |= {f"the model's {name}": value for name, value in vars(self.architecture).items()}
+        settings["the tokenizer's size"] = None if tokenizer is None else len(tokenizer)
+        require_same(settings | {"the release": __version__}, self.cell_group)
 
     @property
     def has_weights(self) -> bool:

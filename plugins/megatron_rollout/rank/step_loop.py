@@ -1,7 +1,8 @@
 """The thread that steps one rank's engine in lockstep with the other ranks of its cell.
 
 In each iteration, the leader broadcasts its queued commands, every rank executes them in order, and every rank takes
-one engine step. New requests therefore join the next step (continuous batching).
+one engine step. New requests therefore join the next step (continuous batching). Before a step, each follower checks
+that its engine is in the leader's state.
 
 A failure on any rank ends the cell. A follower writes its error to the cell's store and exits, and the leader fails all
 pending requests with that error.
@@ -156,9 +157,12 @@ class StepLoop(threading.Thread):
                     self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
                 if not self._alone:
                     self._share()
+                had_commands = bool(self._taken)
                 while self._taken:
                     self._execute(self._taken[0])
                     self._taken.popleft()
+                if had_commands and not self._alone:  # A command may have had different effects on the ranks.
+                    self._follow_leader()
                 if self._has_step() and self._common_adapter != self.rank.adapter.name:
                     self._end_requests_for_other_adapters()
                 # Commands may have paused or emptied the engine. All ranks get the same answer here.
@@ -170,13 +174,25 @@ class StepLoop(threading.Thread):
 
     def _share(self) -> None:
         """Broadcast the leader's dequeued commands to the followers."""
-        count = torch.tensor([len(self._taken)])
-        dist.broadcast(count, group=self.group, group_src=0)
-        if count.item():
+        if self._follow_leader():
             shared = [[(c.name, c.arguments) for c in self._taken]]
             dist.broadcast_object_list(shared, group=self.group, group_src=0)
             if not self.is_leader:
                 self._taken.extend(_Command(name, arguments) for name, arguments in shared[0])
+
+    def _follow_leader(self) -> int:
+        """Return how many commands the leader has dequeued. Raise RuntimeError if this rank is in another state."""
+        state = {"readiness to step": int(self._has_step()), **self.rank.engine.lockstep_state}
+        message = torch.tensor([len(self._taken), *state.values()])
+        dist.broadcast(message, group=self.group, group_src=0)
+        count, *leaders = message.tolist()
+        for (name, own), leader in zip(state.items(), leaders, strict=True):
+            if own != leader:
+                raise RuntimeError(
+                    f"the ranks have diverged after {self.steps} steps: the {name} is {own} here, but {leader} on "
+                    "rank 0; check that all nodes have the same GPUs, libraries and tokenizer"
+                )
+        return count
 
     def _has_step(self) -> bool:
         engine = self.rank.engine

@@ -21,6 +21,7 @@ from megatron_rollout.distributed import parallel
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_socket, is_loopback
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.process import CellProcess
+from megatron_rollout.rank._agreement import require_same
 from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
@@ -83,6 +84,7 @@ class RolloutWorker(CellProcess):
         """Build the model and the engine of this rank and start its step loop. Collective over the cell."""
         from megatron_rollout.rank.rollout_rank import RolloutRank
 
+        require_same({"tp": spec.tp, "pp": spec.pp}, dist.group.WORLD)  # Different groups would never form.
         parallel.init_megatron(tp=spec.tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
         self.host_rollout(RolloutRank(spec), cell)
         gc.freeze()  # A full collection would scan all of torch and megatron-core while the GPU waits.

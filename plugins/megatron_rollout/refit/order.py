@@ -98,6 +98,7 @@ class WeightUpdates:
         #: Whether the open update will be closed by `end`.
         self.has_end = False
         self._version: int | None = None
+        self._invalid = False
         #: Until when the weights count as on their way, by `time.monotonic()`. None unless an update is open or has failed.
         self._due: float | None = None
         self._lock = threading.Lock()
@@ -186,8 +187,11 @@ class WeightUpdates:
             self._adapter.reallocated = False
 
     def invalidate(self, lacking: str) -> None:
-        """Mark the weights as `lacking` until the next update is complete."""
+        """Mark the weights as `lacking` until an update has brought every tensor."""
         self._lacking = lacking
+        self._invalid = True
+        if self.missing is not None:
+            self.missing = set(self._expected)
 
     def cancel(self) -> None:
         """Resume after a call that wrote nothing, if the weights can be served."""
@@ -204,6 +208,7 @@ class WeightUpdates:
         fault_point("refit_stamp")
         self._engine.set_version(self._engine.version if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False
+        self._invalid = False
         fault_point("refit_resume")
         self._resume()
 
@@ -234,7 +239,7 @@ class WeightUpdates:
 
     def arrived(self, names: Iterable[str], version: int | None) -> None:
         """Record written tensors, and complete the update if they were its last."""
-        if self.missing is None and version is None:
+        if self.missing is None and version is None and not self._invalid:
             self.complete()
             return
         if self.missing is None or (not self.has_end and version not in (None, self._version)):
