@@ -9,13 +9,14 @@ import functools
 import importlib
 import shlex
 import sys
+from argparse import Namespace
 from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch, patched
 from trainer_hooks.frameworks.launch import Framework, launch
-from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, is_typed, problems, read
-from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
+from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_command, problems, read
+from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
 from trainer_hooks.frameworks.servers.process import server_command
 
@@ -25,12 +26,10 @@ TESTED = "688cf82b942b"
 ALSO_TESTED = ("78527b9102b3", "miles 0.0.2", "14aca060a193")
 
 
-def use_servers(args: Any) -> None:
+def use_servers(args: Namespace) -> None:
     """Make Miles start Megatron servers. Raise ImportError or PatchError for an unsupported version."""
     if has_rollout_manager():
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
-    elif is_typed():
-        importlib.import_module("trainer_hooks.frameworks.miles.v0_2").use_command(server_command(args))
     else:
         _use_servers_as_workers(server_command(args))
         authorize_workers(args)
@@ -46,24 +45,21 @@ def _use_servers_as_workers(command: list[str]) -> None:
 
     launch_command = functools.partial(engine_command, inference.compute_engine_launch_cmd, command)
     patch(inference, "compute_engine_launch_cmd", launch_command, reason="Start the Megatron server instead of SGLang.")
-    controller, actor = (
-        "trainer_hooks.frameworks.miles.worker_manager.controller.Controller",
-        "trainer_hooks.frameworks.miles.worker_manager.weights.Actor",
-    )
+    controller = "trainer_hooks.frameworks.miles.worker_manager.controller.Controller"
+    actor = "trainer_hooks.frameworks.miles.worker_manager.weights.Actor"
     patch(inference, "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason="Find dead servers around weight updates.")
     patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Survive a server's death in a weight update.")
 
 
-def use_trainer_cells(args: Any) -> None:
+def use_trainer_cells(args: Namespace) -> None:
     """Make the installed version of Miles train in cells. Raise ConfigError for unsupported options."""
     check_trainer_cells(args)
-    adapter = (
-        "rollout_manager.pypi"
-        if is_package()
-        else "rollout_manager.v0_1"
-        if has_rollout_manager()
-        else "worker_manager.cells"
-    )
+    if is_package():
+        adapter = "rollout_manager.pypi"
+    elif has_rollout_manager():
+        adapter = "rollout_manager.v0_1"
+    else:
+        adapter = "worker_manager.cells"
     importlib.import_module(f"trainer_hooks.frameworks.miles.{adapter}").use_trainer_cells(args)
 
 
@@ -75,7 +71,7 @@ def submit(options: str) -> None:
 def _submit_by_shell(options: str) -> None:
     from miles.utils.external_utils import command_utils
 
-    def exec_command(command: str, *given: Any, **named: Any) -> Any:
+    def exec_command(command: str, *given: object, **named: object) -> Any:
         if "ray job submit" in command:
             job, python, script = command.partition(" -- python3 ")
             if not python:
@@ -91,10 +87,10 @@ def _submit_by_backend(options: str) -> None:
     from miles.utils.external_utils.command_utils.base_backend import BaseCommandBackend
     from miles.utils.external_utils.command_utils.ray_backend import backend as on_ray
 
-    def execute_train(backend: Any, train_args: str, *given: Any, **named: Any) -> None:
+    def execute_train(backend: BaseCommandBackend, train_args: str, *given: object, **named: object) -> None:
         execute(backend, f"{train_args} {options}", *given, **named)
 
-    def submit_launcher(backend: Any, *, request: Any, **named: Any) -> None:
+    def submit_launcher(backend: BaseCommandBackend, *, request: Any, **named: object) -> None:
         model = on_ray.shell_safe_model_args
         script = f"trainer_hooks.miles {shlex.quote(request.train_script)}"
         with patched(
@@ -121,6 +117,7 @@ FRAMEWORK = Framework(
     tested=TESTED,
     read=read,
     also_tested=ALSO_TESTED,
+    other_version=lambda: "trainer_hooks.frameworks.miles.v0_2" if is_v0_2() else None,
 )
 
 if __name__ == "__main__":

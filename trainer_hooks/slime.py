@@ -17,68 +17,37 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import common_problems, group_problems
-from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of
 from trainer_hooks.frameworks.data_position import with_early_position
 from trainer_hooks.frameworks.launch import Framework, derive_actor, launch
+from trainer_hooks.frameworks.slime._rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime.version import is_v0_4
 
 #: THUDM/slime, 2026-08-21
 TESTED = "624b824a898ab0ec1fcb4d373004c7f3852bf515"
 
 
-def use_servers(args: Any) -> None:
-    """Make slime start `MegatronEngine` instead of its SGLang engine."""
-    args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
-    if args.deterministic:  # This makes slime send a seed with each request.
-        args.sglang_enable_deterministic_inference = True
-    if is_v0_4() and not args.rollout_external:
-        derive_actor("slime.ray.serving", "ServingCluster", _prepared)
-    else:
-        derive_actor("slime.ray.rollout", "RolloutManager", _prepared)
-    if getattr(args, "use_fault_tolerance", False) and _watches_engines():
+def use_servers(args: argparse.Namespace) -> None:
+    """Make slime start Megatron servers instead of SGLang."""
+    adapt_options(args)
+    if importlib.util.find_spec("slime.backends.sglang_utils.server_control") is None:
+        derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)  # An older commit.
+        return
+    from trainer_hooks.frameworks.slime.server_watch import with_engine_watch
+
+    derive_actor("slime.ray.rollout", "RolloutManager", lambda base: with_megatron_servers(with_engine_watch(base)))
+    if getattr(args, "use_fault_tolerance", False):
         importlib.import_module("trainer_hooks.frameworks.slime.update_retry").use_update_retries(args)
 
 
-def _watches_engines() -> bool:
-    return not is_v0_4() and importlib.util.find_spec("slime.backends.sglang_utils.server_control") is not None
-
-
-def _prepared(owner: Any) -> Any:
-    if _watches_engines():
-        from trainer_hooks.frameworks.slime.server_watch import with_engine_watch
-
-        owner = with_engine_watch(owner)
-
-    class Prepared(owner):
-        def __init__(self, *given: Any, **named: Any) -> None:
-            from slime.backends.sglang_utils import sglang_engine
-            from slime.ray import rollout
-
-            from trainer_hooks.frameworks.slime.server import MegatronEngine, check_engines
-
-            patch(sglang_engine, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
-            if not is_v0_4() or hasattr(rollout, "SGLangEngine"):
-                patch(rollout, "SGLangEngine", MegatronEngine, reason="slime starts Megatron servers.")
-            super().__init__(*given, **named)
-            authorize_rollout_functions(getattr(self, "args", None))
-            engines = [engine for server in self.servers.values() for engine in server.engines]
-            check_engines(engines, getattr(self, "args", None))
-
-    return Prepared
-
-
-def use_trainer_cells(args: Any) -> None:
+def use_trainer_cells(args: argparse.Namespace) -> None:
     """Make slime train in cells, and keep the dataset position in step with its checkpoints."""
-    if not is_v0_4():
-        derive_actor("slime.ray.rollout", "RolloutManager", with_early_position)
+    derive_actor("slime.ray.rollout", "RolloutManager", with_early_position)
     importlib.import_module("trainer_hooks.frameworks.slime.cells").use_trainer_cells(args)
 
 
-def problems(args: Any) -> list[str]:
+def problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
     found = common_problems(args)
-    if token_of(args) and not args.rollout_external and is_v0_4():
-        found.append("--rollout-http-token: slime 0.4.0 would abort requests without it; leave it out")
     if args.update_weight_mode != "full":
         found.append(
             f"--update-weight-mode {args.update_weight_mode}: Megatron servers do not accept weight deltas; use full"
@@ -96,7 +65,7 @@ def problems(args: Any) -> list[str]:
     return found
 
 
-def _group_problems(args: Any) -> Iterable[str]:
+def _group_problems(args: argparse.Namespace) -> Iterable[str]:
     """Yield one message for each unsupported setting in --sglang-config."""
     from slime.backends.sglang_utils.sglang_config import SglangConfig
 
@@ -113,7 +82,7 @@ def submit(options: str) -> None:
     """Make slime's Python launch scripts submit this launcher with the additional `options`."""
     from slime.utils.external_utils import command_utils
 
-    def exec_command(command: str, *given: Any, **named: Any) -> Any:
+    def exec_command(command: str, *given: object, **named: object) -> Any:
         if "ray job submit" in command:
             job, python, script = command.partition(" -- python3 ")
             if not python:
@@ -142,7 +111,7 @@ FRAMEWORK = Framework(
     parsers=_parsers,
     cells="trainer_hooks.slime",
     tested=TESTED,
-    keeps_gpus=is_v0_4,
+    other_version=lambda: "trainer_hooks.frameworks.slime.v0_4" if is_v0_4() else None,
 )
 
 if __name__ == "__main__":

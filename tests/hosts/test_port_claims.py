@@ -18,10 +18,10 @@ def port_finder():
         actor = type("CommandActor", (ServerCommandActor, BoundCommandActor), {})
         return lambda: actor._get_free_port_block(start_port=START, count=3)
     if HERE_IS == "slime":
-        from trainer_hooks.frameworks.slime.server import MegatronEngine
+        from trainer_hooks.frameworks.slime.server import SlimeServerActor as Actor
     else:
-        from trainer_hooks.frameworks.miles.rollout_manager.servers import MegatronEngine
-    engine = object.__new__(MegatronEngine)
+        from trainer_hooks.frameworks.miles.rollout_manager.servers import MilesServerActor as Actor
+    engine = object.__new__(Actor)
     return lambda: engine._get_current_node_ip_and_free_port(start_port=START, consecutive=3)[1]
 
 

@@ -1,7 +1,8 @@
-"""The arguments that `Sample` and `CrossCellGroup` took in b584427."""
+"""The arguments that `Sample`, `CrossCellGroup` and the launcher took in earlier releases."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from megatron_rollout.compat.deprecation import warn
@@ -31,3 +32,11 @@ def backend_and_bucket_bytes(
         if bucket_bytes < 64:
             raise ValueError(f"bucket_bytes must be at least 64, got {bucket_bytes}")
         group.piece_bytes = bucket_bytes // 16 * 16
+
+
+def host_keyword[T](current: Callable[..., T], *args: object, **kwargs: object) -> T:
+    """Accept `host=`, the released name of the launcher's parameter `framework`."""
+    if "host" in kwargs:
+        warn(f"{current.__name__}(host=...) (now framework)")
+        kwargs["framework"] = kwargs.pop("host")
+    return current(*args, **kwargs)

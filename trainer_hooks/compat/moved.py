@@ -98,6 +98,16 @@ NAMES = {
         "HOST": "trainer_hooks.slime:FRAMEWORK",
         "keeps_engines": "trainer_hooks.frameworks.slime.version:is_v0_4",
     },
+    "trainer_hooks.frameworks.miles.options": {"is_typed": "trainer_hooks.frameworks.miles.version:is_v0_2"},
+    "trainer_hooks.frameworks.slime.server": {
+        "MegatronEngine": "trainer_hooks.frameworks.slime.server:SlimeServerActor"
+    },
+    "trainer_hooks.frameworks.miles.rollout_manager.servers": {
+        "MegatronEngine": "trainer_hooks.frameworks.miles.rollout_manager.servers:MilesServerActor"
+    },
+    "trainer_hooks.frameworks.miles.worker_manager.spares": {
+        "WorkerManager": "trainer_hooks.frameworks.miles.worker_manager.spares:SparesWorkerManager"
+    },
     "trainer_hooks.miles": {"HOST": "trainer_hooks.miles:FRAMEWORK"},
     "trainer_hooks.chaos.slime": {"host_trials": "trainer_hooks.chaos.slime:framework_trials"},
     "trainer_hooks.chaos.testbed.no_gpu": {

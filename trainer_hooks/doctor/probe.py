@@ -12,15 +12,18 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import metadata
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import megatron_rollout
+
+if TYPE_CHECKING:
+    from trainer_hooks.frameworks.launch import Framework
 
 #: Marks the result among whatever the imported packages print.
 PREFIX = "doctor-probe "
 
 
-def _failure(action: Callable[..., object], *arguments: Any) -> str:
+def _failure(action: Callable[..., object], *arguments: object) -> str:
     """Run `action`, and return its error as one line, or "" if it succeeds."""
     try:
         action(*arguments)
@@ -92,24 +95,25 @@ def framework(name: str) -> dict[str, Any]:
     from trainer_hooks.frameworks import launch
     from trainer_hooks.frameworks.args import add_launcher_arguments
 
-    facts, host = _environment(), importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
+    facts = _environment()
+    adapters = importlib.import_module(f"trainer_hooks.{name}").FRAMEWORK
     args = _Defaults(**vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--output-dir", "unused"])))
-    facts["import"] = _failure(importlib.import_module, host.arguments)
-    facts["version"] = launch.framework_version(host)
-    facts["tested"] = any(tested[:12] in facts["version"] for tested in (host.tested, *host.also_tested))
+    facts["import"] = _failure(importlib.import_module, adapters.arguments)
+    facts["version"] = launch.framework_version(adapters)
+    facts["tested"] = any(tested[:12] in facts["version"] for tested in (adapters.tested, *adapters.also_tested))
     if not facts["import"]:
-        facts["rollouts"] = _failure(_patch_for_rollouts, host, args)
-        facts["cells"] = _failure(_patch_for_cells, host, args)
+        facts["rollouts"] = _failure(_patch_for_rollouts, adapters, args)
+        facts["cells"] = _failure(_patch_for_cells, adapters, args)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
     return facts
 
 
-def _patch_for_rollouts(host: Any, args: Any) -> None:
+def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:
     from megatron_rollout.patches import require
     from trainer_hooks.frameworks.miles.version import has_rollout_manager
 
-    host.use_servers(args)
-    if host.name == "slime":
+    adapters.for_installed_version().use_servers(args)
+    if adapters.name == "slime":
         importlib.import_module("trainer_hooks.frameworks.slime.server")
         require(
             "slime.backends.sglang_utils.sglang_engine",
@@ -122,12 +126,14 @@ def _patch_for_rollouts(host: Any, args: Any) -> None:
         importlib.import_module("trainer_hooks.frameworks.miles.worker_manager.controller")
 
 
-def _patch_for_cells(host: Any, args: Any) -> None:
+def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
     from trainer_hooks.frameworks.miles.version import is_package
     from trainer_hooks.frameworks.train_actor import FrameworkRank
 
-    importlib.import_module(host.cells).use_trainer_cells(args)
-    adapter = "slime.actor" if host.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
+    importlib.import_module(str(adapters.for_installed_version().cells)).use_trainer_cells(args)
+    adapter = (
+        "slime.actor" if adapters.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
+    )
     importlib.import_module(f"trainer_hooks.frameworks.{adapter}").install(FrameworkRank())
 
 

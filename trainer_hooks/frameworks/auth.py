@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from argparse import Namespace
 from typing import Any
 
 import httpx
@@ -18,7 +19,7 @@ NO_TOKEN = "none"
 _DIRECT_ROUTES = ("/abort_request", "/v1/loads", "/get_load", "/flush_cache")
 
 
-def choose_token(args: Any) -> None:
+def choose_token(args: Namespace) -> None:
     """Resolve `args.rollout_http_token`. External servers use the token in the environment unless one is given."""
     if getattr(args, "rollout_external", False) and args.rollout_http_token in ("auto", NO_TOKEN):
         args.rollout_http_token = os.environ.get(TOKEN_VARIABLE) or NO_TOKEN
@@ -26,33 +27,39 @@ def choose_token(args: Any) -> None:
         args.rollout_http_token = secrets.token_urlsafe(32)
 
 
-def token_of(args: Any) -> str | None:
+def token_of(args: Namespace) -> str | None:
     """Return the rollout servers' bearer token, or None if they have none."""
     token = getattr(args, "rollout_http_token", None)
     return None if token in ("", NO_TOKEN) else token
 
 
-def token_problems(args: Any) -> list[str]:
+def _uses_miles_router(args: Namespace) -> bool:
+    """Return whether Miles runs its own router. Newer versions store --use-miles-router as `--router miles`."""
+    router = getattr(args, "router", None)
+    return bool(getattr(args, "use_miles_router", False)) or getattr(router, "value", router) == "miles"
+
+
+def token_problems(args: Namespace) -> list[str]:
     """Return one message for each option that cannot be combined with a token."""
     if (token := token_of(args)) is None:
         return []
-    problems = [
-        f"--{name.replace('_', '-')}: its requests would lack --rollout-http-token; leave one of them out"
-        for name in ("use_distributed_post", "use_miles_router", "sglang_api_key", "sglang_admin_api_key")
-        if getattr(args, name, None)
-    ]
+    names = ("use_distributed_post", "sglang_api_key", "sglang_admin_api_key")
+    flags = [f"--{name.replace('_', '-')}" for name in names if getattr(args, name, None)]
+    if _uses_miles_router(args):
+        flags.append("--use-miles-router")
+    problems = [f"{flag}: its requests would lack --rollout-http-token; leave one of them out" for flag in flags]
     if not re.fullmatch("[!-~]+", token):
         problems.append("--rollout-http-token must be printable ASCII without spaces")
     return problems
 
 
-def authorize_engine_actor(args: Any) -> None:
+def authorize_engine_actor(args: Namespace) -> None:
     """Send the token from an engine actor, which calls only its own server and the router."""
     if (token := token_of(args)) is None:
         return
     import requests
 
-    def request(session: Any, method: str, url: str, **options: Any) -> Any:
+    def request(session: requests.Session, method: str, url: str, **options: object) -> Any:
         if method.upper() == "POST" and url.endswith("/workers"):  # The router needs it to reach this server.
             options["json"] = {**options["json"], "api_key": token}
         else:
@@ -62,12 +69,12 @@ def authorize_engine_actor(args: Any) -> None:
     original = patch(requests.Session, "request", request, reason="The engine actors send no token to their servers.")
 
 
-def authorize_rollout_functions(args: Any) -> None:
+def authorize_rollout_functions(args: Namespace) -> None:
     """Send the token with the requests of this process that bypass the router."""
     if (token := token_of(args)) is None:
         return
 
-    def build_request(*given: Any, **named: Any) -> httpx.Request:
+    def build_request(*given: object, **named: object) -> httpx.Request:
         request = original(*given, **named)
         if request.url.path in _DIRECT_ROUTES:
             request.headers.setdefault("Authorization", f"Bearer {token}")

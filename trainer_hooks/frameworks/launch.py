@@ -22,13 +22,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
+from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
+from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.resize import MoreGpus, fit_to_cluster
@@ -37,8 +39,10 @@ from trainer_hooks.frameworks.resume import prepare_resume
 
 logger = logging.getLogger(__name__)
 
+type _AddArguments = Callable[[argparse.ArgumentParser], argparse.ArgumentParser]
+
 #: The options of this process's run with trainer cells, once the script has parsed them.
-_cell_runs: list[Any] = []
+_cell_runs: list[argparse.Namespace] = []
 
 
 @dataclass(frozen=True)
@@ -58,8 +62,8 @@ class Framework:
 
     name: str
     arguments: str
-    use_servers: Callable[[Any], None]
-    problems: Callable[[Any], list[str]]
+    use_servers: Callable[[argparse.Namespace], None]
+    problems: Callable[[argparse.Namespace], list[str]]
     submit: Callable[[str], None]
     parsers: Callable[[], Iterable[argparse.ArgumentParser]] | None = None
     cells: str | None = None
@@ -69,37 +73,49 @@ class Framework:
     also_tested: tuple[str, ...] = ()
     #: Returns whether the framework's GPUs stay reserved when its driver restarts.
     keeps_gpus: Callable[[], bool] = lambda: False
+    #: Returns the module for the installed version, if the fields above do not serve it. Its `adapt` replaces them.
+    other_version: Callable[[], str | None] = lambda: None
+
+    def for_installed_version(self) -> Framework:
+        """Choose the adapters for the version that Python finds. Everything after this choice serves one version."""
+        if (module := self.other_version()) is None:
+            return self
+        chosen: Framework = importlib.import_module(module).adapt(self)
+        return replace(chosen, other_version=lambda: None)
 
 
-def launch(host: Framework, argv: Sequence[str]) -> None:
+@adapted(host_keyword)
+def launch(framework: Framework, argv: Sequence[str]) -> None:
     """Run the script `argv[0]` with the remaining arguments. Raises SystemExit if it is missing or unsupported."""
     if list(argv) == ["--version"]:
         print(f"megatron-rollout {__version__}")
         return
     if not argv or not argv[0].endswith(".py"):
-        raise SystemExit(f"usage: python -m trainer_hooks.{host.name} TRAIN_SCRIPT.py [options of {host.name}]")
+        raise SystemExit(
+            f"usage: python -m trainer_hooks.{framework.name} TRAIN_SCRIPT.py [options of {framework.name}]"
+        )
     if not os.path.isfile(argv[0]):
-        raise SystemExit(f"{argv[0]}: no such file; give the path of {host.name}'s own training script")
+        raise SystemExit(f"{argv[0]}: no such file; give the path of {framework.name}'s own training script")
     sys.argv = list(argv)
     sys.path.insert(0, os.path.dirname(os.path.abspath(argv[0])))
     source = Path(argv[0]).read_text()
     if "execute_train" in source:
         end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
-        with _explained(host):
-            host.submit(shlex.join(sys.argv[end + 1 :]))
+        with _explained(framework):
+            framework.submit(shlex.join(sys.argv[end + 1 :]))
         del sys.argv[end:]
     # The script would bypass the launcher and run SGLang.
-    elif "--" in argv or ("ray job submit" in source and host.arguments not in source):
-        hint = f"where it starts train.py, write -m trainer_hooks.{host.name} train.py and our options"
+    elif "--" in argv or ("ray job submit" in source and framework.arguments not in source):
+        hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
         raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
     else:
-        with _explained(host):
-            install(host)
+        with _explained(framework):
+            install(framework)
     try:
         runpy.run_path(argv[0], run_name="__main__")
     except Exception as error:
         # A program that calls `launch` itself gets the exception instead of being run again.
-        if _cell_runs and _is_command(host):
+        if _cell_runs and _is_command(framework):
             if isinstance(error, MoreGpus):
                 grow()
             if fatal_loss(error):
@@ -107,16 +123,18 @@ def launch(host: Framework, argv: Sequence[str]) -> None:
         raise
 
 
-def _is_command(host: Framework) -> bool:
+def _is_command(framework: Framework) -> bool:
     """Return whether this process is the launcher's own command, which can be run again."""
-    return ("-m", f"trainer_hooks.{host.name}") in itertools.pairwise(sys.orig_argv)
+    return ("-m", f"trainer_hooks.{framework.name}") in itertools.pairwise(sys.orig_argv)
 
 
-def install(host: Framework) -> None:
+@adapted(host_keyword)
+def install(framework: Framework) -> None:
     """Patch the framework's `parse_args` to accept and apply our options."""
-    module: Any = importlib.import_module(host.arguments)
+    module = importlib.import_module(framework.arguments)
+    framework = framework.for_installed_version()
 
-    def parse_args(add_custom_arguments: Callable[[Any], Any] | None = None, **more: Any) -> Any:
+    def parse_args(add_custom_arguments: _AddArguments | None = None, **more: object) -> Any:
         seen: list[argparse.ArgumentParser] = []
 
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
@@ -124,87 +142,89 @@ def install(host: Framework) -> None:
             seen.append(parser)
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
-        with _explained(host):
-            args, parsed = host.read(lambda: original(add, **more))
-        if isinstance(args, tuple):  # slime 0.4.0 also returns the restore location.
-            args = args[0]
-        if host.parsers is not None:
-            refuse_unknown(sys.argv[1:], args, [*seen, *host.parsers()], host.name)
+        with _explained(framework):
+            args, parsed = framework.read(lambda: original(add, **more))
+        if framework.parsers is not None:
+            refuse_unknown(sys.argv[1:], args, [*seen, *framework.parsers()], framework.name)
         has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
         if wants_megatron(args) and has_engines:
-            with _explained(host):
+            with _explained(framework):
                 choose_token(args)
-                raise_if(host.problems(args))
-                host.use_servers(args)
+                raise_if(framework.problems(args))
+                framework.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
-            use_trainer_cells(host, args)
-        found = framework_version(host)
-        if not any(tested[:12] in found for tested in (host.tested, *host.also_tested)):
-            logger.warning("this is %s; whole runs are tested with commit %s only", found, host.tested)
+            use_trainer_cells(framework, args)
+        found = framework_version(framework)
+        if not any(tested[:12] in found for tested in (framework.tested, *framework.also_tested)):
+            logger.warning("this is %s; whole runs are tested with commit %s only", found, framework.tested)
         return parsed
 
     original = patch(module, "parse_args", parse_args, reason="The framework accepts our options.")
 
 
-def refuse_unknown(argv: Sequence[str], args: Any, parsers: Iterable[argparse.ArgumentParser], host: str) -> None:
+@adapted(host_keyword)
+def refuse_unknown(
+    argv: Sequence[str], args: argparse.Namespace, parsers: Iterable[argparse.ArgumentParser], framework: str
+) -> None:
     """Raise a ConfigError for options that the framework would silently ignore, such as misspelled ones."""
     known = {option for parser in parsers for option in parser._option_string_actions}
     known |= {"--" + name.replace("_", "-") for name in vars(args)}
     given = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
     unknown = [option for option in given if not any(name.startswith(option.replace("_", "-")) for name in known)]
     if unknown:
-        raise ConfigError([f"{host} does not know {', '.join(unknown)} and would ignore it"])
+        raise ConfigError([f"{framework} does not know {', '.join(unknown)} and would ignore it"])
 
 
-def use_trainer_cells(host: Framework, args: Any) -> None:
+@adapted(host_keyword)
+def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     """Enable trainer cells, and resume the run in --output-dir if there is one. Raises ConfigError."""
     problems = trainer_cell_problems(args)
-    if host.cells is None:
-        problems = [f"{host.name} has no trainer cells yet"]
+    if framework.cells is None:
+        problems = [f"{framework.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
-    args.output_dir = args.output_dir or f"runs/{host.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     _cell_runs.append(copy.copy(args))
-    if prepare_resume(args) and _is_command(host) and not host.keeps_gpus():
+    if prepare_resume(args) and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
-    with _explained(host):
-        cells: Any = importlib.import_module(str(host.cells))
-        cells.use_trainer_cells(args)
+    with _explained(framework):
+        importlib.import_module(str(framework.cells)).use_trainer_cells(args)
 
 
 @contextlib.contextmanager
-def _explained(host: Framework) -> Iterator[None]:
+def _explained(framework: Framework) -> Iterator[None]:
     """Report a name that is missing from the framework as a version mismatch."""
     try:
         yield
     except (AttributeError, ImportError, PatchError) as error:
-        if host.name not in str(error):  # The error is about another package.
+        if framework.name not in str(error):  # The error is about another package.
             raise
         raise ConfigError(
-            [f"this {framework_version(host)} is not the tested commit {host.tested}: {error}"]
+            [f"this {framework_version(framework)} is not the tested commit {framework.tested}: {error}"]
         ) from error
 
 
-def framework_version(host: Framework) -> str:
+@adapted(host_keyword)
+def framework_version(framework: Framework) -> str:
     """Return the framework's name with its version and commit, where known."""
-    words = [host.name]
-    for distribution in (host.name, f"{host.name}-rl"):
+    words = [framework.name]
+    for distribution in (framework.name, f"{framework.name}-rl"):
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
             found = importlib.metadata.distribution(distribution)
-            if distribution == host.name or os.path.exists(str(found.locate_file(host.name))):
+            if distribution == framework.name or os.path.exists(str(found.locate_file(framework.name))):
                 words.append(found.version)
-    for package in list(getattr(sys.modules.get(host.name), "__path__", ()))[:1]:
+    for package in list(getattr(sys.modules.get(framework.name), "__path__", ()))[:1]:
         git = ["git", "--git-dir", f"{package}/../.git", "rev-parse", "--short=12", "HEAD"]
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             words += ["at", subprocess.run(git, capture_output=True, text=True, check=True, timeout=10).stdout.strip()]
     return " ".join(words)
 
 
-def derive_actor(module: str, name: str, derive: Callable[[Any], Any]) -> None:
+def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None:
     """Replace the Ray actor class `name` in `module` with the subclass that `derive` returns."""
     import ray
 
     owner = importlib.import_module(module)
-    upstream: Any = getattr(owner, name).__ray_actor_class__
+    upstream = getattr(owner, name).__ray_actor_class__
     derived = derive(upstream)
     derived.__name__ = derived.__qualname__ = upstream.__name__
     patch(owner, name, ray.remote(derived), reason="The framework starts our subclass of its rollout manager.")

@@ -24,6 +24,7 @@ from trainer_hooks.frameworks.args import add_launcher_arguments, trainer_cell_p
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.launch import Framework, derive_actor, install, launch
 from trainer_hooks.frameworks.servers.process import replace_sglang, server_command
+from trainer_hooks.frameworks.slime import v0_4
 
 
 def host_args(checkpoint, *given: str, **others) -> Namespace:
@@ -252,7 +253,7 @@ def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
     """slime 0.4.0 also returns a restore plan from `parse_args`."""
     parse, upstream = fake_host.parse_args, fake_host.Manager
     fake_host.parse_args = lambda add, *, return_restore_plan: (parse(add), "plan")
-    install(make_host())
+    install(make_host(read=v0_4.adapt(make_host()).read))
     monkeypatch.setattr(sys, "argv", ["train.py", "--rollout-backend", "megatron"])
     args, plan = fake_host.parse_args(return_restore_plan=True)
     assert (args.rollout_backend, plan) == ("megatron", "plan") and fake_host.Manager is not upstream
@@ -265,10 +266,25 @@ def test_parse_args_may_return_more_than_the_options(fake_host, monkeypatch):
 def test_slimes_engines_are_checked_whoever_owns_them(newer, external, owner, monkeypatch):
     derived = []
     monkeypatch.setattr(slime, "is_v0_4", lambda: newer)
-    monkeypatch.setattr(slime, "derive_actor", lambda module, name, derive: derived.append(name))
-    slime.use_servers(args := Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8))
+    monkeypatch.setattr(slime.importlib.util, "find_spec", lambda name: None)
+    for launcher in (slime, v0_4):
+        monkeypatch.setattr(launcher, "derive_actor", lambda module, name, derive: derived.append(name))
+    args = Namespace(rollout_external=external, deterministic=True, sglang_ep_size=8)
+    slime.FRAMEWORK.for_installed_version().use_servers(args)
     assert derived == [owner]
     assert args.sglang_enable_deterministic_inference and args.sglang_ep_size == 1
+
+
+def test_the_framework_can_still_be_passed_as_host():
+    with pytest.warns(DeprecationWarning, match="host="), pytest.raises(SystemExit, match="trainer_hooks.fake"):
+        launch(host=make_host(), argv=[])
+
+
+def test_miles_router_is_recognized_under_its_newer_option(checkpoints, caplog):
+    scoring = dict(opd_top_k_strategy="union", opd_topk_per_position=True)
+    assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text
+    assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="sglang")) == []
+    assert "--use-miles-router" in caplog.text
 
 
 def test_incompatible_framework_is_reported(fake_host, monkeypatch):

@@ -1,6 +1,7 @@
 """Rules for the source tree: imports run downward, and other packages are patched only through `patches`."""
 
 import ast
+import graphlib
 import sys
 from pathlib import Path
 
@@ -72,6 +73,17 @@ def test_every_module_has_a_layer(modules):
 def test_no_import_runs_upward(modules):
     pairs = [(name, path) for name, tree in modules.items() for _, path in imports(tree)]
     assert [(name, path) for name, path in pairs if level(name) and level(path) and level(path) > level(name)] == []
+
+
+def test_no_imports_form_a_cycle(modules):
+    """`compat` is left out, because its adapters and the code that they adapt import each other on use."""
+
+    def module_of(path):
+        return path if path in modules else path.rpartition(".")[0]
+
+    current = {name: tree for name, tree in modules.items() if ".compat." not in name}
+    graph = {name: {module_of(path) for _, path in imports(tree)} - {name} for name, tree in current.items()}
+    assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(current)
 
 
 def test_source_imports_no_test_code_and_no_deprecated_path(modules):

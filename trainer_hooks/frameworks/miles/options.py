@@ -1,8 +1,4 @@
-"""Pass the plugin's options through Miles' parser, and reject the Miles options that it does not support.
-
-Miles 0.2.0 freezes its options into a typed configuration without room for ours. They are therefore read before that
-step, while they are still a flat namespace.
-"""
+"""Pass the plugin's options through Miles' parser, and reject the Miles options that it does not support."""
 
 from __future__ import annotations
 
@@ -20,7 +16,6 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.patches import patched, require
 from megatron_rollout.serve.args import option_problems
 from trainer_hooks.frameworks.args import (
-    add_launcher_arguments,
     common_problems,
     group_problems,
     raise_if,
@@ -28,11 +23,13 @@ from trainer_hooks.frameworks.args import (
     smallest_cell,
     wants_megatron,
 )
-from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.auth import _uses_miles_router
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package
 from trainer_hooks.frameworks.servers.process import replace_sglang
 
 logger = logging.getLogger(__name__)
+
+type _ServedModels = Callable[[argparse.Namespace], Sequence[Any]]
 
 #: Unsupported options, each with its error message.
 _REFUSED = {
@@ -62,49 +59,50 @@ _SUPPORTED_IN_CELLS: dict[str, tuple[Any, ...]] = {
 }  # fmt: skip
 
 
-def is_typed() -> bool:
-    """Whether this Miles is 0.2.0 or later."""
-    return hasattr(importlib.import_module("miles.utils.arguments"), "AllConfig")
-
-
-def read(parse: Callable[[], Any]) -> tuple[Any, Any]:
+def read(parse: Callable[[], object]) -> tuple[argparse.Namespace, object]:
     """Call Miles' `parse`. Return a flat namespace of all options, and the value for Miles' script."""
-    module: Any = importlib.import_module("miles.utils.arguments")
-    first_check, last_check = module.miles_validate_args, module.sglang_validate_args
-    given, flat = argparse.Namespace(), argparse.Namespace()
+    return _read_with(parse, _translate_ft_components, lambda args: args)
 
-    def before_checks(args: Any) -> None:
+
+def _read_with[T](
+    parse: Callable[[], T],
+    prepare: Callable[[argparse.Namespace], None],
+    keep: Callable[[argparse.Namespace], argparse.Namespace],
+) -> tuple[argparse.Namespace, T]:
+    """Call `prepare` before Miles' checks. After them, `keep` returns the namespace that the launcher reads."""
+    module = importlib.import_module("miles.utils.arguments")
+    given = argparse.Namespace()
+    flat = argparse.Namespace()
+
+    def before_checks(args: argparse.Namespace) -> None:
         nonlocal given
         given = copy.copy(args)
         if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
             args.sglang_enable_deterministic_inference = True
-        (_refuse_cells_that_die if is_typed() else _lead_to_our_cells)(args)
+        prepare(args)
         first_check(args)
 
-    def after_checks(args: Any) -> None:
+    def after_checks(args: argparse.Namespace) -> None:
         nonlocal flat
         last_check(args)
-        flat = copy.copy(args) if is_typed() else args
+        flat = keep(args)
         flat.derived_sglang_options = {
             name.removeprefix("sglang_"): value
             for name, value in vars(args).items()
             if name.startswith("sglang_") and "router" not in name and value != getattr(given, name, None)
         }
-        if is_typed():
-            for name in vars(add_launcher_arguments(argparse.ArgumentParser()).parse_args([])):
-                delattr(args, name)
 
+    first_check = module.miles_validate_args
+    last_check = module.sglang_validate_args
     with (
         patched(module, "miles_validate_args", before_checks, reason="Translate options before Miles validates them."),
         patched(module, "sglang_validate_args", after_checks, reason="Read the SGLang options that Miles has derived."),
     ):
         parsed = parse()
-    if is_typed():
-        flat.sglang = parsed.sglang
     return flat, parsed
 
 
-def _lead_to_our_cells(args: Any) -> None:
+def _translate_ft_components(args: argparse.Namespace) -> None:
     """Translate `--ft-components train` into trainer cells, by default one per model replica."""
     if args.use_fault_tolerance and "train" in (getattr(args, "ft_components", None) or ()):
         args.ft_components = [name for name in args.ft_components if name != "train"]
@@ -112,27 +110,13 @@ def _lead_to_our_cells(args: Any) -> None:
             args.num_trainer_cells = args.actor_num_nodes * args.actor_num_gpus_per_node // smallest_cell(args)
 
 
-def _refuse_cells_that_die(args: Any) -> None:
-    """Reject fault tolerance in Miles 0.2.0, before its own checks recommend an unsupported weight transport."""
-    components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
-    found = []
-    if args.num_trainer_cells is not None:
-        found.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
-    if wants_megatron(args) and components - {"train"}:
-        found.append(
-            "--use-fault-tolerance: it replaces only engines that take weights by p2p, which rollout cells do not; "
-            "leave it out, or give --ft-components train"
-        )
-    raise_if(found, "Miles 0.2.0 or later")
-    if "train" in components:
-        logger.warning("--ft-components train: from Miles 0.2.0 on these are its own trainer cells")
-
-
-def problems(args: Any) -> list[str]:
+def problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that Megatron rollouts do not support."""
+    return _problems_with(args, _served_models)
+
+
+def _problems_with(args: argparse.Namespace, served_models: _ServedModels) -> list[str]:
     found = common_problems(args)
-    if token_of(args) and not has_rollout_manager() and is_typed():
-        found.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
     if args.update_weight_transfer_mode not in ("broadcast", "broadcast_packed") and not args.colocate:
         found.append(f"--update-weight-transfer-mode {args.update_weight_transfer_mode}: use broadcast")
     for name in ("cluster_backend", "worker_comm_backend"):
@@ -140,7 +124,7 @@ def problems(args: Any) -> list[str]:
             found.append(f"--{name.replace('_', '-')} {value}: the launcher supports only Ray workers; use ray")
     found += [line for name, line in _REFUSED.items() if getattr(args, name, None)]
     scores_student = getattr(args, "opd_top_k_strategy", None) in ("only-teacher", "union", "xor")
-    if scores_student and getattr(args, "opd_topk_per_position", False) and not args.use_miles_router:
+    if scores_student and getattr(args, "opd_topk_per_position", False) and not _uses_miles_router(args):
         logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     if hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0):
         found.append("--rollout-top-p, --rollout-top-k: this Miles needs sampling masks for them; leave them out")
@@ -154,11 +138,11 @@ def problems(args: Any) -> list[str]:
     derived = setting_problems(getattr(args, "derived_sglang_options", {}))
     found += [f"another option lets Miles set --sglang-{line}" for line in derived]
     if getattr(args, "sglang_config", None) or getattr(args, "eval_num_gpus", 0):
-        found += _group_problems(args)
+        found += _group_problems(args, served_models)
     return list(dict.fromkeys(found))
 
 
-def check_trainer_cells(args: Any) -> None:
+def check_trainer_cells(args: argparse.Namespace) -> None:
     """Raise ConfigError listing the options that Miles' trainer does not support in cells."""
     problems = [
         f"--{name.replace('_', '-')} {value}: trainer cells do not support this in Miles; leave it out"
@@ -172,20 +156,20 @@ def check_trainer_cells(args: Any) -> None:
     raise_if(problems, "--num-trainer-cells")
 
 
-def _group_problems(args: Any) -> Iterator[str]:
+def _group_problems(args: argparse.Namespace, served_models: _ServedModels) -> Iterator[str]:
     """Check the engine groups of --sglang-config and --eval-num-gpus."""
-    for model in _served_models(args):
+    for model in served_models(args):
         for group in model.server_groups:
             yield from (f"engines of {model.name}: {line}" for line in group_problems(args, group))
             if group.overrides.get("pp_size", 1) > 1 and not _counts_stages():
                 yield f"engines of {model.name}: pp_size: this Miles gives an engine GPUs for one stage; leave it out"
 
 
-def _served_models(args: Any) -> list[Any]:
+def _served_models(args: argparse.Namespace) -> list[Any]:
     from miles.backends.sglang_utils import sglang_config
 
     if not has_rollout_manager():
-        return (args.sglang if is_typed() else sglang_config.resolve_sglang_config(args)).models
+        return sglang_config.resolve_sglang_config(args).models
     owner = importlib.import_module("miles.ray.rollout" if is_package() else "miles.ray.rollout.rollout_server")
     models = require(owner, "_resolve_sglang_config", reason="Check the engine groups before they start.")(args).models
     for model in models:
@@ -210,7 +194,7 @@ def _joins_experts(checkpoint: str) -> bool:
         return False  # `common_problems` reports it.
 
 
-def engine_command(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
+def engine_command(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:
     """Call `replace_sglang`, and raise ValueError for unsupported flags that Miles has added.
 
     The server would exit on such a flag, and Miles would keep waiting for it.

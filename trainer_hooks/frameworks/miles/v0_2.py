@@ -1,14 +1,70 @@
-"""Engine specifications for Miles 0.2.0 and later. This has not been tested against a release."""
+"""What the launcher does differently for Miles 0.2.0. This was written from its source, and has never run on it.
+
+This version freezes its options into a typed configuration without room for ours. They are therefore read before that
+step, while they are still a flat namespace. It has neither trainer cells nor our replacement of dead servers.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import copy
+import logging
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSpec
 
 from megatron_rollout.patches import patch
-from trainer_hooks.frameworks.miles.options import engine_command
+from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, wants_megatron
+from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.launch import Framework
+from trainer_hooks.frameworks.miles.options import _problems_with, _read_with, engine_command
+from trainer_hooks.frameworks.servers.process import server_command
+
+logger = logging.getLogger(__name__)
+
+
+def adapt(tested: Framework) -> Framework:
+    """Return the adapters for this version, given those for the tested ones."""
+    return replace(tested, use_servers=lambda args: use_command(server_command(args)), problems=_problems, read=_read)
+
+
+def _read(parse: Callable[[], Any]) -> tuple[Namespace, object]:
+    flat, parsed = _read_with(parse, _refuse_fault_tolerance, _take_our_options)
+    flat.sglang = parsed.sglang
+    return flat, parsed
+
+
+def _take_our_options(args: Namespace) -> Namespace:
+    """Return a copy of all options, and remove ours from those that Miles freezes."""
+    flat = copy.copy(args)
+    for name in vars(add_launcher_arguments(ArgumentParser()).parse_args([])):
+        delattr(args, name)
+    return flat
+
+
+def _refuse_fault_tolerance(args: Namespace) -> None:
+    """Reject fault tolerance in Miles 0.2.0, before its own checks recommend an unsupported weight transport."""
+    components = set(args.ft_components or ["rollout"]) if args.use_fault_tolerance else set()
+    found = []
+    if args.num_trainer_cells is not None:
+        found.append("--num-trainer-cells: trainer cells do not support this version; see docs/miles.md")
+    if wants_megatron(args) and components - {"train"}:
+        found.append(
+            "--use-fault-tolerance: it replaces only engines that take weights by p2p, which rollout cells do not; "
+            "leave it out, or give --ft-components train"
+        )
+    raise_if(found, "Miles 0.2.0 or later")
+    if "train" in components:
+        logger.warning("--ft-components train: from Miles 0.2.0 on these are its own trainer cells")
+
+
+def _problems(args: Namespace) -> list[str]:
+    found = _problems_with(args, lambda args: args.sglang.models)
+    if token_of(args):
+        found.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
+    return found
 
 
 class MegatronEngineSpec(InferenceEngineSpec):
@@ -16,7 +72,7 @@ class MegatronEngineSpec(InferenceEngineSpec):
 
     server_command: list[str]
 
-    def launch_command(self, ctx: Any) -> str:
+    def launch_command(self, ctx: object) -> str:
         return engine_command(super().launch_command, self.server_command, ctx)
 
 
@@ -25,10 +81,10 @@ def use_command(command: Sequence[str]) -> None:
     engines, controller = InferenceEngineSpec.create, InferenceControllerSpec.create
     checking = {"worker_class": "trainer_hooks.frameworks.miles.worker_manager.controller.CheckingController"}
 
-    def create_engines(config: Any) -> list[Any]:
+    def create_engines(config: object) -> list[Any]:
         return [MegatronEngineSpec(**dict(spec), server_command=list(command)) for spec in engines(config)]
 
-    def create_controller(config: Any) -> Any:
+    def create_controller(config: object) -> Any:
         return controller(config).model_copy(update=checking)
 
     patch(InferenceEngineSpec, "create", staticmethod(create_engines), reason="Start Megatron servers in Miles 0.2.0.")

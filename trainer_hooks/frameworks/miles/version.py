@@ -19,3 +19,8 @@ def is_package() -> bool:
 def has_rollout_manager() -> bool:
     """Return whether a `RolloutManager` actor owns the engines, as in v0.1.0 and miles-rl. Later, a worker manager does."""
     return is_package() or _has("ray/rollout/server_group.py")
+
+
+def is_v0_2() -> bool:
+    """Return whether this is Miles 0.2.0 or later, which has a typed configuration."""
+    return hasattr(importlib.import_module("miles.utils.arguments"), "AllConfig")

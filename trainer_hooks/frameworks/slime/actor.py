@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
 import ray
 import torch
+from ray.actor import ActorHandle
 from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
 from slime.utils.tensor_backper import TensorBackuper
@@ -19,10 +21,11 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks import hooks
-from trainer_hooks.frameworks.slime.version import is_v0_4
 from trainer_hooks.frameworks.slime.weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
+
+_NO_UPDATER = SimpleNamespace(update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None)
 
 
 def install(rank: FrameworkRank) -> None:
@@ -31,17 +34,17 @@ def install(rank: FrameworkRank) -> None:
     from slime.observability import logging_utils, train_metric_utils
     from slime.utils import distributed_utils
 
-    def contribution_over_cells(total: float, *, dp_size: int, **options: Any) -> Any:
+    def contribution_over_cells(total: float, *, dp_size: int, **options: object) -> Any:
         return contribution(total, dp_size=dp_size * rank.num_cells, **options)
 
-    def reduce_log_over_cells(log: dict[str, Any], **options: Any) -> Any:
+    def reduce_log_over_cells(log: dict[str, Any], **options: object) -> Any:
         """Reduce metrics, each of which is a (sum, count) pair or a value to average."""
         cells = rank.num_cells
         pairs = torch.tensor([v if isinstance(v, tuple) else (v / cells, 1 / cells) for v in log.values()])
         rank.add_metrics([pairs])
         return reduce_log(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
 
-    def forward_over_cells(*arguments: Any, **options: Any) -> Any:
+    def forward_over_cells(*arguments: object, **options: object) -> Any:
         def compute() -> Any:
             return forward_only(*arguments, **options)
 
@@ -75,42 +78,30 @@ class SlimeRank(FrameworkRank):
     #: The IDs of the engines that this cell's updater is connected to.
     _holds: tuple[str, ...] = ()
 
-    def init(self, args: Any, role: str, **options: Any) -> Any:
-        vars(args).setdefault("keep_old_actor", False)  # `compute_log_prob` explains this default.
+    def init(self, args: Namespace, role: str, **options: object) -> Any:
         start = super().init(args, role, **options)
         if role == "critic":  # slime backs up only the actor's weights.
             from slime.backends.megatron_utils.update_weight.common import named_params_and_buffers
 
-            weights = functools.partial(named_params_and_buffers, self.args, self.model)
-            create = getattr(TensorBackuper, "create", None)
-            self.weights_backuper = create(weights, single_tag=None) if create else TensorBackuper(weights)
+            self.weights_backuper = self._new_backuper(
+                functools.partial(named_params_and_buffers, self.args, self.model)
+            )
         else:
             # Without offloading, slime leaves the reference weights in the model. A heal would send them as the policy.
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
             self._engine_lock = CellLock()
-            if not is_v0_4():
-                self._guard.install()
-        if not hasattr(self.weights_backuper, "copy"):
-            self.weights_backuper.copy = self._copy_backup
+            self._guard_updater()
         return start
 
-    def _copy_backup(self, *, src_tag: str, dst_tag: str) -> None:
-        for name, tensor in self.weights_backuper.get(src_tag).items():
-            self.weights_backuper.get(dst_tag)[name].copy_(tensor)
+    def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
+        return TensorBackuper.create(weights, single_tag=None)
 
-    def compute_log_prob(self, *arguments: Any, **options: Any) -> Any:
-        """Emulate --keep-old-actor, which a retried rollout needs for its old logprobs and slime 0.4.0 lacks."""
-        switches = self.args.keep_old_actor and self._active_model_tag == "actor"
-        if switches:
-            self._switch_model("old_actor")
-        found = super().compute_log_prob(*arguments, **options)  # type: ignore[misc]
-        if switches:
-            self._switch_model("actor")
-        return found
+    def _guard_updater(self) -> None:
+        self._guard.install()
 
-    def set_rollout_manager(self, rollout_manager: Any) -> None:
+    def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Store the handle. Calling the manager, as slime does, would block a replacement during async generation."""
         self.rollout_manager = rollout_manager
 
@@ -129,7 +120,9 @@ class SlimeRank(FrameworkRank):
             none = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
             MTPLossLoggingHelper.tracker.setdefault("values", none)
 
-    def push(self, version: int, engines: Sequence[Any], lock: Any, *columns: Sequence[Any]) -> dict[str, str]:
+    def push(
+        self, version: int, engines: Sequence[ActorHandle | None], lock: object, *columns: Sequence[Any]
+    ) -> dict[str, str]:
         """Run slime's `update_weights` for the given engines, and leave them paused.
 
         Args:
@@ -144,44 +137,57 @@ class SlimeRank(FrameworkRank):
         Raises:
             EngineLost: An engine failed.
         """
-        lock = self._engine_lock if lock is None else lock
-        names = ["" if engine is None else engine._actor_id.hex() for engine in engines]
+        _, gpu_offsets, *_ = columns
         size = self.args.actor_num_gpus_per_node
-        remote = [engine for engine, offset in zip(engines, columns[1], strict=True) if offset >= size]
+        remote = [engine for engine, offset in zip(engines, gpu_offsets, strict=True) if offset >= size]
         # With offloading, slime destroys every process group after the update, including that with remote engines.
         leaving = remote if self.args.offload_train else []
-        new = len(engines) if names != list(self._holds) else 0
-        manager, updater = self.rollout_manager, self.weight_updater
-        kept, again = self.args.keep_old_actor, updater.weight_version > version  # `again` marks a retry.
-        self.args.keep_old_actor = kept and not again  # The first try already rotated the backups.
-        updater.weight_version = version
-        found: tuple[Any, ...] = ([EngineProxy(engine) for engine in engines], lock, new, *columns)
-        if not engines:  # slime must still rotate its --keep-old-actor backups.
-            found = ([None], lock, 0, *columns)
-            self.weight_updater = SimpleNamespace(
-                update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None
-            )
-        self.rollout_manager = EngineHandles(found)
-        self._holds = ()  # Reconnect after any error.
+        actor_ids = tuple("" if engine is None else engine._actor_id.hex() for engine in engines)
+        num_new = len(engines) if actor_ids != self._holds else 0
+        # slime skips an update without engines, but it must still rotate its --keep-old-actor backups.
+        proxies: list[EngineProxy | None] = [EngineProxy(engine) for engine in engines] or [None]
+        manager = EngineHandles((proxies, self._engine_lock if lock is None else lock, num_new, *columns))
+        updater = self.weight_updater
         checksums: dict[str, str] = {}
+        self._holds = ()  # Reconnect after any error.
         self._guard.error = None
         try:
-            with self.phase("refit"), self._watched(updater, checksums, leaving):
+            with (
+                self._updating_from(version, manager, updater if engines else _NO_UPDATER),
+                self.phase("refit"),
+                self._watched(updater, checksums, leaving),
+            ):
                 self.update_weights()
                 torch.distributed.barrier(group=get_gloo_group())  # No rank may report a failure long before its peers.
         except ray.exceptions.RayActorError as error:
             self._guard.error = error
-        finally:
-            self._engine_lock.unlock()
-            self.rollout_manager, self.weight_updater = manager, updater
-            self.args.keep_old_actor, updater.weight_version = kept, version
         updater.weight_version = version + 1
         if self._guard.error is not None:
             raise EngineLost(
                 f"an engine of cell {self.cell} failed in a weight update: {first_line(self._guard.error)}"
             )
-        self._holds = () if leaving else tuple(names)
+        self._holds = () if leaving else actor_ids
         return checksums
+
+    @contextmanager
+    def _updating_from(self, version: int, manager: EngineHandles, updater: object) -> Iterator[None]:
+        """Make slime's `update_weights` ask `manager` for the engines, and send `version + 1` through `updater`."""
+        own_manager = self.rollout_manager
+        own_updater = self.weight_updater
+        keep_old_actor = self.args.keep_old_actor
+        if own_updater.weight_version > version:  # This is a retry, and the first try has rotated the backups.
+            self.args.keep_old_actor = False
+        own_updater.weight_version = version
+        self.rollout_manager = manager
+        self.weight_updater = updater
+        try:
+            yield
+        finally:
+            self._engine_lock.unlock()
+            self.rollout_manager = own_manager
+            self.weight_updater = own_updater
+            self.args.keep_old_actor = keep_old_actor
+            own_updater.weight_version = version
 
     def leave_engines(self) -> None:
         """Destroy this end of the process group with the engines, so that the next update reconnects."""
@@ -192,11 +198,13 @@ class SlimeRank(FrameworkRank):
         self.weight_updater.weight_version = version
 
     @contextmanager
-    def _watched(self, updater: Any, checksums: dict[str, str], leaving: Sequence[Any] = ()) -> Iterator[None]:
+    def _watched(
+        self, updater: object, checksums: dict[str, str], leaving: Sequence[ActorHandle] = ()
+    ) -> Iterator[None]:
         """Count each bucket as progress, disconnect from `leaving` after the last, and unblock the engines on errors."""
         name = "_send_hf_params" if hasattr(updater, "_send_hf_params") else "_update_bucket_weights_from_distributed"
 
-        def send_bucket(chunk: Any, *arguments: Any, **options: Any) -> Any:
+        def send_bucket(chunk: Sequence[tuple[str, torch.Tensor]], *arguments: object, **options: object) -> Any:
             self.moved()
             fault_point("refit")
             if self.args.check_weights:

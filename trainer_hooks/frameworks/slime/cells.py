@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Sequence
+from argparse import Namespace
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 import ray
+from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group, rollout
 
 from megatron_rollout.patches import patch, require
@@ -21,18 +23,12 @@ from trainer_hooks.frameworks import schedule
 from trainer_hooks.frameworks.cell_group import FrameworkCells, RayWithThreads
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.slime import manager as slime_manager
+from trainer_hooks.frameworks.slime._batches import Splitter
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.server_pool import Engine, EnginePool
-from trainer_hooks.frameworks.slime.version import is_v0_4
 from trainer_hooks.frameworks.stored_batch import STORED
 from trainer_hooks.frameworks.train_actor import CellData, cell_actor
 
-#: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
-#: because they may legitimately change.
-_WITHHELD = (
-    "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
-    "max_run_restarts",
-)  # fmt: skip
 #: Failed weight updates without any death after which the faulty engines or cells are replaced.
 _UPDATE_TRIES = 3
 #: Seconds within which a server gives up a broadcast whose sender has vanished.
@@ -42,17 +38,11 @@ _BROADCAST_EXIT_S = 150.0
 class SlimeCells(FrameworkCells):
     """Replaces slime's `RayTrainGroup`."""
 
-    #: The values of `_WITHHELD`, and the groups that are running.
-    withheld: dict[str, Any] = {}
-    created: list[SlimeCells] = []
-
-    def __init__(self, args: Any, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
+    def __init__(self, args: Namespace, *arguments: object, actor_cls: type | None = None, **options: object) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
-        args = copy.copy(args)
-        vars(args).update(self.withheld)
-        super().__init__(args, *arguments, **options)
-        self.actor_class = cell_actor(SlimeRank, actor_cls or MegatronTrainRayActor)
+        super().__init__(copy.copy(args), *arguments, **options)
+        self.actor_class = cell_actor(self._rank_class(), actor_cls or MegatronTrainRayActor)
         self.groups: dict[int, Any] = {}
         self._version = getattr(self.args, "update_weight_start_version", 0)
         #: The cells whose engines have received the current update, and those whose last try failed.
@@ -61,13 +51,14 @@ class SlimeCells(FrameworkCells):
         #: Each cell's incarnation and engines in its last update, or None if that failed.
         self._connections: dict[int, tuple[int, list[str]] | None] = {}
 
-    def create(self, rollout_manager: Any = None) -> list[Any]:
-        if is_v0_4() and rollout_manager is not None:
-            # This returns the role's checkpoint. No actors are registered, because cells replace theirs.
-            registered = rollout_manager.register_training_actors.remote(self.role, [], self.args)
-            vars(self.args).update(ray.get(registered))
+    def _rank_class(self) -> type[SlimeRank]:
+        return SlimeRank
+
+    def _splitter(self) -> Splitter:
+        return slime_manager._splitter()
+
+    def create(self, rollout_manager: ActorHandle | None = None) -> list[Any]:
         starts = super().create(rollout_manager)
-        self.created.append(self)
         if self.role == "actor":
             self._version = max(self._version, self.run.history.version)
             self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
@@ -75,24 +66,24 @@ class SlimeCells(FrameworkCells):
 
     @functools.cached_property
     def _pool(self) -> EnginePool:
-        return EnginePool(self.args, self._manager, None if is_v0_4() else self.run.slots, self.run.log)
+        return EnginePool(self.args, self._manager, self.run.slots, self.run.log)
 
-    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+    def start_host(self, index: int, args: Namespace, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
         group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options, actor_cls=self.actor_class)
         self.groups[index] = group
-        starts: list[Any] = group.create()  # Given the manager, slime 0.4.0 would wait for the current generation.
+        starts: list[Any] = group.create()  # Given the manager, slime would wait for the current generation.
         made[:] = group._actor_handlers
         group.set_rollout_manager(self._manager)
         return starts
 
     def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
         """Save the dataset position first. slime saves it last, and silently rewinds the data if it is missing."""
-        if self._manager is not None and not is_v0_4() and self.args.rollout_global_dataset:
+        if self._manager is not None and getattr(self.args, "rollout_global_dataset", True):
             ray.get(self._manager.save.remote(rollout_id))
         return super().save_model(rollout_id, force_sync)
 
     def store(self, batch: dict[str, Any]) -> dict[str, Any]:
-        return slime_manager.store(self.args, batch)
+        return self._splitter().store(self.args, batch)
 
     def build_micro_batches(
         self,
@@ -101,13 +92,9 @@ class SlimeCells(FrameworkCells):
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        build, sizes = slime_manager.splitting.build_dp_schedule, list(global_batch_sizes)
+        build = self._splitter().module.build_dp_schedule
+        sizes = list(global_batch_sizes)
         return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, global_batch_sizes=sizes)
-
-    def _end(self) -> None:
-        if self in self.created:
-            self.created.remove(self)
-        super()._end()
 
     def update_weights(self) -> None:
         """Send the weights to all live engines, and retry if a cell or an engine dies meanwhile.
@@ -145,8 +132,7 @@ class SlimeCells(FrameworkCells):
                 raise RuntimeError(
                     f"the engines did not accept weight version {self._version + 1}: {first_line(error)}"
                 ) from error
-        if not is_v0_4():
-            ray.get(self._manager.end_update.remote())
+        ray.get(self._manager.end_update.remote())
         self._version = self.cells.version = self._version + 1
         self.run.begin(self.next_rollout)
 
@@ -289,40 +275,25 @@ class SlimeCells(FrameworkCells):
 
 
 def _keep_manager_near_driver() -> None:
-    def near(**given: Any) -> Any:
+    def near(**given: object) -> Any:
         return options(**{"scheduling_strategy": near_driver(), **given})
 
     options = patch(rollout.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager.")
 
 
-def _end_cells_first() -> None:
-    def close_after_cells(startup: Any, **options: Any) -> None:
-        try:
-            for group in SlimeCells.created[::-1]:
-                group._end()
-        finally:
-            close(startup, **options)
-
-    close = patch(
-        "slime.ray.placement_group.RolloutStartup",
-        "close",
-        close_after_cells,
-        reason="slime 0.4.0 releases the GPUs before its script ends, which would look like the death of all cells.",
-    )
-
-
-def use_trainer_cells(args: Any) -> None:
-    """Patch slime in the driver, so that its training scripts create trainer cells."""
+def _install(cells: type[SlimeCells], derive_manager: Callable[[type], type]) -> None:
     require(
         "slime.ray.train_actor.TrainRayActor",
         "_get_current_node_ip_and_free_port",
         params=("start_port",),
         reason="Each cell reserves its rendezvous port.",
     )
-    derive_actor("slime.ray.rollout", "RolloutManager", slime_manager.keep_batches_whole)
+    derive_actor("slime.ray.rollout", "RolloutManager", derive_manager)
     patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
-    patch(placement_group, "RayTrainGroup", SlimeCells, reason="slime's scripts train in cells.")
+    patch(placement_group, "RayTrainGroup", cells, reason="slime's scripts train in cells.")
     _keep_manager_near_driver()
-    if is_v0_4():
-        SlimeCells.withheld = {name: vars(args).pop(name) for name in _WITHHELD}
-        _end_cells_first()
+
+
+def use_trainer_cells(args: Namespace) -> None:
+    """Patch slime in the driver, so that its training scripts create trainer cells."""
+    _install(SlimeCells, slime_manager.keep_batches_whole)

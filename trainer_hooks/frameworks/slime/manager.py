@@ -2,108 +2,56 @@
 
 from __future__ import annotations
 
-import array
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
-from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
-import ray
 from slime.ray import rollout
 from slime.utils.misc import Box
 
-from megatron_rollout.patches import patch, patched, require
+from megatron_rollout.patches import require
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.restart import NoLiveEngines
+from trainer_hooks.frameworks.slime._batches import Splitter
 from trainer_hooks.frameworks.slime.request_migration import RequestMigration
 from trainer_hooks.frameworks.slime.server_restarts import EngineRestarts
 from trainer_hooks.frameworks.slime.server_watch import failures, probe_generation, with_engine_watch
-from trainer_hooks.frameworks.slime.version import is_v0_4
-from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
 
-# `splitting` is the module in which `_split` looks up slime's micro-batch schedule.
-if is_v0_4():
-    from slime.data import batch_builder as splitting
-
-    _split = splitting.BatchBuilder.split_by_dp
-elif hasattr(rollout, "build_dp_schedule"):
-    splitting, _split = rollout, rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
-else:
-    raise ImportError("trainer cells need that commit, or slime 0.4.0")
-
-#: The per-token columns that slime converts from lists to tensors, with an `array` type code that loses no precision.
-_TYPE_CODES = {"tokens": "q", "loss_masks": "q", "rollout_log_probs": "d", "teacher_log_probs": "d"}
+#: The module in which slime's split looks up its micro-batch schedule.
+splitting = rollout
+#: slime's own class. The launcher later replaces it in its module with a subclass that does not split.
+_UPSTREAM = next(base for base in rollout.RolloutManager.__ray_actor_class__.__mro__[::-1] if hasattr(base, "generate"))
 
 
-def split(args: Any, config: dict[str, Any], batch: dict[str, Any]) -> Sequence[Any]:
-    """Split `batch` over the data-parallel ranks of one cell with slime's own function."""
-    boxes: Sequence[Any] = _split(SimpleNamespace(args=args, train_parallel_config=config), batch)
-    return boxes
+def _splitter() -> Splitter:
+    return Splitter(rollout, _UPSTREAM._split_train_data_by_dp)
 
 
-def store(args: Any, batch: dict[str, Any]) -> dict[str, Any]:
-    """Store the samples of `batch` as slime's own split converts them. See `store_batch`."""
-
-    def package(padded: dict[str, Any], put: Put) -> None:
-        rows = [[row] for row in range(len(padded["tokens"]))]
-        with (
-            redirected_puts(splitting, put),
-            _fast_tensors(),
-            patched(
-                splitting,
-                "build_dp_schedule",
-                lambda *_, **__: (rows, [[[0]]] * len(rows), [1], [len(rows)]),
-                params=("total_lengths", "global_batch_size"),
-                reason="Convert each sample separately, because the driver assigns them to cells later.",
-            ),
-        ):
-            split(args, {"dp_size": len(rows)}, padded)
-
-    return store_batch(batch, package)
+def split(args: Namespace, config: dict[str, Any], batch: dict[str, Any]) -> Sequence[Box]:
+    """See `Splitter.split`."""
+    return _splitter().split(args, config, batch)
 
 
-def _fast_tensors() -> AbstractContextManager[Any]:
-    """Return a context in which slime builds its tensors from arrays. `array` reads a list 8 times faster than torch."""
-
-    def tensorize_arrays(shard: dict[str, Any]) -> None:
-        for name in _TYPE_CODES.keys() & shard.keys():
-            shard[name] = [_as_array(row, _TYPE_CODES[name]) for row in shard[name]]
-        tensorize(shard)
-
-    tensorize: Any = getattr(splitting, "tensorize_rollout_data_for_training", None)
-    if tensorize is None:
-        return nullcontext()
-    return patched(
-        splitting,
-        "tensorize_rollout_data_for_training",
-        tensorize_arrays,
-        reason="torch converts lists of Python numbers slowly.",
-    )
+def store(args: Namespace, batch: dict[str, Any]) -> dict[str, Any]:
+    """See `Splitter.store`."""
+    return _splitter().store(args, batch)
 
 
-def _as_array(row: Any, type_code: str) -> Any:
-    """Convert a flat list of numbers. Leave anything else to slime."""
-    if isinstance(row, list):
-        with suppress(TypeError, OverflowError):
-            return np.asarray(array.array(type_code, row))
-    return row
-
-
-def replaces_engines(args: Any) -> bool:
+def replaces_engines(args: Namespace) -> bool:
     """Return whether dead engines are restarted in a run with trainer cells."""
     return not args.rollout_external
 
 
 def keep_batches_whole(manager: Any) -> Any:
     """Derive the rollout manager class for trainer cells. The driver splits batches, since it knows the live cells."""
-    return _with_borrowed_engines(manager) if is_v0_4() else _with_own_engines(with_engine_watch(manager))
+    require(rollout, "build_dp_schedule", reason="Each cell builds its micro-batches with slime's schedule.")
+    return _with_own_engines(with_engine_watch(manager))
 
 
-def _unsplit(args: Any, data: Any) -> list[Any]:
-    return [Box(ray.put(store(args, data)))]
+def _unsplit(args: Namespace, data: Any) -> list[Any]:
+    return _splitter().unsplit(args, data)
 
 
 def _with_own_engines(manager: Any) -> Any:
@@ -113,7 +61,7 @@ def _with_own_engines(manager: Any) -> Any:
     require(rollout.SGLangEngine, "_register_to_router", reason="A new engine gets requests only with current weights.")
 
     class CellManager(manager):
-        def __init__(self, args: Any, *more: Any, **kwargs: Any) -> None:
+        def __init__(self, args: Namespace, *more: object, **kwargs: object) -> None:
             migration = RequestMigration(args)
             if migrates := wants_megatron(args) and replaces_engines(args):
                 migration.install()
@@ -155,7 +103,7 @@ def _with_own_engines(manager: Any) -> Any:
         def onload_kv(self) -> None:
             self.onload([rollout.GPU_MEMORY_TYPE_KV_CACHE, rollout.GPU_MEMORY_TYPE_CUDA_GRAPH])
 
-        def _on_colocated_engines(self, method: str, **kwargs: Any) -> None:
+        def _on_colocated_engines(self, method: str, **kwargs: object) -> None:
             engines = [one for group in self.engine_watch.groups if group.needs_offload for one in group.engines]
             calls = {engine: getattr(engine, method).remote(**kwargs) for engine in filter(None, engines)}
             for engine, error in failures(calls, self.args.cell_progress_timeout):
@@ -204,38 +152,5 @@ def _with_own_engines(manager: Any) -> Any:
         def _updatable(self) -> list[tuple[Any, int]]:
             groups = getattr(self._get_updatable_server(), "server_groups", ())
             return [(group, index) for group in groups for index in range(len(group.engines))]
-
-    return CellManager
-
-
-def _with_borrowed_engines(manager: Any) -> Any:
-    """In slime 0.4.0, the actor `serving` owns and restarts the engines, and `servers` is only a copy."""
-
-    class CellManager(manager):
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
-            super().__init__(*args, **kwargs)
-            patch(
-                self.batch_builder,
-                "split_by_dp",
-                lambda data: _unsplit(self.args, data),
-                reason="The driver splits batches among live cells.",
-            )
-
-        def get_updatable_engines_and_lock(self, with_dead: bool = True) -> Any:
-            return super().get_updatable_engines_and_lock()
-
-        def find_dead_engines(self, paused: bool = False) -> dict[int, str]:
-            self.health_monitoring_pause()
-            if not self.args.offload_rollout:  # This check would kill offloaded engines.
-                self.servers = ray.get(self.serving.finish_rollout.remote())
-            engines, *_ = self.get_updatable_engines_and_lock()
-            return {number: "slime found it dead" for number, engine in enumerate(engines) if engine is None}
-
-        def drop_engine(self, number: int, cause: str) -> None:
-            raise NoLiveEngines(f"rollout engine {number} is unusable: {cause}")
-
-        def replace_dead_engines(self, places: Mapping[int, Sequence[Slot]], wait_s: float) -> dict[int, str]:
-            self.recover_updatable_engines()
-            return {}
 
     return CellManager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Iterable
 from typing import Any
 
@@ -20,18 +21,18 @@ require(
 )
 
 
-class _Options(upstream.ServerArgs):
+class _SlimeServerArgs(upstream.ServerArgs):
     """SGLang's server options without its post-processing, which needs a GPU."""
 
     def __post_init__(self) -> None: ...
 
 
-class MegatronEngine(ServerActor, upstream.SGLangEngine):
+class SlimeServerActor(ServerActor, upstream.SGLangEngine):
     """slime's engine actor, which starts a Megatron server instead of SGLang."""
 
-    def init(self, *given: Any, **named: Any) -> Any:
+    def init(self, *given: object, **named: object) -> Any:
         authorize_engine_actor(self.args)
-        patch(upstream, "ServerArgs", _Options, reason="SGLang would adapt the options to its own kernels.")
+        patch(upstream, "ServerArgs", _SlimeServerArgs, reason="SGLang would adapt the options to its own kernels.")
         patch(upstream, "launch_server_process", self._start, reason="slime starts Megatron servers.")
         return super().init(*given, **named)
 
@@ -41,7 +42,7 @@ class MegatronEngine(ServerActor, upstream.SGLangEngine):
         return start_server(self.args, options, ["--enable-return-top-p-token-ids"] if top_p else [])
 
 
-def check_engines(engines: Iterable[Any], args: Any = None) -> None:
+def check_engines(engines: Iterable[Any], args: Namespace | None = None) -> None:
     """Raise RuntimeError if slime started an engine that is not a Megatron server."""
     for url in ray.get([engine.get_url.remote() for engine in engines if engine is not None]):
         check_backend(url, args=args)

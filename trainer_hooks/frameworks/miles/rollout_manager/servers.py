@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from argparse import Namespace
 from typing import Any
 
 import httpx
@@ -24,18 +25,23 @@ require(
 )
 
 
-class _Options(sglang_engine.ServerArgs):
+class _MilesServerArgs(sglang_engine.ServerArgs):
     """The options exactly as Miles gives them. SGLang would adapt them to its kernels and look for a GPU."""
 
     def __post_init__(self) -> None: ...
 
 
-class MegatronEngine(ServerActor, sglang_engine.SGLangEngine):
+class MilesServerActor(ServerActor, sglang_engine.SGLangEngine):
     """Miles' engine actor, which starts a Megatron server instead of SGLang."""
 
-    def init(self, *given: Any, **named: Any) -> Any:
+    def init(self, *given: object, **named: object) -> Any:
         authorize_engine_actor(self.args)
-        patch(sglang_engine, "ServerArgs", _Options, reason="SGLang must not adapt the options to its own kernels.")
+        patch(
+            sglang_engine,
+            "ServerArgs",
+            _MilesServerArgs,
+            reason="SGLang must not adapt the options to its own kernels.",
+        )
         patch(
             sglang_engine,
             "launch_server_process",
@@ -50,16 +56,16 @@ class MegatronEngine(ServerActor, sglang_engine.SGLangEngine):
         return start_server(self.args, options)
 
 
-def prepare_manager(args: Any) -> None:
+def prepare_manager(args: Namespace) -> None:
     """Patch the rollout manager's process before it starts its engines."""
     if is_package():
-        patch("miles.ray.rollout", "SGLangEngine", MegatronEngine, reason="Start Megatron servers in miles-rl.")
+        patch("miles.ray.rollout", "SGLangEngine", MilesServerActor, reason="Start Megatron servers in miles-rl.")
     else:
-        patch("miles.ray.rollout.server_group", "SGLangEngine", MegatronEngine, reason="Start Megatron servers.")
+        patch("miles.ray.rollout.server_group", "SGLangEngine", MilesServerActor, reason="Start Megatron servers.")
     use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
-    async def send(client: Any, request: httpx.Request, **options: Any) -> httpx.Response:
+    async def send(client: Any, request: httpx.Request, **options: object) -> httpx.Response:
         try:
             return await original(client, request, **options)
         except httpx.ConnectError:
@@ -78,7 +84,7 @@ def stop_dead_engines(manager: Any) -> None:
 
 def _with_megatron_servers(base: Any) -> Any:
     class Manager(base):
-        def __init__(self, args: Any, pg: Any) -> None:
+        def __init__(self, args: Namespace, pg: Any) -> None:
             prepare_manager(args)
             super().__init__(args, pg)
 

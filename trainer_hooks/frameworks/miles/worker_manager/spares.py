@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from argparse import Namespace
 from typing import Any
 
 from miles.utils.workers import process_utils, ray_worker_manager
@@ -35,11 +36,11 @@ class ClaimingCommandActor(CommandActor):
 class ServerCommandActor(ClaimingCommandActor):
     """Runs the command of a Megatron server. The constructor's arguments are those of `StandbyServer`."""
 
-    def __init__(self, args: Any, ranks: int) -> None:
+    def __init__(self, args: Namespace, ranks: int) -> None:
         super().__init__()
 
     @staticmethod
-    def stand_by(args: Any, ranks: int) -> None:
+    def stand_by(args: Namespace, ranks: int) -> None:
         standby = StandbyServer(args, ranks, start_new_session=True)  # Miles stops a server by its process group.
 
         def launch_warm(argv: list[str], *, envs: dict[str, str]) -> Any:
@@ -54,14 +55,14 @@ class ServerCommandActor(ClaimingCommandActor):
         )
 
 
-def install_spares(args: Any) -> None:
+def install_spares(args: Namespace) -> None:
     """Give warm spares to the cells and servers that the run replaces. Call this in the worker manager."""
     if args.no_warm_spares:
         return
     server = type("CommandActor", (ServerCommandActor, ray_worker_manager.CommandActor), {})
     cell_sizes: dict[type, int] = {server: 1}
 
-    def create_with_spares(worker: Any, actor_class: type, **arguments: Any) -> Any:
+    def create_with_spares(worker: Any, actor_class: type, **arguments: object) -> Any:
         scheduling = worker.spec.scheduling
         if issubclass(actor_class, CommandActor) and scheduling.pg_name is not None and _replaces_servers(args):
             return create(worker, server, args=args, ranks=scheduling.num_gpu_slots_per_worker)
@@ -80,23 +81,28 @@ def install_spares(args: Any) -> None:
     patch(ray_worker_manager, "ray", with_spares, reason="Dead workers are replaced by warm spares.")
 
 
-class WorkerManager(ray_worker_manager.RayWorkerManager):
+class SparesWorkerManager(ray_worker_manager.RayWorkerManager):
     """The worker manager of a run without trainer cells."""
 
-    async def init(self, args: Any, *given: Any, **named: Any) -> None:
+    async def init(self, args: Namespace, *given: object, **named: object) -> None:
         install_spares(args)
         await super().init(args, *given, **named)
 
 
-def _replaces_servers(args: Any) -> bool:
+def _replaces_servers(args: Namespace) -> bool:
     return bool(wants_megatron(args) and (args.use_fault_tolerance or args.num_trainer_cells))
 
 
-def _replaces_cells(args: Any) -> bool:
+def _replaces_cells(args: Namespace) -> bool:
     return bool((args.num_trainer_cells or 0) > 1 and args.max_cell_restarts > 0)
 
 
-def use_spares(args: Any) -> None:
+def use_spares(args: Namespace) -> None:
     """Make a run without trainer cells call `install_spares`. Call this in the driver."""
     if not args.num_trainer_cells:
-        patch(ray_worker_manager, "RayWorkerManager", WorkerManager, reason="Dead workers are replaced by warm spares.")
+        patch(
+            ray_worker_manager,
+            "RayWorkerManager",
+            SparesWorkerManager,
+            reason="Dead workers are replaced by warm spares.",
+        )

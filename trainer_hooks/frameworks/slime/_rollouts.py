@@ -1,0 +1,36 @@
+"""Make slime start Megatron servers. This serves all its versions, and imports slime only inside its actors."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.auth import authorize_rollout_functions
+
+
+def adapt_options(args: Namespace) -> None:
+    """Set the SGLang options that slime's trainer and rollout functions read themselves."""
+    args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
+    if args.deterministic:  # This makes slime send a seed with each request.
+        args.sglang_enable_deterministic_inference = True
+
+
+def with_megatron_servers(owner: type) -> type:
+    """Derive a class from the actor that starts slime's servers, which starts ours and verifies that it has."""
+
+    class WithMegatronServers(owner):
+        def __init__(self, *given: object, **named: object) -> None:
+            from slime.backends.sglang_utils import sglang_engine
+            from slime.ray import rollout
+
+            from trainer_hooks.frameworks.slime.server import SlimeServerActor, check_engines
+
+            patch(sglang_engine, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
+            if hasattr(rollout, "SGLangEngine"):
+                patch(rollout, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
+            super().__init__(*given, **named)
+            args = getattr(self, "args", None)
+            authorize_rollout_functions(args)
+            check_engines([engine for model in self.servers.values() for engine in model.engines], args)
+
+    return WithMegatronServers

@@ -1,0 +1,47 @@
+"""What the launcher does differently for slime 0.4.0. This was written from its source, and has never run on it.
+
+A detached actor, `ServingCluster`, owns the servers, the routers and the GPUs, and outlives the driver. Trainer cells
+for this version are in `_v0_4_cells.py`.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable
+from dataclasses import replace
+
+from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.launch import Framework, derive_actor
+from trainer_hooks.frameworks.slime._rollouts import adapt_options, with_megatron_servers
+
+
+def adapt(tested: Framework) -> Framework:
+    """Return the adapters for this version, given those for the tested one."""
+    return replace(
+        tested,
+        use_servers=_use_servers,
+        problems=lambda args: tested.problems(args) + _problems(args),
+        read=_read,
+        cells="trainer_hooks.frameworks.slime._v0_4_cells",
+        keeps_gpus=lambda: True,
+    )
+
+
+def _read(parse: Callable[[], object]) -> tuple[object, object]:
+    """On request, `parse_args` also returns where to restore from."""
+    parsed = parse()
+    return parsed[0] if isinstance(parsed, tuple) else parsed, parsed
+
+
+def _use_servers(args: Namespace) -> None:
+    adapt_options(args)
+    if args.rollout_external:
+        derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)
+    else:
+        derive_actor("slime.ray.serving", "ServingCluster", with_megatron_servers)
+
+
+def _problems(args: Namespace) -> list[str]:
+    if token_of(args) and not args.rollout_external:
+        return ["--rollout-http-token: slime 0.4.0 would abort requests without it; leave it out"]
+    return []
