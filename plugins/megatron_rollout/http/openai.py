@@ -57,6 +57,14 @@ class _Body(SamplingFields):
     lora_path: Any = None
     rid: str | list[str] | None = None
 
+    @model_validator(mode="before")
+    @classmethod
+    def _with_sampling_params(cls, data: Any) -> Any:
+        """Take the fields that the body lacks from `sampling_params`, as a client of `/generate` sends them."""
+        if not isinstance(data, dict) or not isinstance(nested := data.get("sampling_params"), dict):
+            return data
+        return nested | {name: value for name, value in data.items() if value is not None}
+
 
 class CompletionRequest(_Body):
     """The body of `/v1/completions`. `prompt` is a text, token ids, or a list of those."""

@@ -25,11 +25,11 @@ SEND_TIMEOUT_S = 120.0
 _NOT_SUPPORTED = {
     "allowed_token_ids", "bad_words", "use_beam_search", "beam_width", "stop_regex", "suffix", "truncate_prompt_tokens",
     "custom_params", "custom_logit_processor", "logits_processors", "structural_tag", "structured_outputs",
-    "guided_choice", "response_format", "watermark", "sampling_params", "chat_template", "echo", "audio",
-    "web_search_options", "prompt_embeds", "token_ids_logprob_rows", "token_indices_to_pool", "functions",
-    "function_call", "input_embeds", "image_data", "video_data", "audio_data", "session_params", "token_ids_logprob",
-    "token_ids_logprob_positions", "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode",
-    "positional_embed_overrides", "lora_id", "multi_item_delimiter_indices",
+    "guided_choice", "response_format", "watermark", "chat_template", "echo", "audio", "web_search_options",
+    "prompt_embeds", "token_ids_logprob_rows", "token_indices_to_pool", "functions", "function_call", "input_embeds",
+    "image_data", "video_data", "audio_data", "session_params", "token_ids_logprob", "token_ids_logprob_positions",
+    "top_logprobs_num", "prompt_logprobs", "sampling_logprobs_mode", "positional_embed_overrides", "lora_id",
+    "multi_item_delimiter_indices",
 }  # fmt: skip
 
 

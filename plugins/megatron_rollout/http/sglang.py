@@ -195,10 +195,12 @@ def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]
 
 
 def _check_placement(fields: dict[str, Any], params: SGLangSampling) -> None:
-    """Raise RequestError 400 for a sampling parameter outside `sampling_params` that differs from the one in effect."""
+    """Raise RequestError 400 for a sampling parameter that stands only outside `sampling_params`, and would matter."""
     for name in sorted(fields.keys() & _MISPLACED.keys()):
-        given, used = fields[name], getattr(params, _MISPLACED[name])
-        if given is not None and given != used and (given or used or name.endswith("seed")):
+        given, default = fields[name], getattr(params, _MISPLACED[name])
+        if given is None or _MISPLACED[name] in params.model_fields_set:
+            continue
+        if given != default and (given or default or name.endswith("seed")):
             raise bad_field(name, f"belongs in sampling_params, got {short_repr(given)}")
 
 
