@@ -198,3 +198,10 @@ def test_paged_attention_equals_torch(backend: str) -> None:
         found_prefill = cute.flash_attn_varlen_func(packed, k, v, cu_seqlens_q=cu_q, max_seqlen_q=256, **common)[0]
     assert (found.float() - expected.float()).abs().max() < 0.02
     assert (found_prefill.float() - expected_prefill.float()).abs().max() < 0.03
+
+
+def test_filtered_rows_match_torch_and_non_finite_logits_are_noticed() -> None:
+    from interpreted_kernels import check_filters, check_non_finite_logits
+
+    check_filters("cuda")
+    check_non_finite_logits("cuda")

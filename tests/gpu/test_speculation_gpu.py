@@ -2,10 +2,13 @@
 
 import pytest
 import torch
+from chat_model import make_chat_model
+from constraint_scenarios import constrained_lives
 from drafts import ModelWithHead, Script, head_agreement, speculative_lives
 from engine_support import add_all, finish, full_precision_logits, plain_logits, prompts
 from megatron_ranks import build_rank
 
+from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import SamplingParams
 
 MTP = dict(speculative_algorithm="mtp", speculative_adaptive=False)
@@ -20,6 +23,13 @@ def test_mtp_drafts_are_those_of_transformers_and_change_no_sample(world, tmp_pa
     options = dict(max_tokens=100, kv_cache_management_mode="offload", **MTP)
     seen = speculative_lives(str(model.path), range(3), options, tolerance=2e-4, count=12)
     assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
+
+
+@pytest.mark.parametrize("options", [{}, NGRAM])
+def test_grammars_hold_with_overlapping_steps(world, tmp_path, options):
+    block = EngineConfig().block_size_tokens
+    seen = constrained_lives(make_chat_model(tmp_path), range(2), tolerance=2e-4, block_size_tokens=block, **options)
+    assert seen["matches"] > 3 and seen["resumed"]
 
 
 def test_true_on_policy_gives_the_same_bits(make_rank):

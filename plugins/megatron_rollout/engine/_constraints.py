@@ -95,7 +95,7 @@ class _Constraint:
         phase, thought, _ = self.position
         budget = self.sample.params.thinking_token_budget
         if self.matcher and self.matching and self.matcher.is_stopped() and not self.matcher.is_accepting():
-            self._error = self.matcher.get_error() or "no text can follow"
+            self._error = " ".join(self.matcher.get_error().replace("<non-verbose/>", "").split()) or "dead end"
         if self._error:
             self.sample.grammar_error = self._error
             mask[:] = 0

@@ -38,8 +38,8 @@ def _compile(kind: llguidance.GrammarFormat, text: str, vocab_size: int) -> str:
     matcher = llguidance.LLMatcher(_placeholder_tokenizer(vocab_size), grammar, log_level=0, limits=limits)
     matcher.compute_bitmask()
     if matcher.is_error() or (matcher.is_stopped() and not matcher.is_accepting()):
-        stuck = matcher.stop_reason() == "NoExtensionBias" or not matcher.is_error()
-        raise ValueError("no text matches it" if stuck else matcher.get_error().replace("<non-verbose/>", ""))
+        error = matcher.get_error().replace("<non-verbose/>", "").strip()
+        raise ValueError("no text matches it" if error in ("", "NoExtensionBias") else error)
     return grammar
 
 

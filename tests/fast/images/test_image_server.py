@@ -55,6 +55,25 @@ def _generate_calls(http, reference):
     yield from (_difference(reference, reply, uris) for reply, uris in zip(batch, ([], [TWIN]), strict=True))
 
 
+def _pixel_limits(http, reference):
+    def image_tokens(inner=(), outer=(), **fields):
+        part = {"type": "image_url", "image_url": {"url": WIDE, **dict(inner)}, **dict(outer)}
+        body = {"messages": [{"role": "user", "content": [part]}], "max_tokens": 0} | fields
+        reply = http.post("/v1/chat/completions", json=body).json()
+        return reply["choices"][0]["prompt_token_ids"].count(PAD) if "choices" in reply else reply["message"]
+
+    small = {"max_pixels": 256}
+    assert image_tokens() == 48
+    assert image_tokens(small) == image_tokens(outer=small) == image_tokens(mm_processor_kwargs=small) == 2
+    assert image_tokens({"min_pixels": 96 * 72}) == 108
+    assert image_tokens(mm_processor_kwargs={"fps": 2}).startswith("mm_processor_kwargs: may hold only")
+    assert "resized_height is not supported" in image_tokens({"resized_height": 8})
+    body = dict(text=TAG, image_data=WIDE, mm_processor_kwargs=small)
+    reply = http.post("/generate", json=OPTIONS | body).json()
+    reference.processor.size["longest_edge"] = 256
+    return _difference(reference, reply, [WIDE])
+
+
 def _documented_example(url, directory):
     page = (Path(__file__).parents[3] / "docs/http_api.md").read_text()
     with contextlib.chdir(directory):
@@ -76,6 +95,7 @@ def _serve(rank, world, checkpoint, trained):
         with httpx.Client(base_url=server.url, trust_env=False, timeout=120) as http:
             found = [*_generate_calls(http, Reference(checkpoint)), _documented_example(server.url, checkpoint)]
             assert rollout.vision.encoded == 3
+            found.append(_pixel_limits(http, Reference(checkpoint)))
             http.post("/update_weights_from_disk", json={"model_path": trained}).raise_for_status()
             return max(*found, *_generate_calls(http, Reference(trained)))
     finally:

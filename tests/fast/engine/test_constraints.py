@@ -1,0 +1,134 @@
+"""Grammars, biases and min-p: the distribution that is sampled, and results that do not depend on the schedule."""
+
+import json
+
+import pytest
+import torch
+from chat_model import EOS, VOCAB, chat_tokenizer, make_chat_model
+from constraint_scenarios import constrained_lives
+
+from megatron_rollout.engine import _grammars
+from megatron_rollout.engine.sampling import RequestSampler
+from megatron_rollout.types import SamplingParams
+
+DRAFTS = dict(speculative_algorithm="ngram", speculative_adaptive=False)
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory):
+    return make_chat_model(tmp_path_factory.mktemp("chat"))
+
+
+def _lives(rank, world, checkpoint, seeds, options):
+    return constrained_lives(checkpoint, seeds, **options)
+
+
+@pytest.mark.parametrize(
+    ("pool", "options", "seeds"),
+    [
+        ("one_rank", {}, [0]),
+        ("one_rank", DRAFTS, [1]),
+        pytest.param("two_ranks", DRAFTS | dict(tp=2), [2], marks=pytest.mark.e2e),
+        pytest.param("two_ranks", dict(pp=2), [3], marks=pytest.mark.e2e),
+        pytest.param("one_rank", DRAFTS, range(4, 24), marks=pytest.mark.slow),
+        pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0], marks=pytest.mark.slow),
+    ],
+)
+def test_responses_match_their_grammars_whatever_the_schedule(request, checkpoint, pool, options, seeds):
+    seen, *others = request.getfixturevalue(pool).run(_lives, checkpoint, seeds, options)
+    assert all(other == seen for other in others)
+    assert seen["matches"] > 3 and seen["preemptions"] and seen["resumed"], seen
+    assert bool(seen["accepted"]) == ("speculative_algorithm" in options)
+
+
+def _sample(logits, kinds, masks=None):
+    sampler = RequestSampler(logits.shape[1], torch.device("cpu"))
+    for slot, kind in enumerate(kinds):
+        sampler.register(slot, SamplingParams(temperature=0.5, **kind), seed=slot, drawn=0)
+    return sampler.sample(logits, list(range(len(kinds))), masks=masks)[1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "weights"),
+    [
+        ({"min_p": 0.3}, [8, 4, 0, 0, 0]),
+        ({"logit_bias": {0: -100, 4: 0.5 * 1.3862944}}, [0, 4, 2, 1, 4]),
+        ({"regex": "a"}, [0, 4, 2, 0, 1]),
+        ({"regex": "a", "top_k": 2}, [0, 4, 2, 0, 0]),
+        ({"regex": "a", "min_p": 0.3}, [0, 4, 2, 0, 0]),
+    ],
+)
+def test_tokens_follow_the_filtered_distribution_and_logprobs_the_models(kind, weights):
+    n, model = 4000, torch.tensor([8.0, 4, 2, 1, 1]) / 16
+    masks = torch.full((n, 1), 0b10110, dtype=torch.uint8) if "regex" in kind else None
+    draws = _sample((0.5 * model.log()).expand(n, -1), [kind] * n, masks)
+    expected = torch.tensor(weights) / sum(weights)
+    shares = draws.tokens.bincount(minlength=5) / n
+    torch.testing.assert_close(shares, expected, atol=0.025, rtol=0)
+    assert not shares[expected == 0].any()
+    torch.testing.assert_close(draws.logprobs, model.log()[draws.tokens])
+
+
+def test_filtered_rows_change_no_bit_of_the_others():
+    logits = torch.randn(6, 300, generator=torch.Generator().manual_seed(0)).bfloat16()
+    plain = _sample(logits, [{}] * 6)
+    masks = torch.ones(1, 38, dtype=torch.uint8)
+    mixed = _sample(logits, [{}, {"min_p": 0.9}, {}, {"logit_bias": {3: 50}}, {}, {"regex": "a"}], masks)
+    assert torch.equal(plain.tokens[::2], mixed.tokens[::2]) and torch.equal(plain.logprobs[::2], mixed.logprobs[::2])
+    assert mixed.tokens[3] == 3 and mixed.tokens[5] % 8 == 0
+
+
+CHAIN = {"$defs": {f"d{i}": {"$ref": f"#/$defs/d{i + 1}"} for i in range(5000)} | {"d5000": {}}, "$ref": "#/$defs/d0"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"json_schema": "{"}, "json_schema: Expecting property name"),
+        ({"json_schema": "[" * 5000 + "]" * 5000}, "json_schema: "),
+        ({"json_schema": '{"uniqueItems": true}'}, r'json_schema: .*Unimplemented keys: \["uniqueItems"\]'),
+        ({"json_schema": '{"$ref": "#"}'}, "json_schema: no text matches it"),
+        ({"json_schema": json.dumps(CHAIN)}, "json_schema: it is nested too deeply"),
+        ({"regex": "(?=a)b"}, "regex: invalid regex .* look-around"),
+        ({"regex": "a" * 300_000}, "regex: it has 300000 bytes, the limit is 262144"),
+        ({"regex": "a?b*" * 60_000}, "regex: compiling it takes more than 1 s"),
+        ({"regex": "a", "reasoning_state": "open"}, "need a tokenizer with <think> and </think>"),
+    ],
+    ids=range(9),
+)
+def test_a_bad_grammar_is_refused_in_one_line_and_harms_no_process(monkeypatch, fields, message):
+    monkeypatch.setattr(_grammars, "MAX_CPU_S", 1 if "takes more" in message else 30)
+    with pytest.raises(ValueError, match=message) as error:
+        _grammars.Grammars(chat_tokenizer(tags=()), VOCAB, [EOS]).check(SamplingParams(**fields))
+    assert "\n" not in str(error.value)
+
+
+def test_a_schema_of_hundreds_of_optional_properties_compiles():
+    schema = {"properties": {f"p{i}": {"type": "string"} for i in range(300)}}
+    assert _grammars.Grammars(chat_tokenizer(), VOCAB, [EOS]).check(SamplingParams(json_schema=json.dumps(schema)))
+
+
+def test_a_tiktoken_tokenizer_gives_masks():
+    from tiktoken import Encoding
+
+    class Kimi(list):
+        ranks = {bytes([byte]): byte for byte in range(256)} | {b"ab": 256}
+        model = Encoding("tiny", pat_str=r"\w+|\W", mergeable_ranks=ranks, special_tokens={"[EOS]": 257})
+
+    matcher = _grammars.Grammars(Kimi(range(258)), 260, [257]).check(SamplingParams(regex="[ab]+"))
+    assert [token for token, allowed in enumerate(matcher.compute_logit_bias()) if allowed] == [97, 98, 256]
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"regex": "a", "json_schema": "{}"}, "only one of json_schema and regex"),
+        ({"json_schema": {}}, "json_schema must be a string, got dict"),
+        ({"regex": "a", "min_new_tokens": 3}, "leave out min_new_tokens and ignore_eos"),
+        ({"thinking_token_budget": 3}, "needs a reasoning_state"),
+        ({"logit_bias": {"1": 2}}, "logit_bias must map token ids"),
+    ],
+)
+def test_contradictory_parameters_are_rejected(fields, message):
+    with pytest.raises(ValueError, match=message):
+        SamplingParams(**fields)
