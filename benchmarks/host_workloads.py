@@ -82,6 +82,7 @@ class SimulatedGpu:
 
     def __init__(self, model: Any, architecture: Any, config: EngineConfig, *_: Any, **__: Any) -> None:
         self.cache = SimpleNamespace(restore=lambda: None)
+        self.constraints = SimpleNamespace()
         self._routes = config.return_routed_experts
         shape = config.max_requests, config.max_sequence_length // 64 + 1
         self._staging = np.zeros(2 * shape[0] * shape[1], np.int32)
