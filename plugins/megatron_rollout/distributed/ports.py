@@ -31,7 +31,7 @@ class FrontendSettings:
         separate_reasoning: Whether chat responses put reasoning in `reasoning_content`.
         chat_template: Replaces the tokenizer's template.
         tool_call_parser: The tool call format, or "auto" to detect it from each response.
-        request_timeout_s: When a generation call is aborted with status 504. None means one hour.
+        request_timeout_s: How long a call waits while the engine takes no step, before it gets a 504. None means one hour.
         return_top_p_token_ids: Whether `/generate` answers all top-p requests with nuclei, as slime expects.
         scale_prompt_logprobs: Whether the sampling temperature scales prompt logprobs.
         score_centering: Whether `/generate` answers with the binary logprobs that slime's score centering expects.

@@ -335,5 +335,7 @@ def test_every_request_ends_once_with_the_right_logprobs_or_a_documented_error(
     endings = collections.Counter(sample.endings[0] for sample in answered)
     statuses = collections.Counter(turn.call.status for turn in schedule.turns)
     print(f"{statuses}, {endings}, {sum(len(sample.versions) > 1 for sample in answered)} samples span versions")
-    assert {kind: (len(found), found[:2]) for kind, found in schedule.faults.items()} == {}
+    assert not schedule.faults, "\n".join(
+        f"{kind}: {len(found)} times, last {found[-1]}" for kind, found in schedule.faults.items()
+    )
     assert endings["length"] >= 10 and endings["abort"] and statuses[400]

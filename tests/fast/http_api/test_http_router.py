@@ -64,6 +64,17 @@ BODY = {
 }  # fmt: skip
 
 
+def test_a_reply_in_chunks_passes_through_whole(router):
+    body = {"input_ids": [5] * 6000, "return_logprob": True, "logprob_start_len": 0, "top_logprobs_num": 20}
+    body |= {"rid": "long", "sampling_params": {"max_new_tokens": 0}}
+    with served(FakeEngine(TOKENIZER, max_context_length=8192)) as handle:
+        router.add(handle.url)
+        router.until(healthy(handle.url))
+        direct = httpx.post(handle.url + "/generate", json=body)
+        assert direct.headers["transfer-encoding"] == "chunked"
+        assert router.client.post("/generate", json=body).json() == direct.json()
+
+
 def test_load_is_balanced_and_a_killed_worker_loses_nothing(router, processes):
     (process, one), (_, two) = processes(2, "--step-s", "0.005")
     router.add(one)
