@@ -56,8 +56,6 @@ def problems(args: argparse.Namespace) -> list[str]:
         found.append(
             "--update-weight-local-checkpoint-dir: cells read from --update-weight-disk-dir itself; leave it out"
         )
-    if getattr(args, "use_score_centering", False):
-        found.append("--use-score-centering: servers do not return top logprobs in slime's format; leave it out")
     if getattr(args, "update_weight_transport", None) == "p2p":
         found.append("--update-weight-transport p2p: it writes into SGLang's memory; use nccl")
     if getattr(args, "sglang_config", None):

@@ -45,13 +45,13 @@ def test_moe_scripts_are_accepted(checkpoints):
     assert list(miles.problems(args)) == []
 
 
-def test_server_options_of_newer_miles_versions(checkpoints):
+def test_server_options_of_newer_miles_versions(checkpoints, caplog):
     later = dict(
         rollout_sampling_logprobs_mode="selected", rollout_top_p=1.0, update_weight_transfer_mode="broadcast_packed"
     )
     assert miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=-1)) == []
     found = miles.problems(host_args(checkpoints["qwen3"], **later, rollout_top_k=8, use_output_store=True))
-    assert [line.split(":")[0] for line in found] == ["--use-output-store", "--rollout-top-p, --rollout-top-k"]
+    assert [line.split(":")[0] for line in found] == ["--use-output-store"] and "sampling masks" in caplog.text
 
 
 def started(checkpoint, *given: str, sglang: str) -> Namespace:
@@ -152,8 +152,7 @@ def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypa
     wrong |= dict(use_score_centering=True, update_weight_transport="p2p")
     found = slime.problems(host_args(checkpoints["qwen3"], **wrong))
     assert [line.split()[0].strip(":") for line in found] == [
-        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--use-score-centering",
-        "--update-weight-transport",
+        "--update-weight-mode", "--update-weight-local-checkpoint-dir", "--update-weight-transport",
     ]  # fmt: skip
     assert slime.problems(host_args(checkpoints["qwen3"])) == []
 

@@ -37,7 +37,6 @@ _REFUSED = {
     "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
     "use --deterministic for samples that repeat",
     "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs SGLang's kernels; leave it out",
-    "rollout_top_logprobs_num": "--rollout-top-logprobs-num: untested with Megatron servers; leave it out",
     "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: the servers compare exact checksums; "
     "leave it out, and --check-weight-update-equal with it",
     "use_output_store": "--use-output-store: the servers return all outputs inline; leave it out",
@@ -126,8 +125,11 @@ def _problems_with(args: argparse.Namespace, served_models: _ServedModels) -> li
     scores_student = getattr(args, "opd_top_k_strategy", None) in ("only-teacher", "union", "xor")
     if scores_student and getattr(args, "opd_topk_per_position", False) and not _uses_miles_router(args):
         logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
-    if hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0):
-        found.append("--rollout-top-p, --rollout-top-k: this Miles needs sampling masks for them; leave them out")
+    masks = hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0)
+    if (masks or getattr(args, "rollout_top_logprobs_num", 0)) and not _uses_miles_router(args):
+        logger.warning(
+            "sglang-router 0.3.2 drops requests for sampling masks and flat top logprobs; add --use-miles-router"
+        )
     if not getattr(args, "lora_train_only", False):
         found += [line for name, line in _REFUSED_OF_LORA.items() if getattr(args, name, None)]
         if getattr(args, "experts_shared_outer_loras", False) and _joins_experts(args.hf_checkpoint):

@@ -34,8 +34,8 @@ _REQUEST_S = 5.0
 _POLL_S = 0.05
 #: Seconds between two polls of the partial responses: at least the first, and the second per running request.
 _SAVE_S, _SAVE_PER_REQUEST_S = 2.0, 5e-4
-#: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings, penalties and
-#: seeds do not.
+#: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings and penalties
+#: do not. A seed asks for samples that repeat, and a new prefill would round their logits differently.
 _CONTINUABLE = (
     "temperature", "top_p", "top_k", "max_new_tokens", "stop_token_ids", "ignore_eos", "skip_special_tokens",
     "no_stop_trim", "spaces_between_special_tokens", "custom_params",
@@ -97,7 +97,8 @@ class RequestMigration:
 
         @functools.wraps(sglang_rollout.generate)
         async def generate_across_servers(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
-            if not _continuable(sample, sampling_params):
+            # A saved response has no top logprobs, which score centering needs.
+            if getattr(args, "use_score_centering", False) or not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
             state, given = sglang_rollout.GenerateState(args), dict(sampling_params)
             text, length, migrated = sample.response, sample.response_length, False

@@ -38,8 +38,9 @@ class SlimeServerActor(ServerActor, upstream.SGLangEngine):
 
     def _start(self, options: Any) -> Server:
         # slime asks for nuclei in each request, but the router drops that field.
-        top_p = getattr(self.args, "rollout_top_p", 1.0) != 1.0
-        return start_server(self.args, options, ["--enable-return-top-p-token-ids"] if top_p else [])
+        flags = ["--enable-return-top-p-token-ids"] * (getattr(self.args, "rollout_top_p", 1.0) != 1.0)
+        flags += ["--enable-score-centering"] * bool(getattr(self.args, "use_score_centering", False))
+        return start_server(self.args, options, flags)
 
 
 def check_engines(engines: Iterable[Any], args: Namespace | None = None) -> None:
