@@ -1,0 +1,76 @@
+"""SGLang 1.0.1's launcher starts our server, and its flags and request classes fit ours. Needs $SGLANG_PYTHON."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from megatron_rollout.http import control
+from megatron_rollout.http.protocol import parse
+from megatron_rollout.serve._sglang_plugin import VARIABLE
+from megatron_rollout.serve.args import option_problems, parser
+from megatron_rollout.serve.ignored_flags import HARMLESS
+
+
+@pytest.fixture(scope="module")
+def sglang(python_of):
+    return python_of("SGLANG_PYTHON")
+
+
+@pytest.fixture(scope="module")
+def surface(sglang):
+    output = subprocess.check_output([sglang, Path(__file__).with_name("sglang_surface.py")], text=True, timeout=200)
+    return json.loads(output.splitlines()[-1])
+
+
+def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, surface, serve, checkpoint):
+    flags = ["--model-path", checkpoint, "--skip-server-warmup", "--trust-remote-code", "--enable-memory-saver"]
+    with serve(sglang, "-m", "sglang.launch_server", *flags, **{VARIABLE: sys.executable}) as (process, url):
+        assert b"megatron_rollout.serve" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
+        with httpx.Client(base_url=url, trust_env=False, timeout=60) as http:
+            assert http.get("/server_info").json()["backend"] == "megatron"
+            failed = {}
+            for route, body in surface["requests"].items():
+                if route.startswith("/"):
+                    body = {name: str(checkpoint) if value == "CHECKPOINT" else value for name, value in body.items()}
+                    if (reply := http.post(route, json=body)).status_code != 200:
+                        failed[route] = reply.text
+            assert failed == {}
+            meta = http.post("/generate", json=surface["requests"]["/generate"]).json()["meta_info"]
+            assert meta["completion_tokens"] > 0 and meta["weight_version"] == "2"
+
+
+@pytest.mark.parametrize("name", ["InitGroup", "Bucket", "Payloads"])
+def test_the_requests_that_need_a_trainer_are_valid(surface, name):
+    model, body = getattr(control, name), surface["requests"][name]
+    assert parse(model, body).model_fields_set == model.model_fields.keys() <= body.keys()
+
+
+def test_a_flag_that_we_implement_has_all_of_sglangs_spellings(surface):
+    ours = parser()._option_string_actions
+    shared = [names for names in surface["flags"].values() if ours.keys() & names]
+    assert len(shared) > 30
+    assert [name for names in shared for name in names if name not in ours] == []
+
+
+def test_every_flag_is_implemented_ignored_with_a_warning_or_rejected(surface, caplog):
+    ours = parser()._option_string_actions
+    for flag in surface["flags"].keys() - ours.keys():
+        caplog.clear()
+        assert bool(option_problems({flag[2:]: None})) != ("has no effect" in caplog.text), flag
+    ignored = [flag for flag in surface["flags"] if flag[2:].startswith(HARMLESS)]
+    assert len(ignored) > 100
+
+
+@pytest.mark.parametrize(
+    ("python", "flags", "message"),
+    [("/missing/python", [], "not an executable file"), (sys.executable, ["--quantization", "awq"], "--quantization")],
+)
+def test_a_failure_stops_the_start(sglang, checkpoint, python, flags, message):
+    command = [sglang, "-m", "sglang.launch_server", "--model-path", checkpoint, *flags]
+    done = subprocess.run(command, env=os.environ | {VARIABLE: python}, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 1 and message in done.stderr.splitlines()[-1]
