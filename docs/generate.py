@@ -48,10 +48,12 @@ def _parser_tables(title: str, parser: argparse.ArgumentParser) -> Iterator[str]
 
 def patches() -> Iterator[str]:
     """Yield the lines of the patch inventory. The source is only parsed, so no RL framework has to be installed."""
+    trees = {path: ast.parse(path.read_text()) for package in PACKAGES for path in package.rglob("*.py")}
+    wrappers = {name: reason for tree in trees.values() for name, reason in _wrappers(tree)}
     for package in PACKAGES:
         for path in sorted(package.rglob("*.py")):
             targets: dict[tuple[str, str], dict[str, None]] = {}
-            for target, kind, reason in _patch_calls(ast.parse(path.read_text()), {}):
+            for target, kind, reason in _patch_calls(trees[path], {}, wrappers):
                 targets.setdefault((kind, reason), {})[f"`{target}`"] = None
             if targets:
                 yield f"\n### [{path.relative_to(package.parent)}](../{path.relative_to(DOCS.parent)})\n"
@@ -59,9 +61,25 @@ def patches() -> Iterator[str]:
                 yield from (_row(", ".join(names), *key) for key, names in targets.items())
 
 
-def _patch_calls(node: ast.AST, scope: dict[str, list[str]]) -> Iterator[tuple[str, str, str]]:
+def _wrappers(tree: ast.Module) -> Iterator[tuple[str, str]]:
+    """Yield the name and the reason of each function that patches the target in its first two parameters."""
+    for function in tree.body:
+        for node in ast.walk(function):
+            match function, node:
+                case (
+                    ast.FunctionDef(wrapper, ast.arguments(args=[_, ast.arg(parameter), *_])),
+                    ast.Call(ast.Name("patch"), [_, ast.Name(name), *_], [ast.keyword("reason", ast.Constant(reason))]),
+                ) if name == parameter:
+                    yield wrapper, str(reason)
+
+
+def _patch_calls(
+    node: ast.AST, scope: dict[str, list[str]], wrappers: dict[str, str]
+) -> Iterator[tuple[str, str, str]]:
     """Yield (target, kind, reason) for each checked patch. `scope` maps names to the paths or strings they may hold."""
     match node:
+        case ast.FunctionDef(name) if name in wrappers:
+            return
         case ast.FunctionDef() | ast.AsyncFunctionDef():
             scope = dict(scope)
         case ast.Import():
@@ -75,6 +93,9 @@ def _patch_calls(node: ast.AST, scope: dict[str, list[str]]) -> Iterator[tuple[s
             | ast.For(ast.Tuple([ast.Name(name), _]), ast.Call(ast.Attribute(value, "items")))
         ):
             scope[name] = _values(value, scope) or [name]
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), [owner, attribute, *_]) if name in wrappers:
+            for path in _values(owner, scope) or [ast.unparse(owner)]:
+                yield from ((f"{path}.{one}", "replaced", wrappers[name]) for one in _values(attribute, scope))
         case ast.Call(function, [owner, attribute, *_]):
             module, _, name = "".join(_values(function, scope)).rpartition(".")
             if module == "megatron_rollout.patches" and name in _KINDS:
@@ -82,7 +103,7 @@ def _patch_calls(node: ast.AST, scope: dict[str, list[str]]) -> Iterator[tuple[s
                 for path in _values(owner, scope) or [ast.unparse(owner)]:
                     yield from ((f"{path}.{one}", _KINDS[name], reason) for one in _values(attribute, scope))
     for child in ast.iter_child_nodes(node):
-        yield from _patch_calls(child, scope)
+        yield from _patch_calls(child, scope, wrappers)
 
 
 def _values(node: ast.AST | None, scope: dict[str, list[str]]) -> list[str]:

@@ -76,7 +76,7 @@ def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., N
 
 
 def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
-    """Add `--rollout-backend` and the options of a rollout cell's engine to `parser`, and return it.
+    """Add `--rollout-backend` and the options of a server's engine to `parser`, and return it.
 
     Options that it already has are kept. The parser does not check numeric ranges, so call `out_of_range` after
     parsing.
@@ -89,16 +89,16 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPa
     add(
         "--rollout-tensor-model-parallel-size",
         count,
-        "TP size of a rollout cell in the built-in trainer (default: that of training)",
+        "TP size of a server (default: that of training; in slime and Miles, from --rollout-num-gpus-per-engine)",
         needs=ours,
     )
     add(
         "--rollout-pipeline-model-parallel-size",
         count,
-        "PP size of a rollout cell in the built-in trainer (default: that of training)",
+        "PP size of a server (default: that of training; in slime and Miles, from --sglang-pp-size)",
         needs=ours,
     )
-    add("--rollout-max-requests", count, "Maximum concurrent requests per engine", needs=ours)
+    add("--rollout-max-requests", count, "Maximum concurrent requests per server", needs=ours)
     add("--rollout-kv-cache-gb", positive, "KV cache size per rollout rank, in GB", needs=ours)
     add("--deterministic", None, "Make runs reproducible with fixed sample assignment and deterministic kernels")
     add = option_group(parser, "Advanced: Megatron rollouts")

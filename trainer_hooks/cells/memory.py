@@ -103,7 +103,7 @@ def report_memory(role: str, cells: Mapping[int, Sequence[RankMemory]]) -> None:
     def describe(number: int) -> str:
         scale = number / count
         fullest = [(label, max(usages, key=lambda u: u.total(scale) / u.capacity)) for label, usages, _ in kinds]
-        return " and ".join(f"{u.total(scale) / 1e9:.1f} of {u.capacity / 1e9:.0f} GB {label}" for label, u in fullest)
+        return " and ".join(f"{_amount(u.total(scale))} of {u.capacity / 1e9:.0f} GB {label}" for label, u in fullest)
 
     print(
         f"Memory estimate for the {role}, without activations: {count} trainer cells need {describe(count)}. "
@@ -123,6 +123,10 @@ def report_memory(role: str, cells: Mapping[int, Sequence[RankMemory]]) -> None:
         "optimizer state is not sharded across cells. %s.",
         *(count, role, 100 * _GPU_LIMIT, 100 * _CPU_LIMIT, remedy),
     )
+
+
+def _amount(size: float) -> str:
+    return f"{size / 1e9:.1f}" if size >= 1e8 else f"{size / 1e6:.1f} MB"
 
 
 def _state_bytes(inner: Any) -> int:

@@ -11,7 +11,6 @@ import collections
 import contextlib
 import hashlib
 import logging
-import os
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,6 +32,7 @@ from megatron_rollout.http.images import ImageLoader
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
+from megatron_rollout.model._hub import model_name
 from megatron_rollout.types import (
     GenerationOutput,
     GenerationRequest,
@@ -153,7 +153,7 @@ class Frontend:
         self.client, self.settings = client, settings
         self.tokens = tokenization.TokenText(client.tokenizer)
         self.images = ImageLoader(client.spec)
-        self.model_name = settings.served_model_name or os.path.basename(os.path.normpath(client.spec.hf_checkpoint))
+        self.model_name = settings.served_model_name or model_name(client.spec.hf_checkpoint)
         self.started = int(time.time())
         #: The future of each sample in flight, by call id and sample id.
         self.calls: dict[str, dict[str, Future[GenerationOutput]]] = {}
