@@ -75,9 +75,11 @@ def _import_engine() -> None:
 
 def _read_model(directory: str, gpus: int) -> None:
     from megatron_rollout.config import raise_if
+    from megatron_rollout.model._hub import local_checkpoint
     from megatron_rollout.model.checkpoint import HFReader
     from megatron_rollout.serve.args import model_problems
 
+    directory = local_checkpoint(directory)
     raise_if(model_problems(directory, gpus, 1, None))
     HFReader(directory)
 

@@ -31,6 +31,7 @@ from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.compat._adapters import host_keyword
+from trainer_hooks.frameworks._nccl import check_nccl
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.resize import MoreGpus, fit_to_cluster
@@ -151,6 +152,7 @@ def install(framework: Framework) -> None:
             with _explained(framework):
                 choose_token(args)
                 raise_if(framework.problems(args))
+                check_nccl(args)
                 framework.use_servers(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(framework, args)
