@@ -14,7 +14,7 @@ import heapq
 import logging
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from itertools import chain
 from typing import Any
@@ -436,7 +436,8 @@ class Normalisation:
     rollout_mask_sums: list[float]
     num_tokens: float
     num_rollouts: int
-    samples: tuple[int, ...] = field(default=(), compare=False, kw_only=True)
+    _: KW_ONLY
+    samples: tuple[int, ...] = field(default=(), compare=False)
 
 
 @adapted(_old.normalise_with_schema)

@@ -15,6 +15,8 @@ USER_FACING = {
 }
 #: Modules of b584427 that defined parts of the above, and where its users imported their names from.
 DEFINED_ELSEWHERE = r"megatron_rollout\.(sharding(?=\.)|(?:requests|refit_calls|lifecycle_calls|policy_config)$)"
+#: Modules with a leading underscore, and frozen code, which is public only under the paths of its own release.
+PRIVATE = r"\._(?!_)|\.compat\.frozen"
 
 
 def defined_names(tree):
@@ -58,7 +60,7 @@ def signatures(body, prefix=""):
         if "dataclass" in decorators and not node.bases:
             fields = [f for f in node.body if isinstance(f, ast.AnnAssign)]
             fields = [f for f in fields if not re.search("ClassVar|init=False", ast.unparse(f))]
-            words = [f.target.id + "=" * has_default(f) for f in fields]
+            words = ["*" if f.target.id == "_" else f.target.id + "=" * has_default(f) for f in fields]  # `_: KW_ONLY`
             yield name, " ".join(["*"] * ("kw_only" in decorators) + words)
         yield from signatures(node.body, f"{name}.")
 
@@ -68,6 +70,8 @@ def snapshot(checkout):
     for package in (checkout / "plugins/megatron_rollout", checkout / "trainer_hooks"):
         for path in sorted(package.rglob("*.py")):
             module = ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
+            if re.search(PRIVATE, module):
+                continue
             source = path.read_text()
             tree = ast.parse(source)
             api["modules"][module] = " ".join(defined_names(tree))

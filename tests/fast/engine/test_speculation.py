@@ -52,6 +52,7 @@ def test_the_verification_kernels_agree_with_torch(checkpoints, family):
     assert _interpret(checkpoints[family]) == 0
 
 
+@pytest.mark.interpreter
 def test_true_on_policy_logprobs_stay_the_same_to_the_bit(checkpoints):
     assert _interpret(checkpoints["qwen3"], "exact") == 0
 
