@@ -76,7 +76,7 @@ STEPS = (
     # These tests spend most of their time compiling kernels, so they share the GPU.
     Step(
         "engine",
-        _tests("kernels engine engine_scenarios real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
+        _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
         420,
     ),
     # The targets are a `speedup` of 1.5 and a `worst` of 0.97.

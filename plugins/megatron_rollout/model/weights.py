@@ -407,7 +407,7 @@ def load_hf(model: torch.nn.Module, weights: WeightMap, directory: str | Path) -
         if weights.value_head and name == "output_layer.weight" and "score.weight" not in read:
             continue
         for piece in weights.slices(name, parameter):
-            piece.read(read.keeping_fp8)
+            piece.read(functools.partial(read.keeping_fp8, device=parameter.device))
 
 
 def _layer_key(hf_name: str) -> str:

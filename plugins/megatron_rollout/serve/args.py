@@ -107,6 +107,11 @@ def parser() -> argparse.ArgumentParser:
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
     add("--enable-memory-saver", action="store_true", help="allow releasing and restoring the weights' memory")
     add(
+        "--discard-weights-on-sleep",
+        action="store_true",
+        help="keep no host copy of released weights; every wake must then be followed by a full update",
+    )
+    add(
         "--load-format",
         choices=("auto", "safetensors", "dummy"),
         default="auto",
@@ -171,6 +176,11 @@ def parser() -> argparse.ArgumentParser:
         type=int,
         default=1,
         help="ignored; MoE experts are sharded across the TP ranks",
+    )
+    add(
+        "--enable-torch-symm-mem",
+        action="store_true",
+        help="use a one-shot all-reduce for small messages, if a check at the start finds it right and faster than NCCL",
     )
     add_speculation_flags(made)
     return made
@@ -303,6 +313,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
         sampling_noise=drafting.sampling_noise,
+        one_shot_all_reduce=args.enable_torch_symm_mem and not args.deterministic,
     )
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(
@@ -323,6 +334,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         pp=args.pp_size,
         load_weights=args.load_format != "dummy",
         releasable_weights=args.enable_memory_saver,
+        discard_weights=args.discard_weights_on_sleep,
         trust_remote_code=args.trust_remote_code,
         tokenizer_path=args.tokenizer_path,
     )
@@ -337,6 +349,7 @@ def _warn_if_slower(args: argparse.Namespace, architecture: Architecture, budget
         gpus_per_node=args.tp_size * args.pp_size // args.nnodes,
         attention_dp=args.dp_size,
         budget=budget,
+        one_shot_all_reduce=args.enable_torch_symm_mem,
     )
     reasons, remedies = slowdowns(server)
     if reasons and args.node_rank == 0:

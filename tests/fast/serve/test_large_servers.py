@@ -29,6 +29,7 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
     ("config", "flags", "said"),
     [
         (QWEN, "--tp 2", []),
+        (QWEN, "--tp 8 --enable-torch-symm-mem", []),
         (QWEN, "--tp 2 --dp 2 --enable-dp-attention", []),
         (QWEN, "--tp 8", ["small all-reduces use NCCL", "try --sglang-enable-torch-symm-mem."]),
         (

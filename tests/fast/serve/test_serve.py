@@ -139,11 +139,12 @@ def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, mo
     with bind_socket(host) as one, bind_socket(host) as other:
         gate, meeting = one.getsockname()[1], other.getsockname()[1]
     options = f"--tp 2 --nnodes 2 --host {host} --dist-init-addr {host}:{meeting} --gated-launch-port {gate}".split()
-    options += ["--rollout-kv-cache-gb", "0.01"]
+    # The GPUs of two nodes never have quite the same memory. These caches are small enough to overflow.
+    caches = [["--rollout-kv-cache-gb", size] for size in ("0.0003", "0.00033")]
     monkeypatch.delenv("NCCL_CUMEM_ENABLE", raising=False)
     with (
-        server(model, tmp_path / "b.log", *options, "--node-rank", "1") as follower,
-        server(model, tmp_path / "a.log", *options) as leader,
+        server(model, tmp_path / "b.log", *options, *caches[0], "--node-rank", "1") as follower,
+        server(model, tmp_path / "a.log", *options, *caches[1]) as leader,
         httpx.Client(headers={"Authorization": "Bearer secret"}, timeout=60, trust_env=False) as client,
     ):
         wait_for(lambda: answers((host.strip("[]"), gate)), START_S)
@@ -153,6 +154,9 @@ def test_a_cell_over_two_machines_starts_when_its_gate_opens(model, tmp_path, mo
         assert (url := leader.stdout.readline().strip()), (tmp_path / "a.log").read_text()[-2000:]
         asked = {"input_ids": [4], "sampling_params": {"max_new_tokens": 3, "ignore_eos": True}}
         assert len(client.post(f"{url}/generate", json=asked).json()["output_ids"]) == 3
+        asked["input_ids"] = [[4 + i % 8] * 20 for i in range(64)]
+        asked["sampling_params"]["max_new_tokens"] = 20
+        assert [len(one["output_ids"]) for one in client.post(f"{url}/generate", json=asked).json()] == [20] * 64
         assert b"NCCL_CUMEM_ENABLE=0" in Path(f"/proc/{children(follower.pid)[0]}/environ").read_bytes()
         check_backend(url, "secret")
         assert "NCCL" not in caplog.text
