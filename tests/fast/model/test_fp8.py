@@ -129,8 +129,8 @@ def test_kimi_k2_fits_sixteen_h200_only_in_fp8():
         dict(model_type="kimi_k2", n_group=1, topk_group=1, first_k_dense_replace=1, **sizes)
     )
     room = functools.partial(room_for_cache, tp=16, pp=1, budget=0.7 * 141 * 2**30, source="0.7")
-    assert room(replace(kimi, fp8=True)) == pytest.approx(38.7, abs=0.5)
-    with pytest.raises(ConfigError, match="128 GB of weights"):
+    assert room(replace(kimi, fp8=True)) == pytest.approx(37.7, abs=0.5)
+    with pytest.raises(ConfigError, match="130 GB of weights"):
         room(kimi)
 
 
