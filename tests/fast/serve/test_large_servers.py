@@ -1,5 +1,6 @@
 """What a server of several GPUs estimates, warns about and inherits, judged without starting one."""
 
+import argparse
 import json
 
 import pytest
@@ -9,6 +10,8 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.rank_process import _rank_environment
+from trainer_hooks.arguments import add_launcher_arguments
+from trainer_hooks.frameworks.servers.process import server_command
 
 COMMON = dict(vocab_size=129280, max_position_embeddings=32768, rms_norm_eps=1e-6, rope_theta=1e4, hidden_act="silu")
 DEEPSEEK = COMMON | dict(
@@ -81,3 +84,24 @@ def test_ranks_do_not_inherit_the_trainers_cuda_settings(monkeypatch):
     assert (found["CUDA_DEVICE_MAX_CONNECTIONS"], found["NCCL_GRAPH_REGISTER"]) == ("8", "0")
     monkeypatch.setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32")
     assert _rank_environment()["CUDA_DEVICE_MAX_CONNECTIONS"] == "32"
+
+
+@pytest.mark.parametrize(
+    ("options", "discards"),
+    [
+        ({}, True),
+        (dict(lora_rank=0, sglang_config=None), True),
+        (dict(offload_rollout=False), False),
+        (dict(lora_rank=8), False),
+        (dict(sglang_config="models.yaml"), False),
+        (dict(sglang_enable_weights_cpu_backup=True), False),
+        (dict(debug_skip_weight_update=True), False),
+    ],
+)
+def test_launchers_drop_the_copy_of_weights_that_will_be_replaced(checkpoints, options, discards):
+    args = add_launcher_arguments(argparse.ArgumentParser()).parse_args(["--rollout-backend", "megatron"])
+    vars(args).update({"offload_rollout": True} | options)
+    command = server_command(args)
+    flags = command[command.index("megatron_rollout.serve") + 1 :]
+    spec = make_spec(parse([*flags, "--model-path", str(checkpoints["qwen3"]), "--enable-memory-saver"]))
+    assert spec.discard_weights == discards

@@ -29,6 +29,16 @@ _POLL_S = 0.05
 _CONNECT_S = 10.0
 #: A server exits within this many seconds after one of its ranks has died.
 _FOLLOWS_S = 10
+#: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
+_NEED_A_COPY = (
+    "sglang_enable_weights_cpu_backup",
+    "sglang_config",
+    "eval_num_gpus",
+    "lora_rank",
+    "lora_adapter_path",
+    "debug_rollout_only",
+    "debug_skip_weight_update",
+)
 
 
 def server_command(args: Any) -> list[str]:
@@ -55,7 +65,12 @@ def server_command(args: Any) -> list[str]:
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
-    return command
+    return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
+
+
+def _updates_all_after_sleep(args: Any) -> bool:
+    """Return whether the framework sends every weight to every server after each sleep."""
+    return bool(getattr(args, "offload_rollout", False)) and not any(getattr(args, name, None) for name in _NEED_A_COPY)
 
 
 def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
