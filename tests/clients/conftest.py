@@ -11,7 +11,9 @@ from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 @pytest.fixture(scope="session")
 def checkpoint(tmp_path_factory):
-    return make_checkpoint(tmp_path_factory.mktemp("model"), characters="abcdefghij", kind="llama", tied=False)
+    return make_checkpoint(
+        tmp_path_factory.mktemp("model"), characters="abcdefghij", kind="llama", tied=False, max_positions=512
+    )
 
 
 @pytest.fixture(scope="session")

@@ -6,15 +6,15 @@ import json
 
 import msgspec
 from sglang.srt.managers import io_struct
-from sglang.srt.sampling.sampling_params import SamplingParams
 from sglang.srt.server_args import ServerArgs
 
 ROUTES = {
     "/generate": io_struct.GenerateReqInput(input_ids=[4, 5]),
     "/abort_request": io_struct.AbortReq(rid="none"),
     "/pause_generation": io_struct.PauseGenerationReqInput(),
-    "/begin_weight_update": io_struct.BeginWeightUpdateReqInput(),
     "/update_weights_from_disk": io_struct.UpdateWeightFromDiskReqInput(model_path="CHECKPOINT", weight_version="1"),
+    "/begin_weight_update": io_struct.BeginWeightUpdateReqInput(),
+    "/update_weights_from_tensor": io_struct.UpdateWeightsFromTensorReqInput(serialized_named_tensors="WEIGHTS"),
     "/end_weight_update": io_struct.EndWeightUpdateReqInput(),
     "/update_weight_version": io_struct.UpdateWeightVersionReqInput(new_version="2"),
     "/weights_checker": io_struct.CheckWeightsReqInput(action="checksum"),
@@ -25,8 +25,6 @@ ROUTES = {
         master_address="a", master_port=1, rank_offset=1, world_size=2
     ),
     "Bucket": io_struct.UpdateWeightsFromDistributedReqInput(names=["a"], dtypes=["float32"], shapes=[[1]]),
-    "Payloads": io_struct.UpdateWeightsFromTensorReqInput(serialized_named_tensors=[b"a"]),
-    "SGLangSampling": SamplingParams(),
 }
 
 

@@ -1,13 +1,16 @@
 """SGLang 1.0.1's launcher starts our server, and its flags and request classes fit ours. Needs $SGLANG_PYTHON."""
 
+import base64
 import json
 import os
+import pickle
 import subprocess
 import sys
 from pathlib import Path
 
 import httpx
 import pytest
+from safetensors.torch import load_file
 
 from megatron_rollout.http import control
 from megatron_rollout.http.protocol import parse
@@ -29,6 +32,8 @@ def surface(sglang):
 
 def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, surface, serve, checkpoint):
     flags = ["--model-path", checkpoint, "--skip-server-warmup", "--trust-remote-code", "--enable-memory-saver"]
+    weights = pickle.dumps(list(load_file(checkpoint / "model.safetensors").items()))
+    filled = {"CHECKPOINT": str(checkpoint), "WEIGHTS": [base64.b64encode(weights).decode()]}
     with serve(sglang, "-m", "sglang.launch_server", *flags, **{VARIABLE: sys.executable}) as (process, url):
         assert b"megatron_rollout.serve" in Path(f"/proc/{process.pid}/cmdline").read_bytes()
         with httpx.Client(base_url=url, trust_env=False, timeout=60) as http:
@@ -36,7 +41,7 @@ def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, sur
             failed = {}
             for route, body in surface["requests"].items():
                 if route.startswith("/"):
-                    body = {name: str(checkpoint) if value == "CHECKPOINT" else value for name, value in body.items()}
+                    body = {name: filled.get(str(value), value) for name, value in body.items()}
                     if (reply := http.post(route, json=body)).status_code != 200:
                         failed[route] = reply.text
             assert failed == {}
@@ -44,7 +49,7 @@ def test_the_launcher_starts_our_server_which_takes_sglangs_requests(sglang, sur
             assert meta["completion_tokens"] > 0 and meta["weight_version"] == "2"
 
 
-@pytest.mark.parametrize("name", ["InitGroup", "Bucket", "Payloads"])
+@pytest.mark.parametrize("name", ["InitGroup", "Bucket"])
 def test_the_requests_that_need_a_trainer_are_valid(surface, name):
     model, body = getattr(control, name), surface["requests"][name]
     assert parse(model, body).model_fields_set == model.model_fields.keys() <= body.keys()

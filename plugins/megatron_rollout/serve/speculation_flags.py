@@ -33,7 +33,11 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
         help="maximum verified tokens per step, which is one more than the drafts",
     )
     add("--speculative-eagle-topk", type=int, default=1, help="ignored; drafts form one chain instead of a tree")
-    add("--speculative-draft-model-path", help="ignored; only the served checkpoint's own MTP head is used")
+    add(
+        "--speculative-draft-model-path",
+        "--speculative-draft-model",
+        help="ignored; only the served checkpoint's own MTP head is used",
+    )
     add(
         "--rollout-sampling-noise",
         choices=("uniform", "gumbel"),
