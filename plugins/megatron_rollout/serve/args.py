@@ -161,7 +161,7 @@ def parser() -> argparse.ArgumentParser:
     add("--base-gpu-id", type=int, default=0, help="the first GPU of this node's ranks, among the visible ones")
     add("--nnodes", type=int, default=1, help="number of nodes that the server spans")
     add("--node-rank", type=int, default=0, help="rank of this node")
-    add("--dist-init-addr", help="HOST:PORT for the rendezvous of the nodes")
+    add("--dist-init-addr", "--nccl-init-addr", help="HOST:PORT for the rendezvous of the nodes")
     add("--gated-launch-port", type=int, help="use no GPU memory until this port receives POST /gate/activate")
     add("--end-with-parent", action="store_true", help="exit when the parent process exits")
     add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
