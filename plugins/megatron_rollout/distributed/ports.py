@@ -19,7 +19,7 @@ from megatron_rollout.compat._adapters import old_arguments
 TOKEN_VARIABLE = "MEGATRON_ROLLOUT_TOKEN"
 
 
-@old_arguments(kept=_old.FRONTEND_FIELDS)
+@old_arguments(kept=_old.FRONTEND_LIMITS)
 @dataclass(frozen=True)
 class FrontendSettings:
     """The settings of a cell's HTTP server. Raises ValueError for invalid ones.

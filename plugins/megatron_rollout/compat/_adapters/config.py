@@ -49,7 +49,6 @@ FRONTEND_LIMITS = dict(
     control_timeout_s=600.0,
     ping_timeout_s=20.0,
 )
-FRONTEND_FIELDS = {**FRONTEND_LIMITS, "served_model_name": None}
 #: Values of `refit_transport` that only the deprecated `MegatronGeneration` tells apart.
 TRANSPORTS = ("colocated", "broadcast", "disk")
 TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")
@@ -85,11 +84,10 @@ def translate_spec_dtype(spec: Any, given: Mapping[str, Any]) -> None:
 
 
 def apply_frontend_fields(current: Any, frontend: Any, client: Any, settings: Any) -> None:
-    """Build a `Frontend`, and give it the limits and the model name that the old fields of `settings` set."""
+    """Build a `Frontend`, and give it the limits that the old fields of `settings` set."""
     current(frontend, client, settings)
     for name in FRONTEND_LIMITS.keys() & vars(settings).keys():
         setattr(frontend, name, getattr(settings, name))
-    frontend.model_name = settings.served_model_name or frontend.model_name
 
 
 def check_rollout(config: Any, given: Mapping[str, Any]) -> None:
