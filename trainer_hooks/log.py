@@ -7,6 +7,7 @@ removed line breaks the chain. The chain detects damage. It is not a signature.
 
 Each line is written before `append` returns, so it survives a crash of the driver. Durable kinds are also fsynced, so
 they and all earlier events survive a crash of the machine. A crash can leave a torn last line, which readers ignore.
+While the disk fails, a run keeps its events in memory instead (`EventLog(outlast_failures=True)`).
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
+import logging
 import math
 import os
 import re
@@ -30,6 +32,8 @@ from trainer_hooks.compat.stored_runs import migrate_event
 from trainer_hooks.formats import EVENT_LOG_FORMAT, check_format
 
 __all__ = ["KINDS", "Event", "EventError", "EventLog", "LogCorrupt", "LogInUse", "iter_events", "read_events"]
+
+logger = logging.getLogger(__name__)
 
 SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
@@ -109,14 +113,21 @@ KINDS: dict[str, Kind] = {
     "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),
     "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),
     "cell_suspended": Kind("An operator suspended the cell.", _CELL, _ROLE),
-    "cell_resumed": Kind("An operator resumed the cell.", _CELL, _ROLE),
+    "cell_resumed": Kind(
+        "An operator resumed the cell, it got spare GPUs, or it is retried. places: excluded GPUs that are used again.",
+        _CELL,
+        {**_ROLE, "places": list},
+    ),
     "straggler": Kind(
         "A trainer cell is persistently slow. speed: its throughput as a fraction of the median.",
         {**_CELL, "gpus": str, "speed": float},
         _ROLE,
     ),
     "gpus_excluded": Kind(
-        "The run no longer uses these GPUs.", {**_CELL, "gpus": str, "cause": str}, _ROLE, durable=True
+        "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too.",
+        {**_CELL, "gpus": str, "cause": str},
+        {**_ROLE, "places": list},
+        durable=True,
     ),
     "heal": Kind(
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
@@ -198,14 +209,19 @@ class EventLog:
 
     An existing log is verified and continued, after a torn last line has been removed.
 
+    Args:
+        outlast_failures: Keep the events that cannot be written, and write them with a later event or `flush`.
+            Otherwise `append` raises. The file is always a prefix of the events.
+
     Raises:
         LogInUse: Another process is writing the log.
         LogCorrupt: The existing log is damaged.
         UnsupportedFormat: A newer release wrote the existing log.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
+    def __init__(self, path: str | os.PathLike[str], *, outlast_failures: bool = False) -> None:
         self.path = Path(path)
+        self._outlasts_failures = outlast_failures
         #: Called with each event after it is written, on the writer's thread. Listeners must not raise.
         self.listeners: list[Callable[[Event], None]] = []
         self._lock = threading.Lock()
@@ -226,6 +242,11 @@ class EventLog:
                 raise LogInUse(f"{self.path} is being written by another process") from None
             raise
         self._recovered = self._seq
+        # The file is on disk up to `_synced`, and written up to `_end`. `_unsynced` has all lines after `_synced`.
+        self._synced = self._end
+        self._unsynced = bytearray()
+        self._needs_sync = False
+        self._failing = False
 
     @property
     def recovered(self) -> Iterator[Event]:
@@ -237,7 +258,8 @@ class EventLog:
 
         Raises:
             EventError: The fields do not match the kind. Nothing is written.
-            OSError: The write failed. If the partial line could not be removed, all later calls fail too.
+            OSError: The log is closed, or the write failed without `outlast_failures`. If the partial line could not be
+                removed, all later calls fail too.
         """
         check(kind, fields)
         with self._lock:
@@ -245,13 +267,27 @@ class EventLog:
                 raise OSError(f"{self.path} is unusable after a failed write") from self._broken
             event = Event(self._seq, time.time(), kind, fields)
             line, chained = _encode(event, self._sum)
-            self._write(line)
-            self._seq, self._end, self._sum = self._seq + 1, self._end + len(line), chained
-            if KINDS[kind].durable:
+            if self._outlasts_failures:
+                self._unsynced += line
+                self._needs_sync |= KINDS[kind].durable
+                self._catch_up()
+            else:
+                self._write(line)
+                self._end += len(line)
+            self._seq += 1
+            self._sum = chained
+            if KINDS[kind].durable and not self._outlasts_failures:
                 self._sync()
         for listener in self.listeners:
             listener(event)
         return event
+
+    def flush(self) -> bool:
+        """Try to write the events that failed writes have left in memory. Return whether none is left."""
+        with self._lock:
+            if self._failing and self._fd >= 0:
+                self._catch_up()
+            return not self._failing
 
     def close(self) -> None:
         """Flush the log to disk and release the lock. Calling this again has no effect."""
@@ -259,7 +295,11 @@ class EventLog:
             if self._fd < 0:
                 return
             try:
-                os.fsync(self._fd)
+                if self._outlasts_failures:
+                    self._needs_sync = True
+                    self._catch_up()
+                else:
+                    os.fsync(self._fd)
             finally:
                 os.close(self._fd)
                 self._fd = -1
@@ -270,6 +310,32 @@ class EventLog:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _catch_up(self) -> None:
+        """Write the lines that the file lacks. After a failure, the next call repeats what may have been lost."""
+        try:
+            if self._failing:
+                os.ftruncate(self._fd, self._end)
+            while self._end < self._synced + len(self._unsynced):
+                written = self._end - self._synced
+                self._end += os.write(self._fd, self._unsynced[written : written + _WRITE_BYTES])
+            if self._needs_sync:
+                end = self._end
+                self._end = self._synced  # A failed fsync may have dropped anything since the last one.
+                os.fsync(self._fd)
+                self._synced = self._end = end
+                self._unsynced.clear()
+                self._needs_sync = False
+        except OSError as error:
+            if not self._failing:
+                logger.warning(
+                    "Cannot write %s: %s. The run continues, and keeps its events in memory.", self.path, error
+                )
+            self._failing = True
+        else:
+            if self._failing:
+                logger.warning("%s is complete again.", self.path)
+            self._failing = False
 
     def _write(self, line: bytes) -> None:
         written = 0
@@ -396,6 +462,8 @@ def _describe(expected: Any) -> str:
     return expected.__name__ if isinstance(expected, type) else repr(expected)
 
 
+# Limits what each append copies while a long backlog cannot be written.
+_WRITE_BYTES = 1 << 20
 # The first line is chained to this checksum.
 _FIRST = "0" * 32
 _LINE_START = re.compile(rb'\{"sum":"([0-9a-f]{32})",')

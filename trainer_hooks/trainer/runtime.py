@@ -95,7 +95,7 @@ class Runtime:
             start_ray(num_cpus=processes(args), object_store_memory=_OBJECT_STORE_BYTES)
         started.callback(ray.shutdown)
         store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
-        self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl"))
+        self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl", outlast_failures=True))
         first = next(self.log.recovered, None)  # A resumed run keeps its original name.
         self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
         self.log.append(
