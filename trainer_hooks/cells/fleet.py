@@ -4,6 +4,7 @@
                    |          |
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
+A cell that was given up is retried after a long backoff, unless there is evidence against its hardware.
 A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
 `Cell` object, so a late report about an old one has no effect. Any thread may report a death.
 """
@@ -22,8 +23,12 @@ from typing import Any
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.hardware import Hardware
+from trainer_hooks.cells._remote_exits import RemoteExits
+from trainer_hooks.cells.hardware import Hardware, _gpus_of
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
+from trainer_hooks.cells.restarts import RestartPolicy as RestartPolicy
+from trainer_hooks.cells.restarts import Restarts as Restarts
+from trainer_hooks.cells.restarts import _points_to_hardware
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -40,37 +45,6 @@ class State(Enum):
     GIVEN_UP = "given up"
 
 
-@dataclass(frozen=True)
-class RestartPolicy:
-    """Limits how often and how quickly a cell is restarted.
-
-    Attributes:
-        max_restarts: The restarts allowed within the window (`--max-cell-restarts`). After one more failure, the cell
-            is given up. 0 disables restarts.
-        window_steps: The length of that window in rollouts.
-        backoff_s: The delay of the second restart without useful work. The first is immediate, and each later one waits
-            twice as long as the previous one.
-        backoff_max_s: The longest delay.
-    """
-
-    max_restarts: int = 5
-    window_steps: int = 100
-    backoff_s: float = 1.0
-    backoff_max_s: float = 60.0
-
-    def delay_s(self, failures: int) -> float:
-        """Return the backoff after `failures` consecutive restarts without useful work."""
-        return min(self.backoff_s * 2.0 ** min(failures - 1, 64), self.backoff_max_s) if failures else 0.0
-
-
-@dataclass
-class Restarts:
-    """The rollouts at which a cell was restarted, and the number of restarts since its last useful work."""
-
-    at_steps: list[int] = field(default_factory=list)
-    failures: int = 0
-
-
 @dataclass(eq=False)
 class Cell:
     """One incarnation of a cell, with one Ray actor per rank.
@@ -82,6 +56,8 @@ class Cell:
         retry_at: When the next refit or, for a dead cell, the next incarnation is due.
         ready_at: When it received the run's state.
         faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
+        suspect: Whether its death points to its hardware.
+        remote: Its processes on other machines.
     """
 
     index: int
@@ -97,6 +73,8 @@ class Cell:
     retry_at: float = 0.0
     ready_at: float = 0.0
     faulty_ranks: Sequence[int] = ()
+    suspect: bool = False
+    remote: RemoteExits = field(default_factory=RemoteExits)
 
     @property
     def alive(self) -> bool:
@@ -105,7 +83,7 @@ class Cell:
 
     @property
     def out(self) -> bool:
-        """Whether the cell is suspended or given up, and so will not restart automatically."""
+        """Whether the cell is suspended or given up, so that nothing waits for it."""
         return self.state in (State.SUSPENDED, State.GIVEN_UP)
 
     @property
@@ -158,6 +136,7 @@ class Fleet:
         self._blocked_since: dict[int, float] = {}
         self._awaiting_spare: set[int] = set()
         self._unproven_spare: set[int] = set()
+        self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
         self._watcher.start()
@@ -181,6 +160,9 @@ class Fleet:
 
     def up(self, cell: Cell) -> None:
         """Hook: a replacement has started and is empty."""
+
+    def inspect(self) -> None:
+        """Hook: a round of heartbeats has been checked."""
 
     def those(self, *states: State) -> list[Cell]:
         """Return the cells that are in one of `states`, sorted by index."""
@@ -225,7 +207,7 @@ class Fleet:
 
     def was_useful(self, cell: Cell) -> None:
         """Reset the restart backoff after the cell has done useful work."""
-        self.restarts[cell.index].failures = 0
+        self.restarts[cell.index].note_useful_work()
         self._unproven_spare.discard(cell.index)
 
     def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
@@ -233,10 +215,18 @@ class Fleet:
         with self.changed:
             if not cell.alive:
                 return
-            cell.cause, cell.ending = cause, True
-            self._set(cell, State.DEAD)
-        self._report_death(cell, cause)
-        self._end(cell, str(cause))
+            cell.ending = True
+            self._set_dead(cell, cause)
+        try:
+            self._report_death(cell, cause)
+        finally:
+            self._end(cell, str(cause))
+
+    def _set_dead(self, cell: Cell, cause: DeathCause) -> None:
+        was_working = cell.state is State.READY
+        cell.cause = cause
+        self._set(cell, State.DEAD)
+        cell.suspect = bool(self.those(State.READY)) and _points_to_hardware(cause, was_working=was_working)
 
     def suspend(self, index: int) -> None:
         """Take a cell out of the run until `resume`. Raises KeyError, or ValueError if it is out or indispensable."""
@@ -249,11 +239,13 @@ class Fleet:
             up = cell.alive  # A starting cell is killed when its start finishes.
             cell.ending = cell.ending or up
             self._set(cell, State.SUSPENDED)
-        self._note("cell_suspended", cell)
-        if up:
-            self._end(cell, "suspended by an operator")
-        else:
-            self.gone(index)
+        try:
+            self._note("cell_suspended", cell)
+        finally:
+            if up:
+                self._end(cell, "suspended by an operator")
+            else:
+                self.gone(index)
 
     def resume(self, index: int) -> None:
         """Restart a suspended or given-up cell with a fresh restart budget.
@@ -267,33 +259,42 @@ class Fleet:
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
             self._awaiting_spare.discard(index)
-            self.hardware.readmit(index)
+            places = _gpus_of(self.hardware.readmit(index) or ())
             self.restarts[index] = Restarts()
-            self._set(cell, State.DEAD)
-            cell.retry_at = self._clock()
-        self._note("cell_resumed", cell)
+            self._restart_now(cell)
+        self._note("cell_resumed", cell, **({"places": places} if places else {}))
+
+    def _restart_now(self, cell: Cell) -> None:
+        self._retry_at.pop(cell.index, None)
+        self._set(cell, State.DEAD)
+        cell.retry_at = self._clock()
 
     def _report_death(self, cell: Cell, cause: DeathCause) -> None:
         logger.warning("%s cell %d is dead: %s", self._name, cell.index, cause)
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail)
 
     def _end(self, cell: Cell, why: str) -> None:
+        """Kill a cell and decide its future, whatever fails on the way."""
+        gone = False
         try:
-            self.leaving(cell, why)
-            gone = self._kill(cell, self.timeouts.kill_s)
+            try:
+                self.leaving(cell, why)
+            finally:
+                gone = self._kill(cell, self.timeouts.kill_s)
         finally:
             with self.changed:
+                if not gone:
+                    self._lingering.append(cell)
                 cell.ending = False
                 self.changed.notify_all()
-        if gone:
-            self._decide(cell)
-        else:
-            self._lingering.append(cell)
+            if gone:
+                self._decide(cell)
 
     def _kill(self, cell: Cell, timeout_s: float) -> bool:
         """Kill the cell's processes and return whether they are gone."""
         try:
             ray_utils.kill_actors(cell.actors, cell.pids, timeout_s)
+            cell.remote.wait(timeout_s)
         except TimeoutError as error:
             if cell not in self._lingering:
                 logger.warning("%s cell %d: %s", self._name, cell.index, error)
@@ -302,31 +303,48 @@ class Fleet:
 
     def _decide(self, cell: Cell) -> None:
         """Schedule the next incarnation of a killed cell, or give it up."""
-        index, step = cell.index, self._step()
+        index = cell.index
+        step = self._step()
+        policy = self._policy
+        faulty = bool(cell.faulty_ranks)
         with self.changed:
             if self.cells[index] is not cell:
                 return
             if cell.state is State.DEAD:
                 restarts = self.restarts[index]
-                restarts.at_steps = [at for at in restarts.at_steps if at > step - self._policy.window_steps]
-                if len(restarts.at_steps) < self._policy.max_restarts and not cell.faulty_ranks:
-                    cell.retry_at = self._clock() + self._policy.delay_s(restarts.failures)
+                restarts.forget_through(step - policy.window_steps)
+                if cell.suspect:
+                    restarts.strikes.append(step)
+                faulty |= self.replaces and len(restarts.strikes) > policy.max_restarts
+                if len(restarts.at_steps) < policy.max_restarts and not faulty:
+                    cell.retry_at = self._clock() + policy.delay_s(restarts.failures)
                     restarts.at_steps.append(step)
                     restarts.failures += 1
                     return
+                if self.replaces and not faulty:
+                    self._retry_at[index] = self._clock() + policy.retry_delay_s(restarts.retries)
+                    restarts.retries += 1
                 self._set(cell, State.GIVEN_UP)
-        if cell.state is State.GIVEN_UP:
-            logger.warning("%s cell %d is given up: %s", self._name, index, cell.cause)
-            self._note("cell_given_up", cell, cause=str(cell.cause))
+            given_up = cell.state is State.GIVEN_UP
+            retry_at = self._retry_at.get(index)
         self.gone(index)
-        if cell.state is State.GIVEN_UP and (self.replaces or cell.faulty_ranks):
-            self._exclude(cell)
+        if given_up:
+            plan = "" if retry_at is None else f" It will be retried in {retry_at - self._clock():.0f} s."
+            logger.warning("%s cell %d is given up: %s.%s", self._name, index, cell.cause, plan)
+            self._note("cell_given_up", cell, cause=str(cell.cause))
+            if faulty:
+                self._exclude(cell)
 
     def _exclude(self, cell: Cell) -> None:
         """Name the GPUs of a cell that was given up, and request spare ones."""
         gpus = self.describe(cell, cell.faulty_ranks)
         logger.warning("%s cell %d no longer uses %s. Check this hardware.", self._name, cell.index, gpus)
-        self._note("gpus_excluded", cell, gpus=gpus, cause=str(cell.cause))
+        slots = self.hardware.slots_of(cell.index)
+        places = _gpus_of(slot for rank, slot in enumerate(slots) if not cell.faulty_ranks or rank in cell.faulty_ranks)
+        self._note("gpus_excluded", cell, gpus=gpus, cause=str(cell.cause), places=places)
+        self._request_spare(cell)
+
+    def _request_spare(self, cell: Cell) -> None:
         with self.changed:
             # A cell that never worked on its spare either has a software problem, and would use up all spares.
             if cell.state is not State.GIVEN_UP or cell.index in self._unproven_spare:
@@ -334,28 +352,56 @@ class Fleet:
             if self.hardware.exclude(cell.index) and self.replaces:
                 self._awaiting_spare.add(cell.index)
 
-    def start_all(self) -> None:
-        """Start all cells in parallel. Raises the first failure after all starts have ended."""
-        with Threads(len(self.cells)) as pool:
-            list(pool.map(self._bring_up, self.cells.values()))
+    def start_all(self, *, partial: bool = False) -> None:
+        """Start all cells in parallel. Raises the first failure after all starts have ended.
+
+        With `partial`, one cell is enough. Those that fail are restarted, and those on excluded GPUs wait for spares.
+        """
+        cells = list(self.cells.values())
+        sound = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
+        starting = sound if partial and sound else cells
+        with Threads(len(starting)) as pool:
+            starts = [(cell, pool.submit(self._bring_up, cell)) for cell in starting]
+        errors = {cell: error for cell, start in starts if (error := start.exception()) is not None}
+        if errors and (not partial or len(errors) == len(starting)):
+            raise next(iter(errors.values()))
+        for cell, error in errors.items():
+            self._start_failed(cell, error)
+        for cell in cells:
+            if cell not in starting:
+                cell.cause = DeathCause(DeathKind.NEVER_STARTED, "its GPUs were excluded before the restart")
+                logger.warning("%s cell %d waits for spare GPUs: %s", self._name, cell.index, cell.cause.detail)
+                self._set(cell, State.GIVEN_UP)
+                self._note("cell_given_up", cell, cause=str(cell.cause))
+                self._request_spare(cell)
 
     def _replace(self, cell: Cell) -> None:
         try:
+            self._note("cell_restarted", cell)
             self._bring_up(cell)
         except Exception as error:  # The restart policy decides whether to try again.
-            with self.changed:
-                if self._closed.is_set() or cell.state is not State.STARTING:
-                    return
-                cell.cause = cause = DeathCause(DeathKind.NEVER_STARTED, first_line(error))
-                self._set(cell, State.DEAD)
+            self._start_failed(cell, error)
+
+    def _start_failed(self, cell: Cell, error: BaseException) -> None:
+        cause = DeathCause(DeathKind.NEVER_STARTED, first_line(error))
+        with self.changed:
+            if self._closed.is_set() or cell.state is not State.STARTING:
+                return
+            self._set_dead(cell, cause)
+        try:
             self._report_death(cell, cause)
+        finally:
             self._decide(cell)
+
+    def _identify(self, cell: Cell) -> None:
+        cell.identities = get([actor.identity.remote() for actor in cell.actors], self.timeouts.start_s)
+        cell.remote = RemoteExits(cell.identities, [slot.node for slot in self.hardware.slots_of(cell.index)])
 
     def _bring_up(self, cell: Cell) -> None:
         began = time.monotonic()
         cell.actors = list(self._make_actors(cell.index))
         try:
-            cell.identities = get([actor.identity.remote() for actor in cell.actors], self.timeouts.start_s)
+            self._identify(cell)
             self.build(cell)
             cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
         except BaseException:
@@ -380,6 +426,7 @@ class Fleet:
                     if cause is not None and not self._closed.is_set():
                         self.mark_dead(cell, cause)
                         last = self.irreplaceable()
+                self.inspect()
                 self.hardware.refresh()
                 self.launch_due()
             except Exception:  # Monitoring must continue.
@@ -398,6 +445,13 @@ class Fleet:
             if self.hardware.available(index):
                 self._unproven_spare.add(index)
                 self.resume(index)
+        for index, at in list(self._retry_at.items()):
+            with self.changed:
+                cell = self.cells[index]
+                if at > self._clock() or cell.state is not State.GIVEN_UP:
+                    continue
+                self._restart_now(cell)
+            self._note("cell_resumed", cell)
         with self.changed:
             if self._closed.is_set():
                 return
@@ -408,7 +462,6 @@ class Fleet:
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
         for cell in launched:
-            self._note("cell_restarted", cell)
             name = f"start-{self._name}-{cell.index}"
             threading.Thread(target=self._replace, args=(cell,), name=name, daemon=True).start()
 

@@ -18,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 #: Minimum seconds between two routine queries of Ray's node table.
 _REFRESH_S = 2.0
+#: (Ray's node ID, GPU index). A node that is replaced or rebooted gets a new ID.
+_Gpu = tuple[str, int]
 
 
 class Hardware:
@@ -34,12 +36,21 @@ class Hardware:
         """Name the GPUs of these ranks (all if empty), or return "" if they are unknown."""
         return ""
 
+    def slots_of(self, cell: int) -> Sequence[Slot]:
+        """Return the places of the cell's ranks, or nothing if they are unknown."""
+        return ()
+
+    def known_faulty(self, cell: int) -> bool:
+        """Return whether the cell lies on a GPU that was excluded before the run's restart."""
+        return False
+
     def exclude(self, cell: int) -> bool:
         """Stop using the cell's GPUs. Return True if a spare was requested; `available` then reports its arrival."""
         return False
 
-    def readmit(self, cell: int) -> None:
-        """Undo `exclude` unless the cell has moved to a spare."""
+    def readmit(self, cell: int) -> Sequence[Slot] | None:
+        """Undo `exclude` unless the cell has moved to a spare. Return the places that are used again, if any."""
+        return None
 
 
 class SharedHardware(Hardware):
@@ -60,17 +71,20 @@ class SharedHardware(Hardware):
         return self._table.available(cell)
 
     def describe(self, cell: int, ranks: Sequence[int]) -> str:
-        slots = self._slots(cell)
+        slots = self.slots_of(cell)
         return describe_gpus([slots[rank] for rank in ranks] or slots)
 
     def exclude(self, cell: int) -> bool:
         # If another role has already moved the cell, the table holds the spare, which is not at fault.
-        return self._slots(cell) != self._table.of_cell(cell) or self._table.exclude(cell)
+        return self.slots_of(cell) != self._table.of_cell(cell) or self._table.exclude(cell)
 
-    def readmit(self, cell: int) -> None:
-        self._table.readmit(cell)
+    def readmit(self, cell: int) -> Sequence[Slot] | None:
+        return self._table.readmit(cell)
 
-    def _slots(self, cell: int) -> list[Slot]:
+    def known_faulty(self, cell: int) -> bool:
+        return self._table.known_faulty(cell)
+
+    def slots_of(self, cell: int) -> list[Slot]:
         return self._started_on.get(cell) or self._table.of_cell(cell)
 
 
@@ -107,10 +121,12 @@ class SlotTable(Hardware):
         slots: The places at the start of the run. Cell i owns `cell_size` consecutive slots from `i * cell_size`.
             Further slots may follow, for example those of rollout engines.
         cell_size: Ranks per cell.
+        faulty: The GPUs that were excluded before the run's restart, as (node ID, GPU index).
     """
 
-    def __init__(self, slots: Sequence[Slot], cell_size: int) -> None:
+    def __init__(self, slots: Sequence[Slot], cell_size: int, faulty: Iterable[_Gpu] = ()) -> None:
         self._cell_size = cell_size
+        self._faulty = set(faulty)
         self._lock = threading.RLock()
         self._refreshed = time.monotonic()
         self._slots = _locate(slots, live_nodes())
@@ -139,6 +155,12 @@ class SlotTable(Hardware):
         slots = self.of_cell(cell)
         return describe_gpus([slots[rank] for rank in ranks] or slots)
 
+    def slots_of(self, cell: int) -> list[Slot]:
+        return self.of_cell(cell)
+
+    def known_faulty(self, cell: int) -> bool:
+        return not self._faulty.isdisjoint(_gpus_of(self.of_cell(cell)))
+
     def exclude(self, cell: int) -> bool:
         import ray
 
@@ -152,14 +174,17 @@ class SlotTable(Hardware):
             self._slots[self._span(cell)] = [Slot(spare, bundles.index(slot.bundle), gpu=slot.gpu) for slot in old]
         return True
 
-    def readmit(self, cell: int) -> None:
+    def readmit(self, cell: int) -> Sequence[Slot] | None:
         import ray
 
         with self._lock:
             old = self._excluded.pop(cell, None)
-            if old is not None and not self.available(cell):
-                ray.util.remove_placement_group(self.of_cell(cell)[0].group)
-                self._slots[self._span(cell)] = old
+            if old is None or self.available(cell):
+                return None
+            ray.util.remove_placement_group(self.of_cell(cell)[0].group)
+            self._slots[self._span(cell)] = old
+            self._faulty.difference_update(_gpus_of(old))
+            return old
 
     def refresh(self, *, force: bool = False) -> None:
         import ray
@@ -183,6 +208,9 @@ class SlotTable(Hardware):
                     vacant[slot.group.id].append(index)
             for indices in vacant.values():
                 self._fill(indices, nodes)
+            for cell in list(self._excluded):
+                if self.known_faulty(cell):  # After a restart, Ray offers the excluded GPUs as spares.
+                    self.exclude(cell)
 
     def _fill(self, indices: Sequence[int], nodes: dict[str, str]) -> None:
         """Assign the vacant slots of one placement group once Ray has placed all of their bundles."""
@@ -242,6 +270,10 @@ def describe_gpus(slots: Iterable[Slot]) -> str:
         if slot.gpu is not None:
             by_node[slot.address].append(str(slot.gpu))
     return " and ".join(f"GPU {', '.join(gpus)} of {address}" for address, gpus in by_node.items())
+
+
+def _gpus_of(slots: Iterable[Slot]) -> list[_Gpu]:
+    return [(slot.node, slot.gpu) for slot in slots if slot.node and slot.gpu is not None]
 
 
 def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:

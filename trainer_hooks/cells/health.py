@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -32,9 +33,10 @@ class CellTimeouts:
         heal_s: Transferring a cell's whole state.
         transfer_stall_s: The longest silence of the peer during that transfer.
         refit_s: Refitting the rollout cells of one trainer cell.
-        checkpoint_s: Writing one checkpoint.
+        checkpoint_s: Loading or snapshotting the whole state, and other calls that count no progress.
         kill_s: From SIGKILL until the process is gone.
         last_cell_s: How long a cell may be silent or stalled when no responsive cell could take over its state.
+        save_stall_s: How long a save may write nothing before another cell takes it over.
     """
 
     start_s: float = 300.0
@@ -50,6 +52,7 @@ class CellTimeouts:
     checkpoint_s: float = 600.0
     kill_s: float = 20.0
     last_cell_s: float = 600.0
+    save_stall_s: float = 600.0
 
     @property
     def detection_s(self) -> float:
@@ -67,6 +70,7 @@ class DeathKind(Enum):
     HANG = "hang"
     NEVER_STARTED = "never_started"
     NODE_LOST = "node_lost"
+    STALLED_SAVE = "stalled_save"
     FAILED_HEAL = "failed_heal"
     FAILED_COMMIT = "failed_commit"
     DIVERGED = "diverged"
@@ -161,6 +165,10 @@ def answers_of[K: Hashable](
 #: A heartbeat is (progress counter, activity, phase). The counter grows with every micro-batch or bucket.
 #: The activity is "idle", "working" or "waiting" for other cells. Some phases have their own timeout.
 Beat = tuple[int, str, str]
+#: The phase of a rank that waits in a cross-cell operation.
+_CROSS_CELL = "cross-cell"
+#: The activity of a cell in which some ranks wait for another cell, and the others probably wait for those.
+_HELD_UP = "held up"
 
 
 class Pulse:
@@ -174,6 +182,7 @@ class Pulse:
         self._timeouts = timeouts
         refit_s = timeouts.refit_s + timeouts.progress_s  # The refit's own timeout gives a better error.
         self._limits = {"start": timeouts.start_s, "checkpoint": timeouts.checkpoint_s, "refit": refit_s}
+        self._limits["save"] = math.inf  # The driver watches the files instead.
         self._last: Beat = (0, "idle", "")
         self._misses = 0
         self.silent_s = 0.0
@@ -230,6 +239,11 @@ class Heartbeat:
         """Whether the cell answered the latest heartbeat."""
         return not self._pulse.silent_s
 
+    @property
+    def activity(self) -> str:
+        """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
+        return self._pulse._last[1]
+
     def check(self, *, last: bool = False) -> DeathCause | None:
         """Read one rank's heartbeat and request the next. Return why the cell is dead, or None.
 
@@ -262,7 +276,14 @@ class Heartbeat:
 
 
 def _of_cell(beats: Sequence[Beat]) -> Beat:
-    """Combine the ranks' heartbeats. A cell is working, or has made progress, if any of its ranks has."""
-    activities = {activity for _, activity, _ in beats}
-    activity = next((a for a in ("working", "waiting") if a in activities), "idle")
-    return sum(counter for counter, _, _ in beats), activity, beats[0][2]
+    """Combine the ranks' heartbeats. A cell is working, or has made progress, if any of its ranks has.
+
+    A rank that is blocked in a collective of its own cell looks as if it worked. So while a rank waits for another
+    cell, its cell is only held up. The ranks of a cell that hangs are never ahead of their peers in other cells.
+    """
+    counters, activities, phases = zip(*beats, strict=True)
+    if "working" in activities:
+        activity = _HELD_UP if _CROSS_CELL in phases else "working"
+    else:
+        activity = "waiting" if "waiting" in activities else "idle"
+    return sum(counters), activity, phases[0]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -12,17 +11,17 @@ from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells._writes import await_writes
 from trainer_hooks.cells.calls import Call, Failed, Requests, collect
 from trainer_hooks.cells.fleet import Cell, Fleet, State
-from trainer_hooks.cells.health import DeathCause, DeathKind, death_of, first_line
+from trainer_hooks.cells.health import _HELD_UP, DeathCause, DeathKind, death_of, first_line
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
+from trainer_hooks.cells.restarts import _is_gpu_fault
 
 logger = logging.getLogger(__name__)
 
 #: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
-#: After such an error, a process cannot use its GPU any more.
-_GPU_FAULT = re.compile(r"CUDA error(?!: out of memory)", re.IGNORECASE)
 
 
 class Membership(Fleet):
@@ -33,6 +32,7 @@ class Membership(Fleet):
         arbiter: Provides the last committed step and quorum ID.
         store: The "host:port" of a rendezvous store outside all cells.
         wait: Wait for replacements instead of training with the surviving cells.
+        start_complete: Fail if any cell does not start, even if cells are replaced.
         **fleet: See `Fleet`.
 
     Attributes:
@@ -54,6 +54,7 @@ class Membership(Fleet):
         arbiter: Arbiter,
         store: str,
         wait: bool = False,
+        start_complete: bool = False,
         **fleet: Any,
     ) -> None:
         self.store = store
@@ -69,6 +70,7 @@ class Membership(Fleet):
         self._link = 0  # The number of the latest cross-cell process group.
         self._linked = False
         self._relaying: WeakSet[Cell] = WeakSet()  # Cells whose first rank has the handles of the others.
+        self._deadlocked_at: float | None = None
         self._heals = itertools.count(1)
         self._served: Counter[int] = Counter()
         super().__init__(
@@ -80,12 +82,13 @@ class Membership(Fleet):
             **fleet,
         )
         try:
-            self.start_all()
+            self.start_all(partial=self.replaces and not start_complete)
         except BaseException:
             self.shutdown()
             raise
         for cell in self.those(State.EMPTY):
-            self.holds_state(cell)
+            if cell.incarnation == 1:  # A replacement has loaded nothing.
+                self.holds_state(cell)
 
     @property
     def live(self) -> list[Cell]:
@@ -107,6 +110,17 @@ class Membership(Fleet):
         live = self.live
         responsive = [cell for cell in live if cell.heartbeat is not None and cell.heartbeat.responsive]
         return () if len(responsive) > 1 else responsive or live
+
+    def inspect(self) -> None:
+        """Abort the cross-cell groups if the members only hold each other up. Those that hang then show themselves."""
+        activities = {cell.heartbeat.activity for cell in self.members if cell.heartbeat is not None and cell.alive}
+        if _HELD_UP not in activities or "working" in activities:
+            self._deadlocked_at = None
+        elif self._deadlocked_at is None:
+            self._deadlocked_at = self._clock()
+        elif self._clock() - self._deadlocked_at > self.timeouts.progress_s:
+            self._deadlocked_at = None
+            self._abort(f"the cells have only waited for each other for {self.timeouts.progress_s:g} s")
 
     def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
         """Admit a cell to the next quorum. `source` is the cell that it healed from, if any."""
@@ -267,7 +281,7 @@ class Membership(Fleet):
             if cell.index not in failed:
                 continue
             error = failed[cell.index]
-            if _GPU_FAULT.search(first_line(error)) and any(other.index not in failed for other in self.live):
+            if _is_gpu_fault(first_line(error)) and any(other.index not in failed for other in self.live):
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error)))
                 continue
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
@@ -295,4 +309,37 @@ class Membership(Fleet):
         while live := self.live:
             if found := self.work(live[:1], lambda _, actor: call(actor), timeout_s):
                 return live[0], found[live[0].index]
+        raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
+
+    def save_on_one(
+        self, begin: Callable[[Cell], Sequence[Any]], directories: Sequence[str], *, prefer: Cell | None = None
+    ) -> tuple[Cell, list[Any]]:
+        """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank).
+
+        A save may take any time while its files grow. If they do not for `save_stall_s`, the cell may hang, so another
+        one takes over. That happens once, because a second stall shows that the storage is at fault. From then on, and
+        for the last cell, the limit is `attempt_s`.
+
+        Args:
+            begin: Starts the save on a cell, and returns one call per rank.
+            prefer: The cell to use while it lives.
+
+        Raises:
+            NoLiveCells: No cell is left.
+        """
+        has_stalled = False
+
+        def limit_s() -> float:
+            if has_stalled or cell in self.irreplaceable():
+                return max(self.timeouts.save_stall_s, self.timeouts.attempt_s)
+            return self.timeouts.save_stall_s
+
+        while live := self.live:
+            cell = prefer if prefer is not None and prefer in live else live[0]
+            calls = dict(zip(cell.actors, begin(cell), strict=True))
+            if not await_writes(calls.values(), directories, limit_s):
+                self.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s():g} s"))
+                has_stalled = True
+            elif found := self.work([cell], lambda _, actor: calls[actor], self.timeouts.progress_s):  # noqa: B023
+                return cell, found[cell.index]
         raise NoLiveCells(f"no {self.role} cell holds the run's state any more")

@@ -22,7 +22,7 @@ from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.checksums import fingerprint
 from trainer_hooks.cells.collectives import CrossCellGroup, GroupError
 from trainer_hooks.cells.early_stop import EarlyStop, stop_points
-from trainer_hooks.cells.health import CellTimeouts, first_line
+from trainer_hooks.cells.health import _CROSS_CELL, CellTimeouts, first_line
 from trainer_hooks.cells.quorum import Ballot, Discarded, Position, StepAlreadyApplied, Vote
 from trainer_hooks.cells.relay import CellVotes, Relay
 from trainer_hooks.cells.state import replicated_weights
@@ -284,7 +284,9 @@ class CellRank(CellProcess):
         phases = [] if self.cells is None else self._phases[-1:]
         if self.cells is None or not phases:
             return 0 if self.cells is None else self.progress, "idle", ""
-        waiting = self._deciding or self.cells.waiting or self._healing.waiting
+        if self.cells.waiting:
+            return self.progress, "waiting", _CROSS_CELL
+        waiting = self._deciding or self._healing.waiting
         return self.progress, "waiting" if waiting else "working", phases[0]
 
     def configure(self, store: str, number: int, cell_rank: int, cells: int) -> None:

@@ -7,7 +7,6 @@ from typing import Any
 
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
-from megatron_rollout.ray_utils import get
 from trainer_hooks.cells.fleet import Cell, Fleet, State
 from trainer_hooks.cells.health import DeathCause, DeathKind, Heartbeat
 from trainer_hooks.cells.train_group import TrainGroup
@@ -43,7 +42,7 @@ class RolloutFleet(Fleet):
             cell = self.cells[index]
             if trainers is None:
                 cell.actors = list(there.actors)
-                cell.identities = get([a.identity.remote() for a in cell.actors], self.timeouts.start_s)
+                self._identify(cell)
                 cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
             self._set(cell, State.READY)
         generation.dispatcher.may_recover, generation.dispatcher.on_cell_down = self.may_recover, self.died

@@ -31,6 +31,7 @@ from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.rejoin import Rejoin
+from trainer_hooks.cells.restarts import _is_gpu_fault
 from trainer_hooks.cells.stragglers import Stragglers
 
 logger = logging.getLogger(__name__)
@@ -193,6 +194,7 @@ class TrainGroup(Membership):
                     self.log.append("trained", **attempt.to_dict(), cell=cell, samples=trained)
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
+                self._kill_on_gpu_faults(members, causes)
                 return taken, {}, cause
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
@@ -261,6 +263,13 @@ class TrainGroup(Membership):
         suspects = [cell for cell in flagged if self._nonfinite.rotate_shares and not causes[cell.index]]
         retry = {cell.index: "a gradient is not finite" for cell in suspects}
         return causes | retry | {cell.index: str(death) for cell, death in deaths.items()}
+
+    def _kill_on_gpu_faults(self, members: Sequence[Cell], causes: Mapping[int, str]) -> None:
+        """Replace the cells that have lost their GPU, unless all have. Their processes would fail every attempt."""
+        broken = [cell for cell in members if _is_gpu_fault(causes[cell.index])]
+        if any(cell not in broken for cell in self.live):
+            for cell in broken:
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, causes[cell.index]))
 
     def _report_stragglers(self, tokens: Mapping[Cell, int], seconds: Mapping[Cell, float]) -> None:
         for cell in self._stragglers.observe(tokens, seconds):

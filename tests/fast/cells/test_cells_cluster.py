@@ -20,12 +20,13 @@ from trainer_hooks.cells import calls, train_group
 from trainer_hooks.cells.early_stop import count_stop_points
 from trainer_hooks.cells.fleet import RestartPolicy, State
 from trainer_hooks.cells.hardware import Hardware
-from trainer_hooks.cells.health import CellTimeouts, DeathKind, Pulse
+from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Pulse
 from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
-from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks._saves import Saver
 from trainer_hooks.log import read_events
 
 
@@ -39,6 +40,13 @@ class FakeHardware(Hardware):
     def exclude(self, cell):
         self.missing.add(cell)
         return True
+
+
+def fail_with(text):
+    def fail(*_):
+        raise RuntimeError(text)
+
+    return fail
 
 
 def logged(log, kind, *fields):
@@ -251,7 +259,7 @@ def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tm
 def test_a_cell_that_also_fails_on_its_spare_takes_no_second_one(tmp_path):
     hardware, restarts = FakeHardware(), RestartPolicy(max_restarts=1, backoff_s=0.0)
     with group_of(2, tmp_path / "log", timeouts=PATIENT, hardware=hardware, restarts=restarts) as (group, log):
-        group.build = lambda cell: 1 / 0
+        group.build = fail_with("CUDA error: uncorrectable ECC error encountered")
         group.cells[1].actors[0].worker.die()
         wait_for(lambda: hardware.missing)
         hardware.missing.clear()
@@ -292,10 +300,66 @@ def test_a_connection_reset_is_only_a_missed_heartbeat(tmp_path):
 
 def test_asynchronous_saves_stay_on_one_cell(tmp_path):
     with group_of(2, tmp_path / "log") as (group, _):
-        host = SimpleNamespace(cells=group, timeouts=PATIENT, args=SimpleNamespace(async_save=True), _saver=None)
+        saver = Saver(SimpleNamespace(async_save=True, save=str(tmp_path)), group)
         group.cells[1].actors[0].worker.save_model = lambda rollout, force_sync: "cell 1"
         group.suspend(0)
-        assert FrameworkCells._save(host, 0, force_sync=False) == ["cell 1"]
+        assert saver.save(0, force_sync=False) == ["cell 1"]
         group.resume(0)
         whole(group)
-        assert FrameworkCells._save(host, 1, force_sync=False) == ["cell 1"]
+        assert saver.save(1, force_sync=False) == ["cell 1"]
+
+
+def test_a_cell_whose_gpu_fails_in_a_step_is_replaced(tmp_path):
+    with group_of(2, tmp_path / "log") as (group, log):
+        data = batches(1, 4)
+        group.cells[1].actors[0].worker._step = fail_with("CUDA error: unspecified launch failure")
+        train(group, log, 0, data)
+        whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+        assert logged(log, "cell_dead", "cell") == [(1,)]
+
+
+def test_an_outage_during_a_replacement_excludes_nothing_and_the_cell_is_retried(tmp_path):
+    hardware = FakeHardware()
+    restarts = RestartPolicy(max_restarts=2, backoff_s=0.0, retry_s=0.05)
+    with group_of(2, tmp_path / "log", hardware=hardware, restarts=restarts) as (group, log):
+        group.build = fail_with("the model directory cannot be read")
+        group.cells[1].actors[0].worker.die()
+        wait_for(lambda: len(logged(log, "cell_given_up")) >= 2 or hardware.missing)
+        assert not hardware.missing and logged(log, "gpus_excluded") == []
+        del group.build
+        wait_for(lambda: group.cells[1].alive)
+        train(group, log, 0, batches(1, 4))
+        assert len(group.members) == 2 and group.restarts[1].at_steps == []
+
+
+def test_a_cell_that_keeps_dying_beside_a_working_one_is_excluded(tmp_path):
+    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0)
+    with group_of(2, tmp_path / "log", restarts=restarts) as (group, log):
+        for _ in range(2):
+            whole(group)
+            cell = group.cells[1]
+            cell.actors[0].worker.die()
+            wait_for(lambda: not cell.alive)  # noqa: B023
+        wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
+
+
+def test_a_death_that_cannot_be_logged_is_still_handled(tmp_path, monkeypatch):
+    with group_of(2, tmp_path / "log") as (group, log):
+        with monkeypatch.context() as full_disk, pytest.raises(RuntimeError, match="No space"):
+            full_disk.setattr(log, "append", lambda kind, **_: kind == "cell_dead" and fail_with("No space left")())
+            group.mark_dead(cell := group.cells[1], DeathCause(DeathKind.EXIT))
+        assert not cell.ending and cell.actors[0].worker.dead.is_set()
+        whole(group)
+        assert len(group.live) == 2
+
+
+def test_a_run_starts_with_the_cells_that_come_up(tmp_path, monkeypatch):
+    failing = {1}
+    monkeypatch.setattr(TrainGroup, "build", lambda self, cell: cell.index in failing and fail_with("no GPU")())
+    with group_of(2, tmp_path / "log") as (group, log):
+        train(group, log, 0, batches(1, 4))
+        assert [cell.index for cell in group.members] == [0]
+    failing.add(0)
+    with pytest.raises(RuntimeError, match="no GPU"), group_of(2, tmp_path / "other"):
+        pass

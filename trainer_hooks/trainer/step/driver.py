@@ -10,6 +10,7 @@ from typing import Any, Literal
 from megatron_rollout.ray_utils import get, start_actors
 from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
+from trainer_hooks.cells._writes import await_writes
 from trainer_hooks.cells.fleet import Cell, State
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.train_group import Share, TrainGroup
@@ -99,7 +100,8 @@ class ModelGroup(TrainGroup):
                 shares.append(Share(own, [shard.get("sample_indices", ())], sum(map(len, shard.get("tokens", ())))))
             return shares
 
-        super().__init__(spec.role, make_actors, split=split, **cells)
+        # A colocated `Generation` starts on the processes of all cells.
+        super().__init__(spec.role, make_actors, split=split, start_complete=colocated is not None, **cells)
 
     def build(self, cell: Cell) -> None:
         starts = [lambda a: a.start_trainer.remote(self.spec, cell=cell.index, timeouts=self.timeouts)]
@@ -141,7 +143,7 @@ class ModelGroup(TrainGroup):
 
     def save_hf(self, directory: str) -> None:
         """Export the model to `directory` as a Hugging Face checkpoint."""
-        self.on_one(lambda a: a.save_hf.remote(directory), self.timeouts.checkpoint_s)
+        self.save_on_one(lambda cell: [actor.save_hf.remote(directory) for actor in cell.actors], [directory])
 
     def weight_checksums(self) -> dict[int, str]:
         """Return a checksum of the whole model for each live cell."""
@@ -158,7 +160,13 @@ class ModelGroup(TrainGroup):
         """
         cell, _ = self.on_one(lambda a: a.take_snapshot.remote(), self.timeouts.checkpoint_s)
         written = [a.write_snapshot.remote(directory) for a in cell.actors]
-        return lambda: dict(get(written, self.timeouts.checkpoint_s))
+
+        def digests() -> dict[str, str]:
+            if not await_writes(written, [directory], lambda: self.timeouts.save_stall_s):
+                raise TimeoutError(f"nothing was written to {directory} for {self.timeouts.save_stall_s:g} s")
+            return dict(get(written, self.timeouts.progress_s))
+
+        return digests
 
     def restart_from(self, directory: str, digests: Mapping[str, str]) -> None:
         """Roll all cells back to a checkpoint from `begin_save`. If no cell is alive, wait for replacements.

@@ -256,7 +256,7 @@ class TrainerWorker(CellRank, RolloutWorker):
     def load_hf(self, directory: str) -> None:
         self.trainer.load_hf(directory)
 
-    @at_work("checkpoint")
+    @at_work("save")
     def save_hf(self, directory: str) -> None:
         self.trainer.save_hf(directory)
 
