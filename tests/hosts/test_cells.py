@@ -103,7 +103,7 @@ def test_cells_are_offloaded(dense: Path, tmp_path: Path, moment: str, wait: boo
 def test_a_cell_is_suspended_and_resumed_over_http(dense: Path, tmp_path: Path) -> None:
     with cells_of(dense, tmp_path, rollouts=2) as (group,):
         group.args.control_port = 0
-        group.run.steer(group.args)
+        group.run.start_control_api(group.args)
         server = json.loads((tmp_path / "control.json").read_text())
 
         def ask(action: str) -> None:

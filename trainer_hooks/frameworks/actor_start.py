@@ -6,21 +6,39 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from types import SimpleNamespace
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import ray
+from ray import ObjectRef
+from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.spares import ActorRequest, WarmSpares
 
-_current = threading.local()
+
+@dataclass(frozen=True)
+class _Start:
+    """The arguments of `starting`."""
+
+    actors: list[ActorHandle] = field(default_factory=list)
+    check: Callable[[], None] = lambda: None
+    spares: WarmSpares | None = None
+    size: int = 1
+
+
+_thread = threading.local()
+
+
+def _current_start() -> _Start:
+    return getattr(_thread, "start", None) or _Start()
 
 
 @contextlib.contextmanager
 def starting(
-    actors: list[Any], check: Callable[[], None], spares: WarmSpares | None = None, size: int = 1
+    actors: list[ActorHandle], check: Callable[[], None], spares: WarmSpares | None = None, size: int = 1
 ) -> Iterator[None]:
     """Supervise the start of a cell in this thread.
 
@@ -30,13 +48,13 @@ def starting(
         spares: Provides the actors. By default, Ray starts them.
         size: The number of ranks in the cell.
     """
-    vars(_current).update(actors=actors, check=check, spares=spares, size=size)
+    _thread.start = _Start(actors, check, spares, size)
     try:
         check()
         yield
         check()
     finally:
-        vars(_current).clear()
+        _thread.start = None
 
 
 class RayWithThreads:
@@ -45,10 +63,10 @@ class RayWithThreads:
     #: The timeout of `get` in seconds. An actor that Ray cannot place never answers.
     limit_s: float | None = None
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(ray, name)
 
-    def get(self, references: Any) -> Any:
+    def get(self, references: ObjectRef | list[ObjectRef]) -> Any:
         deadline = time.monotonic() + (self.limit_s or math.inf)
         while True:
             try:
@@ -56,27 +74,36 @@ class RayWithThreads:
             except ray.exceptions.GetTimeoutError as error:
                 if isinstance(error, ray.exceptions.RayTaskError) or time.monotonic() > deadline:
                     raise
-            getattr(_current, "check", lambda: None)()
+            _current_start().check()
 
-    def remote(self, **options: Any) -> Any:
+    def remote(self, **options: object) -> Callable[[type], _ActorClass]:
         from trainer_hooks.cells.rank import CONCURRENCY  # Imported late because it loads torch.
 
-        return lambda cls: _actor_class(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY}, {})
+        return lambda cls: _ActorClass(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY})
 
 
-def _create_rank(request: ActorRequest) -> Any:
-    spares = getattr(_current, "spares", None) or WarmSpares(enabled=False)
-    (actor,) = spares.create([request], getattr(_current, "size", 1))
-    getattr(_current, "actors", []).append(actor)
+def _create_rank(request: ActorRequest) -> ActorHandle:
+    start = _current_start()
+    spares = start.spares or WarmSpares(enabled=False)
+    (actor,) = spares.create([request], start.size)
+    start.actors.append(actor)
     return actor
 
 
-def _actor_class(create: Callable[[ActorRequest], Any], cls: type, declared: Any, options: Any) -> Any:
-    """Imitate Ray's actor class, with `create` in place of the actor's creation."""
-    return SimpleNamespace(
-        remote=lambda *args, **kwargs: create(ActorRequest(cls, declared, options, args, kwargs)),
-        options=lambda **given: _actor_class(create, cls, declared, given),
-    )
+@dataclass(frozen=True)
+class _ActorClass:
+    """Imitates Ray's actor class, with `create` in place of the actor's creation."""
+
+    create: Callable[[ActorRequest], ActorHandle]
+    cls: type
+    declared: Mapping[str, object]
+    given: Mapping[str, object] = field(default_factory=dict)
+
+    def options(self, **given: object) -> _ActorClass:
+        return replace(self, given=given)
+
+    def remote(self, *args: object, **kwargs: object) -> ActorHandle:
+        return self.create(ActorRequest(self.cls, self.declared, self.given, args, kwargs))
 
 
 class RayWithSpares:
@@ -90,18 +117,18 @@ class RayWithSpares:
         self._cell_size = cell_size
         self._spares = WarmSpares()
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(ray, name)
 
-    def remote(self, cls: Any = None, **declared: Any) -> Any:
+    def remote(self, cls: type | None = None, **declared: object) -> Any:
         if cls is None:
             return lambda cls: self.remote(cls, **declared)
         if size := self._cell_size(cls):
-            return _actor_class(lambda request: self._spares.create([request], size)[0], cls, declared, {})
+            return _ActorClass(lambda request: self._spares.create([request], size)[0], cls, declared)
         return ray.remote(**declared)(cls) if declared else ray.remote(cls)
 
 
-def use_engine_spares(module: str, args: Any) -> None:
+def use_engine_spares(module: str, args: Namespace) -> None:
     """Give warm spares to the Megatron servers that the framework's `module` starts, if the run restarts them."""
     restarts = args.max_cell_restarts > 0 if args.num_trainer_cells else args.use_fault_tolerance
     if restarts and not getattr(args, "no_warm_spares", False) and not args.rollout_external:

@@ -67,6 +67,12 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
             help="Seconds that a cell or engine may take to start",
         )
         group.add_argument(
+            "--cell-save-timeout",
+            type=positive,
+            default=3600.0,
+            help="Seconds for which a save may write nothing before another cell takes it over",
+        )
+        group.add_argument(
             "--cell-progress-timeout",
             type=positive,
             default=1200.0,

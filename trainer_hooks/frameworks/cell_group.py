@@ -10,7 +10,8 @@ import atexit
 import copy
 import functools
 import logging
-from collections.abc import Mapping, Sequence
+from argparse import Namespace
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import isfinite
 from numbers import Real
@@ -19,18 +20,26 @@ from statistics import fmean
 from typing import Any
 
 import ray
+from ray import ObjectRef
+from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells.early_stop import count_stop_points
-from trainer_hooks.cells.fleet import Cell, RestartPolicy
+from trainer_hooks.cells.fleet import RestartPolicy
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
+from trainer_hooks.frameworks._critic_values import publish_values
+from trainer_hooks.frameworks._saves import Saver
+from trainer_hooks.frameworks._trainer_protocols import (
+    Batch,
+    Placement,
+)
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
 from trainer_hooks.frameworks.resume import load_own_checkpoint
 from trainer_hooks.frameworks.run import Run, run_of
@@ -41,6 +50,7 @@ from trainer_hooks.frameworks.train_actor import CellData, CellPlace
 logger = logging.getLogger(__name__)
 
 
+@renamed_method(old="start_host", new="start_actors")
 @renamed_method(old="cut", new="build_micro_batches")
 class FrameworkCells:
     """The base class of the frameworks' cell groups. A subclass starts the actors and builds the micro-batches.
@@ -48,17 +58,15 @@ class FrameworkCells:
     It takes the arguments of the framework's own train group.
     """
 
-    def __init__(
-        self, args: Any, num_nodes: int, num_gpus_per_node: int, pg: tuple[Any, Any, Any], **options: Any
-    ) -> None:
+    def __init__(self, args: Namespace, num_nodes: int, num_gpus_per_node: int, pg: Placement, **options: Any) -> None:
         self.args = args
         self.role = options.get("role", "actor")
         self.size = num_nodes * num_gpus_per_node // args.num_trainer_cells
         self.side = "trainer" if self.role == "actor" else self.role
         self._pg = pg
         self._options = options
-        self._manager: Any = None
-        self._config: dict[str, Any] = {}
+        self._manager: ActorHandle = None
+        self._config: dict[str, int] = {}
         framework_timeout_s = 60.0 * getattr(args, "distributed_timeout_minutes", 10)
         self.timeouts = CellTimeouts(
             last_cell_s=framework_timeout_s,
@@ -72,14 +80,15 @@ class FrameworkCells:
             transfer_stall_s=args.cell_progress_timeout,
             heal_s=max(args.cell_start_timeout, args.cell_progress_timeout),
             checkpoint_s=max(args.cell_start_timeout, framework_timeout_s),
+            save_stall_s=getattr(args, "cell_save_timeout", args.cell_start_timeout),
         )
         RayWithThreads.limit_s = self.timeouts.start_s
-        self._starts: dict[int, list[Any]] = {}
+        self._first_rollouts: dict[int, list[int]] = {}
+        self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
-        self._saver: Cell | None = None
         self.next_rollout = 0
 
-    def create(self, rollout_manager: Any = None) -> list[Any]:
+    def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         """Start all cells, and return the first rollout ID of each rank."""
         self._manager = rollout_manager
         args = self.args
@@ -103,16 +112,17 @@ class FrameworkCells:
             hardware=self._hardware(),
         )
         self.run.groups[self.role] = self.cells
+        self._saver = Saver(args, self.cells)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
         self.cells.on_heal = functools.partial(self.run.faults.healing, self.side)
         self.cells.on_down = lambda cell, why: self._stop_if_state_is_lost()
         atexit.register(self._end)
         if self.role == "actor" and args.control_port is not None:
-            self.run.steer(args)
+            self.run.start_control_api(args)
         self._config = self._one("parallel_config")[0]
         report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
         self._give_gpus_back()
-        starts = [start for index in sorted(self._starts) for start in self._starts[index]]
+        starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
         if self.role == "critic" or not getattr(args, "use_critic", False):  # The last role decides where to start.
             self.run.roll_back(self.next_rollout)
@@ -129,8 +139,8 @@ class FrameworkCells:
         if group is None:
             return Hardware()
         if self.run.slots is None:  # The critic runs on the actor's GPUs.
-            slots = [Slot(group, bundle, gpu=int(gpu)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self.run.slots = SlotTable(slots, self.size)
+            slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
+            self.run.slots = SlotTable(slots, self.size, self.run.history.excluded_gpus)
         return SharedHardware(self.run.slots, self._places)
 
     def _lost_place(self, index: int) -> bool:
@@ -138,38 +148,55 @@ class FrameworkCells:
         slots = self.run.slots
         return slots is not None and (not slots.available(index) or slots.of_cell(index) != self._places[index])
 
-    def _start(self, index: int) -> list[Any]:
+    def _start(self, index: int) -> list[ActorHandle]:
         """Start one cell and return its actors. If the start fails, they are killed."""
-        args = copy.deepcopy(self.args)
-        args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl")
-        args.actor_num_nodes, args.actor_num_gpus_per_node = 1, self.size
-        args.world_size = self.size
-        args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
-        if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
-            path = Path(args.save_debug_train_data)
-            args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
+        is_replacement = index in self._started_before
+        self._started_before.add(index)
+        args = self._options_of_cell(index, is_replacement)
         self.run.may_start[self.role].wait()
-        part = slice(index * self.size, (index + 1) * self.size)
-        pg, bundles, gpus = self._pg
-        places = pg, bundles[part], gpus[part]
-        if self.run.slots is not None:
-            self._places[index] = slots = self.run.slots.of_cell(index)
-            places = slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
+        places = self._place(index)
 
         def check_place() -> None:
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
 
-        made: list[Any] = []
+        actors: list[ActorHandle] = []
         try:
-            with starting(made, check_place, self._spares, self.size):
-                self._starts[index] = self.start_host(index, args, places, made)
+            with starting(actors, check_place, self._spares, self.size):
+                first_rollouts = self.start_actors(index, args, places, actors)
         except BaseException:
-            kill_actors(made, [])
+            kill_actors(actors, [])
             raise
-        return made
+        if not is_replacement:
+            self._first_rollouts[index] = first_rollouts
+        return actors
 
-    def async_train(self, rollout_id: int, rollout_data_ref: Any, external_data: Any = None) -> list[Any]:
+    def _options_of_cell(self, index: int, is_replacement: bool) -> Namespace:
+        """Return the options with which the framework takes the cell for the whole trainer."""
+        args = copy.deepcopy(self.args)
+        args.trainer_cell = CellPlace(index, self.timeouts, args.distributed_backend == "nccl", is_replacement)
+        args.actor_num_nodes = 1
+        args.actor_num_gpus_per_node = self.size
+        args.world_size = self.size
+        args.data_parallel_size = self.args.data_parallel_size // self.args.num_trainer_cells
+        if getattr(args, "save_debug_train_data", None):  # Each cell saves the data that it trained on.
+            path = Path(args.save_debug_train_data)
+            args.save_debug_train_data = str(path.with_stem(f"{path.stem}-cell{index}"))
+        return args
+
+    def _place(self, index: int) -> Placement:
+        """Return the cell's current GPUs, and remember that it starts on them."""
+        if self.run.slots is None:
+            group, bundles, gpus = self._pg
+            ranks = slice(index * self.size, (index + 1) * self.size)
+            return group, bundles[ranks], gpus[ranks]
+        slots = self.run.slots.of_cell(index)
+        self._places[index] = slots
+        return slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
+
+    def async_train(
+        self, rollout_id: int, rollout_data_ref: object, external_data: Sequence[ObjectRef] | None = None
+    ) -> list[ObjectRef]:
         """Train on a rollout until all its steps are committed. Return references to a critic's values, by rank."""
         self.run.may_start[self.role].set()
         self.run.begin(rollout_id)
@@ -178,6 +205,7 @@ class FrameworkCells:
             if self._lost_place(cell.index) and not self.cells.needed_for(cell.index):
                 self.cells.mark_dead(cell, DeathCause(DeathKind.NODE_LOST, "its GPUs were lost or excluded"))
         self.cells.gather()
+        self._saver.finalize()
         batch = self.store(self.fetch(rollout_data_ref))
         self.run.faults.point("convert")
         steps = plan_steps(self.args, _counted(batch))
@@ -193,14 +221,14 @@ class FrameworkCells:
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
         self._give_gpus_back()
-        return _by_rank(self.cells.results, *filler_rows(batch))
+        return publish_values(self.cells.results, *filler_rows(batch))
 
-    def fetch(self, rollout_data_ref: Any) -> dict[str, Any]:
+    def fetch(self, rollout_data_ref: Any) -> Batch:
         """Fetch the batch from the rollout manager, which has normally stored its samples already."""
-        batch: dict[str, Any] = ray.get(rollout_data_ref[0].inner)
+        batch: Batch = ray.get(rollout_data_ref[0].inner)
         return batch
 
-    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+    def store(self, batch: Batch) -> Batch:
         """Return the batch as `build_micro_batches` reads it. The subclasses use `stored_batch.store_batch`."""
         return batch
 
@@ -214,7 +242,7 @@ class FrameworkCells:
                 if not self.cells.coming(soon=True):
                     self.run.may_start[self.role].clear()
 
-    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Mapping[str, Any]) -> None:
+    def _accept(self, rollout_id: int, rows: Sequence[int], batch: Batch) -> None:
         roles = ["actor"]
         if getattr(self.args, "use_critic", False):
             roles = ["critic"] if rollout_id < self.args.num_critic_only_steps else ["actor", "critic"]
@@ -228,35 +256,30 @@ class FrameworkCells:
             self.run.log.append("abandoned", rollout_id=rollout_id, samples=_ids(rollout_id, dropped), cause=cause)
         self.run.accepted.update((rollout_id, role) for role in roles)
 
-    def split(
-        self, data: tuple[int, dict[str, Any]], cells: int, weights: Sequence[float] | None = None
-    ) -> list[Share]:
+    def split(self, data: tuple[int, Batch], cells: int, weights: Sequence[float] | None = None) -> list[Share]:
         """Split a rollout among cells by token count, equally or in proportion to `weights`."""
-        rollout_id, batch = data[0], self.store(data[1])
+        rollout_id, batch = data
+        batch = self.store(batch)
         options = copy.copy(self.args)
         options.balance_data = True
         shards = split_train_data_by_dp(options, _counted(batch), dp_size=cells, weights=weights)
-        ranks = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
-        batch, filler = (batch, len(batch["tokens"])) if STORED in batch else with_filler(batch)
-        steps = [[[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]] for shard in shards]
-        parts = []
-        for mine in steps:
-            full = [rows + [filler] * (ranks - len(rows)) for rows in mine]
-            parts.append(self.build_micro_batches(batch, full, shards[0]["global_batch_sizes"], filler))
-        totals = [sum(part.counts[step] for part in parts) for step in range(len(steps[0]))]
-        weighed = [
-            replace(part, parts=[count * cells / total for count, total in zip(part.counts, totals, strict=True)])
-            for part in parts
-        ]
-        tokens = [sum(len(batch["tokens"][row]) for row in shard[PARTITION]) for shard in shards]
-        return [
-            Share(part, [_ids(rollout_id, rows) for rows in mine], count, count_stop_points(self.args, part.counts))
-            for part, mine, count in zip(weighed, steps, tokens, strict=True)
-        ]
+        filler = len(batch["tokens"])
+        if STORED not in batch:
+            batch, filler = with_filler(batch)
+        min_rows = self._config["dp_size"] * (self._config.get("microbatch_group_size_per_vp_stage") or 1)
+        shares = []
+        for shard in shards:
+            steps = [[shard[PARTITION][row] for row in rows] for rows in shard[STEP_ROWS]]
+            padded_steps = [rows + [filler] * (min_rows - len(rows)) for rows in steps]
+            cell_data = self.build_micro_batches(batch, padded_steps, shard["global_batch_sizes"], filler)
+            samples = [_ids(rollout_id, rows) for rows in steps]
+            tokens = sum(len(batch["tokens"][row]) for row in shard[PARTITION])
+            shares.append(Share(cell_data, samples, tokens, count_stop_points(self.args, cell_data.counts)))
+        return _with_loss_weights(shares)
 
     def build_micro_batches(
         self,
-        batch: dict[str, Any],
+        batch: Batch,
         steps: Sequence[Sequence[int]],
         global_batch_sizes: Sequence[int],
         filler: int,
@@ -276,11 +299,13 @@ class FrameworkCells:
         `counts` and `offsets` describe each engine's GPUs. Each cell's list starts with its colocated engines.
         """
         places = dict(enumerate(zip(counts, offsets, strict=True)))
-        mine = {cell: [i for i, place in places.items() if self._offset(cell, *place) < self.size] for cell in live}
-        left = sorted(places.keys() - {i for engines in mine.values() for i in engines})
-        for turn, number in enumerate(left):
-            mine[live[turn % len(live)]].append(number)
-        return mine
+        engines_of = {}
+        for cell in live:
+            engines_of[cell] = [engine for engine, place in places.items() if self._offset(cell, *place) < self.size]
+        remote = sorted(set(places).difference(*engines_of.values()))
+        for turn, engine in enumerate(remote):
+            engines_of[live[turn % len(live)]].append(engine)
+        return engines_of
 
     def _offset(self, cell: int, count: int, offset: int) -> int:
         """Return an engine's GPU offset within a cell, or the cell's size, which marks it as remote for the
@@ -290,47 +315,40 @@ class FrameworkCells:
         inside = self.args.colocate and begin >= 0 and begin + count <= self.size
         return begin if inside else self.size
 
-    def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
+    def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
         with self.run.saving(self.args, self.role, rollout_id) as restarts:
-            return self._save(rollout_id, force_sync or restarts)
+            return self._saver.save(rollout_id, force_sync or restarts)
 
-    def _save(self, rollout_id: int, force_sync: bool) -> Any:
-        def save(actor: Any) -> Any:
-            return actor.save_model.remote(rollout_id, force_sync=force_sync)
+    def export_hf(self, rollout_id: int, path: str) -> None:
+        """Let one cell export the model in the Hugging Face format. Only Miles' actors have this method."""
+        self.cells.save_on_one(
+            lambda cell: [actor.export_hf.remote(rollout_id=rollout_id, path=path) for actor in cell.actors], [path]
+        )
 
-        # A cell finalizes an asynchronous save only at its next one. After a change of cells, that stale save could
-        # move the checkpoint tracker backward.
-        previous = [cell for cell in self.cells.live if cell is self._saver and getattr(self.args, "async_save", False)]
-        if found := self.cells.work(previous, lambda _, actor: save(actor), self.timeouts.checkpoint_s):
-            return found[previous[0].index]
-        self._saver, results = self.cells.on_one(save, self.timeouts.checkpoint_s)
-        return results
-
-    def onload(self) -> Any:
+    def onload(self) -> list[object]:
         return self._all("wake_up")
 
-    def offload(self) -> Any:
+    def offload(self) -> list[object]:
         return self._all("sleep")
 
-    def clear_memory(self) -> Any:
+    def clear_memory(self) -> list[object]:
         return self._all("clear_memory")
 
-    def set_rollout_manager(self, rollout_manager: Any) -> Any:
+    def set_rollout_manager(self, rollout_manager: ActorHandle) -> list[object] | None:
         self._manager = rollout_manager
         return self._all("set_rollout_manager", rollout_manager)
 
-    def _all(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
+    def _all(self, name: str, *arguments: object, **options: object) -> list[object]:
         """Call a method on every live cell, and return the results in order of cell and rank."""
-        found = self.cells.on_all(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)
-        return [answer for cell in sorted(found) for answer in found[cell]]
+        results = self.cells.on_all(_remote_call(name, *arguments, **options), self.timeouts.checkpoint_s)
+        return [result for cell in sorted(results) for result in results[cell]]
 
-    def _one(self, name: str, *arguments: Any, **options: Any) -> list[Any]:
+    def _one(self, name: str, *arguments: object, **options: object) -> list[Any]:
         """Call a method on the first live cell, and return the results by rank."""
-        return self.cells.on_one(lambda a: getattr(a, name).remote(*arguments, **options), self.timeouts.checkpoint_s)[
-            1
-        ]
+        _, results = self.cells.on_one(_remote_call(name, *arguments, **options), self.timeouts.checkpoint_s)
+        return results
 
-    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+    def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         """Start the framework's train actors on `places`, and return the first rollout ID of each.
 
         The actors must be put into `made` as soon as they exist, so that a failed start can kill them.
@@ -352,7 +370,21 @@ class FrameworkCells:
             self.cells.shutdown()
 
 
-def _counted(batch: dict[str, Any]) -> dict[str, Any]:
+def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[ActorHandle], ObjectRef]:
+    return lambda actor: getattr(actor, name).remote(*arguments, **options)
+
+
+def _with_loss_weights(shares: Sequence[Share]) -> list[Share]:
+    """Set each cell's `CellData.parts` from its fraction of the micro-batches in each step."""
+    totals = [sum(counts) for counts in zip(*(share.data.counts for share in shares), strict=True)]
+    weighted = []
+    for share in shares:
+        parts = [count * len(shares) / total for count, total in zip(share.data.counts, totals, strict=True)]
+        weighted.append(replace(share, data=replace(share.data, parts=parts)))
+    return weighted
+
+
+def _counted(batch: Batch) -> Batch:
     """Return the columns that determine how a batch is split."""
     return {"rollout_ids": batch["rollout_ids"], "total_lengths": [len(tokens) for tokens in batch["tokens"]]}
 
@@ -360,18 +392,3 @@ def _counted(batch: dict[str, Any]) -> dict[str, Any]:
 def _ids(rollout_id: int, rows: Sequence[int]) -> list[str]:
     """Return sample IDs for the event log. The framework's own indices repeat for multi-segment rollouts."""
     return [f"{rollout_id}.{row}" for row in rows]
-
-
-def _by_rank(results: dict[int, list[Any]], filler: int, copied: int) -> list[Any]:
-    """Merge a critic's values across cells, and return one reference to {row: value} per rank.
-
-    The padding sample always gets a value, because the actor may need it even if the critic did not.
-    """
-    found: list[dict[int, Any]] = [{} for _ in next(iter(results.values()))]
-    for ranks in results.values():
-        for merged, result in zip(found, ranks, strict=True):
-            merged.update(result or {})
-    for merged in found:
-        if copied in merged:
-            merged.setdefault(filler, merged[copied])
-    return [ray.put(merged) for merged in found]

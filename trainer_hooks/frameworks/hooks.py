@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import importlib
 import inspect
+from argparse import Namespace
+from collections.abc import Sequence
 from types import ModuleType
-from typing import Any
 
 import torch
+from torch.nn import Module
 
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
@@ -24,19 +26,22 @@ def install(rank: FrameworkRank, model: ModuleType) -> None:
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)
+    _checkpoints(rank, model)
 
 
-def _gradients(rank: FrameworkRank, model: Any) -> None:
+def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
     """Reduce gradients across cells, and defer the router bias update until the step is committed."""
     from megatron.core import parallel_state as mpu
     from megatron.core.utils import get_model_config
 
     # A plain import would return the function of the same name.
-    finalizing: Any = importlib.import_module("megatron.core.distributed.finalize_model_grads")
+    finalizing = importlib.import_module("megatron.core.distributed.finalize_model_grads")
     name = "finalize_model_grads" if hasattr(model, "finalize_model_grads") else "megatron_finalize_model_grads"
     new_bias: list[torch.Tensor] = []  # The current step's biases, held back until the vote.
 
-    def finalize_over_cells(chunks: Any, num_tokens: torch.Tensor | None = None, **options: Any) -> None:
+    def finalize_over_cells(
+        chunks: Sequence[Module], num_tokens: torch.Tensor | None = None, **options: object
+    ) -> None:
         new_bias.clear()
         if num_tokens is not None and rank.data is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
             # The frameworks count one token for each fully masked sample, which includes padding samples.
@@ -45,7 +50,7 @@ def _gradients(rank: FrameworkRank, model: Any) -> None:
         if new_bias:
             finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
 
-    def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float, **group: Any) -> torch.Tensor:
+    def bias_over_cells(counts: torch.Tensor, bias: torch.Tensor, rate: float, **group: object) -> torch.Tensor:
         """Return the old biases before the vote, and the updated ones when called again after it."""
         if new_bias:
             return new_bias[0]
@@ -62,16 +67,18 @@ def _gradients(rank: FrameworkRank, model: Any) -> None:
     )
 
 
-def _losses(rank: FrameworkRank, model: Any) -> None:
+def _losses(rank: FrameworkRank, model: ModuleType) -> None:
     """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches."""
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
 
-    def loss_over_cells(args: Any, *rest: Any, **options: Any) -> Any:
+    def loss_over_cells(args: Namespace, *rest: object, **options: object) -> tuple[torch.Tensor, torch.Tensor, object]:
         value, normalizer, log = loss(args, *rest, **options)
-        return value if args.calculate_per_token_loss else value * rank.num_cells, normalizer, log
+        if not args.calculate_per_token_loss:
+            value = value * rank.num_cells
+        return value, normalizer, log
 
-    def scale_over_cells(scaler: Any) -> None:
+    def scale_over_cells(scaler: type) -> None:
         def over_cells(scale: torch.Tensor) -> None:
             if rank.in_step and rank.data is not None and not model.get_args().calculate_per_token_loss:
                 scale = scale * rank.data.parts[rank.step[1]]
@@ -89,10 +96,10 @@ def _losses(rank: FrameworkRank, model: Any) -> None:
         scale_over_cells(scaler)
 
 
-def _steps(rank: FrameworkRank, model: Any) -> None:
+def _steps(rank: FrameworkRank, model: ModuleType) -> None:
     """Skip steps that are already committed."""
 
-    def step_over_cells(*arguments: Any, **options: Any) -> Any:
+    def step_over_cells(*arguments: object, **options: object) -> object:
         given = inspect.signature(step).bind(*arguments, **options).arguments
         position = given["rollout_id"], given["step_id"]
         return rank.take_step(
@@ -108,13 +115,32 @@ def _steps(rank: FrameworkRank, model: Any) -> None:
     )
 
 
-def log_once(rank: FrameworkRank, trackers: Any) -> None:
+def _checkpoints(rank: FrameworkRank, model: ModuleType) -> None:
+    """Skip the loads that a heal would overwrite, and the saves that another cell has completed."""
+
+    def skip_loads_in(module: ModuleType | str) -> None:
+        def load_unless_healed(*arguments: object, **options: object) -> object:
+            return (0, 0) if rank.awaits_heal else load(*arguments, **options)
+
+        load = patch(module, "load_checkpoint", load_unless_healed, reason="A replacement gets its state from a heal.")
+
+    def save_unless_complete(*arguments: object, **options: object) -> None:
+        if not rank.keeps_checkpoint:
+            save(*arguments, **options)
+
+    skip_loads_in(model)
+    skip_loads_in(f"{model.__package__}.actor")  # It loads the reference model and the teacher.
+    save = patch(model, "save_checkpoint", save_unless_complete, reason="Never overwrite a complete checkpoint.")
+
+
+def log_once(rank: FrameworkRank, trackers: ModuleType) -> None:
     """Let only the first cell call `trackers.log`, and not for skipped steps."""
 
-    def log_over_cells(args: Any, metrics: dict[str, Any], step_key: str) -> None:
-        if not rank.passes_over:
-            rank.tracker.record(rank.step[0], metrics, step_key)
-        if rank.leads and not rank.passes_over:
+    def log_over_cells(args: Namespace, metrics: dict[str, float], step_key: str) -> None:
+        if rank.skipped:
+            return
+        rank.tracker.record(rank.step[0], metrics, step_key)
+        if rank.leads:
             log(args, metrics, step_key)
 
     log = patch(trackers, "log", log_over_cells, reason="Log each step once, from the first cell.")

@@ -9,8 +9,8 @@ from __future__ import annotations
 import logging
 import math
 import time
+from argparse import Namespace
 from dataclasses import dataclass
-from typing import Any
 
 from megatron_rollout.placement import connected_ray
 
@@ -30,12 +30,13 @@ class Size:
     gpus: int
 
 
-def sizes(args: Any) -> list[Size]:
+def sizes(args: Namespace) -> list[Size]:
     """List the sizes at which the run can work, from the full one down to one cell and one engine.
 
     Each step removes a cell or an engine from the side that then keeps the larger fraction of its GPUs.
     """
-    all_cells, all_rollout = args.num_trainer_cells, args.rollout_num_gpus or 0
+    all_cells = args.num_trainer_cells
+    all_rollout = args.rollout_num_gpus or 0
     cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
     has_engines = not (args.debug_train_only or args.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
@@ -43,7 +44,8 @@ def sizes(args: Any) -> list[Size]:
     engine_gpus = args.rollout_num_gpus_per_engine if has_engines and not fixed else all_rollout
     on_one_node = min(args.rollout_num_gpus_per_engine, getattr(args, "num_gpus_per_node", 8))
     found: dict[int, Size] = {}
-    cells, rollout = all_cells, all_rollout
+    cells = all_cells
+    rollout = all_rollout
     while cells:
         generating = rollout + (getattr(args, "eval_num_gpus", 0) or 0) if has_engines else 0
         gpus = max(cells * cell_gpus, generating) if args.colocate else cells * cell_gpus + generating
@@ -64,7 +66,7 @@ def sizes(args: Any) -> list[Size]:
     return list(found.values())
 
 
-def fit_to_cluster(args: Any) -> None:
+def fit_to_cluster(args: Namespace) -> None:
     """Wait --restart-gpu-wait seconds for the run's GPUs, and then reduce `args` to those that are free.
 
     If not even the smallest size fits within --cell-start-timeout, `args` stays unchanged and the framework waits.
@@ -74,7 +76,8 @@ def fit_to_cluster(args: Any) -> None:
         return
     with connected_ray():  # Only temporarily, because the script may call `ray.init` itself.
         size = _await_gpus(options, args.restart_gpu_wait, args.cell_start_timeout)
-    if size == (full := options[0]):
+    full = options[0]
+    if size == full:
         return
     logger.warning(
         "The run resumes on %d of its %d GPUs, with %d of %d trainer cells and %d of %d rollout GPUs. It will grow at "
@@ -86,10 +89,12 @@ def fit_to_cluster(args: Any) -> None:
         per_node = getattr(args, f"{role}_num_gpus_per_node")
         gpus = getattr(args, f"{role}_num_nodes") * per_node // full.cells * size.cells
         per_node = math.gcd(gpus, per_node)
-        vars(args).update({f"{role}_num_nodes": gpus // per_node, f"{role}_num_gpus_per_node": per_node})
+        setattr(args, f"{role}_num_nodes", gpus // per_node)
+        setattr(args, f"{role}_num_gpus_per_node", per_node)
     args.world_size = args.world_size // full.cells * size.cells
     args.data_parallel_size = args.data_parallel_size // full.cells * size.cells
-    args.num_trainer_cells, args.rollout_num_gpus = size.cells, size.rollout_gpus
+    args.num_trainer_cells = size.cells
+    args.rollout_num_gpus = size.rollout_gpus
 
 
 class GpuRequest:
@@ -110,7 +115,8 @@ class GpuRequest:
 def _await_gpus(options: list[Size], patience_s: float, limit_s: float) -> Size:
     import ray
 
-    full, began = options[0], time.monotonic()
+    full = options[0]
+    began = time.monotonic()
     logger.warning("Waiting up to %g s (--restart-gpu-wait) for the run's %d GPUs.", patience_s, full.gpus)
     request = GpuRequest(full.gpus)
     try:

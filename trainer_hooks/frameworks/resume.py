@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import copy
 import logging
+from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.directories import set_aside, write_atomically
+from megatron_rollout.directories import set_aside
 from trainer_hooks.cells.quorum import Position
+from trainer_hooks.frameworks._checkpoints import TRACKER, finish_times, is_complete, is_torn, track, tracked
 from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse
 
 logger = logging.getLogger(__name__)
 
-#: Megatron writes this file after a checkpoint is complete. The frameworks store the rollout ID in it.
-_TRACKER = "latest_checkpointed_iteration.txt"
 _SHARED_SAVE = (
     "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
     "`save` in --megatron-config-path."
@@ -25,7 +24,7 @@ _SHARED_SAVE = (
 #: The options that select the checkpoint of a role.
 _LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
 #: Their values for the run that this process resumes, by output directory and role.
-_resumed: dict[tuple[str, str], dict[str, Any]] = {}
+_resumed: dict[tuple[str, str], dict[str, object]] = {}
 
 
 class History:
@@ -36,6 +35,8 @@ class History:
         steps: The last committed step index, by role and rollout. Steps that were rolled back are left out.
         accepted: The rollouts whose samples were accepted for training.
         version: The highest weight version that was sent to an engine.
+        has_checkpoint: Whether a checkpoint was ever complete.
+        excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
     """
 
     def __init__(self, events: Iterable[Event]) -> None:
@@ -43,6 +44,8 @@ class History:
         self.steps: dict[str, dict[int, int]] = defaultdict(dict)
         self.accepted: set[int] = set()
         self.version = 0
+        self.has_checkpoint = False
+        self.excluded_gpus: set[tuple[str, int]] = set()
         for event in events:
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
@@ -50,6 +53,12 @@ class History:
                 self.accepted.add(event["rollout_id"])
             elif event.kind == "committed":
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
+            elif event.kind == "checkpoint":
+                self.has_checkpoint = True
+            elif event.kind == "gpus_excluded":
+                self.excluded_gpus.update(map(tuple, event.get("places", ())))
+            elif event.kind == "cell_resumed":
+                self.excluded_gpus.difference_update(map(tuple, event.get("places", ())))
             elif event.kind == "restored":
                 self.accepted -= set(event["lost_rollouts"])
                 for role, steps in self.steps.items():
@@ -66,17 +75,23 @@ class History:
 
     def saved(self, directory: str | None) -> set[int]:
         """Return the rollouts of the complete checkpoints that this run has written to `directory`."""
-        latest, trained = _latest(directory), self.trained
-        if self.first is None or directory is None or latest is None or latest not in trained:
+        if self.first is None or directory is None:
             return set()
-        if Path(directory, _TRACKER).stat().st_mtime < self.first.time:
+        trained = self.trained
+        began = self.first.time
+        own = {rollout for rollout, time in finish_times(directory).items() if rollout in trained and time >= began}
+        latest = tracked(directory)
+        if latest is None:  # A save may have stopped while it rewrote the tracker.
+            own = {rollout for rollout in own if is_complete(directory, rollout)}
+        elif latest in trained and Path(directory, TRACKER).stat().st_mtime >= began:
+            own = {latest} | {rollout for rollout in own if rollout < latest}
+        else:
             return set()
-        earlier = _complete(directory).items()
-        return {latest} | {one for one, time in earlier if one < latest and one in trained and time >= self.first.time}
+        return {rollout for rollout in own if not is_torn(directory, rollout)}
 
-    def started_from(self, args: Any) -> set[int]:
+    def started_from(self, args: Namespace) -> set[int]:
         """Return the rollouts of the training checkpoints in --load that this run continues."""
-        loaded = None if getattr(args, "finetune", False) else _latest(getattr(args, "load", None))
+        loaded = None if getattr(args, "finetune", False) else tracked(getattr(args, "load", None))
         if loaded is None:
             return set()
         loaded = getattr(args, "ckpt_step", None) or loaded
@@ -84,9 +99,9 @@ class History:
             return {loaded}
         # A run that saves in place has since moved the tracker.
         in_place = _same_directory(args.load, getattr(args, "save", None)) and self.saved(args.load)
-        return {min(self.accepted) - 1} & (set(_complete(args.load)) if in_place else {loaded})
+        return {min(self.accepted) - 1} & (set(finish_times(args.load)) if in_place else {loaded})
 
-    def resume_point(self, args: Any) -> int | None:
+    def resume_point(self, args: Namespace) -> int | None:
         """Return the latest rollout after which every role can be restored, or None if there is none.
 
         The roles save one after the other, so a failure can leave one of them ahead. An actor needs no checkpoint while
@@ -101,7 +116,7 @@ class History:
             found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
         return max(set.intersection(*found.values()), default=None)
 
-    def explain_loss(self, args: Any) -> str:
+    def explain_loss(self, args: Namespace) -> str:
         """Say what is lost without a checkpoint, and which options prevent that."""
         trained = self.trained
         lost = f"the training of rollouts {min(trained)} to {max(trained)} is lost" if trained else "no step was taken"
@@ -111,6 +126,14 @@ class History:
         if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
             directories = " and ".join(str(own.save) for own in roles.values())
             return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
+        if self.has_checkpoint and not any(tracked(getattr(own, "save", None)) for own in roles.values()):
+            return f"The run has had a checkpoint, but --save {args.save} shows none. Check that storage and try again."
+        latest = tracked(getattr(args, "save", None))
+        if latest is not None and latest > max(trained, default=latest):
+            return (
+                f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
+                f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
+            )
         if getattr(args, "save", None) and getattr(args, "save_interval", None):
             remedy = f"Lower --save-interval (now {args.save_interval}) to save earlier"
             return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
@@ -119,7 +142,7 @@ class History:
         )
 
 
-def prepare_resume(args: Any) -> bool:
+def prepare_resume(args: Namespace) -> bool:
     """If `args.output_dir` holds an earlier run, make the framework load that run's last checkpoint.
 
     Returns:
@@ -128,12 +151,14 @@ def prepare_resume(args: Any) -> bool:
     Raises:
         ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use.
     """
-    path, roles = Path(args.output_dir) / "events.jsonl", _roles(args)
+    path = Path(args.output_dir) / "events.jsonl"
+    roles = _roles(args)
     if not path.exists():
         if _overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
         return False
-    prefix, remedy = f"--output-dir {args.output_dir} cannot be resumed", "To start over, name a new directory."
+    prefix = f"--output-dir {args.output_dir} cannot be resumed"
+    remedy = "To start over, name a new directory."
     try:
         with EventLog(path) as log:
             history = History(log.recovered)
@@ -143,7 +168,7 @@ def prepare_resume(args: Any) -> bool:
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     if (rollout := history.resume_point(args)) is None:
         if history.trained:
-            if any(_latest(getattr(own, "save", None)) is not None for own in roles.values()):
+            if history.has_checkpoint or any(_holds_checkpoints(getattr(own, "save", None)) for own in roles.values()):
                 raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
             # A job that is requeued before its first checkpoint starts over, as it would without cells.
             set_aside(path)
@@ -161,12 +186,12 @@ def prepare_resume(args: Any) -> bool:
     return True
 
 
-def load_own_checkpoint(args: Any, role: str) -> None:
+def load_own_checkpoint(args: Namespace, role: str) -> None:
     """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
     vars(args).update(_resumed.get((args.output_dir, role), {}))
 
 
-def _select_checkpoint(args: Any, history: History, rollout: int) -> None:
+def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
     """Make one role load its state after `rollout`.
 
     If the role has saved since, its tracker file is moved back. --ckpt-step would also apply to the reference model, and
@@ -175,21 +200,27 @@ def _select_checkpoint(args: Any, history: History, rollout: int) -> None:
     saved = history.saved(getattr(args, "save", None))
     in_place = bool(saved) and _same_directory(args.load, args.save)
     if rollout in saved or (in_place and rollout in history.started_from(args)):
-        if max(saved) > rollout:
-            write_atomically(Path(args.save, _TRACKER), str(rollout))
-        args.load, args.ckpt_step, args.start_rollout_id, args.finetune = args.save, None, None, False
-        args.no_load_optim, args.no_load_rng = args.no_save_optim, args.no_save_rng
+        track(args.save, rollout)
+        args.load = args.save
+        args.ckpt_step = None
+        args.start_rollout_id = None
+        args.finetune = False
+        args.no_load_optim = args.no_save_optim
+        args.no_load_rng = args.no_save_rng
         return
     if saved:
-        set_aside(Path(args.save, _TRACKER))
+        set_aside(Path(args.save, TRACKER))
     if in_place:  # This is what slime does when --load has no checkpoint.
-        args.load, args.ckpt_step = args.ref_load, args.ref_ckpt_step
-        args.finetune = args.no_load_optim = args.no_load_rng = True
+        args.load = args.ref_load
+        args.ckpt_step = args.ref_ckpt_step
+        args.finetune = True
+        args.no_load_optim = True
+        args.no_load_rng = True
     if rollout not in history.started_from(args):  # Only the critic has trained so far.
         args.start_rollout_id = rollout + 1
 
 
-def _roles(args: Any) -> dict[str, Any]:
+def _roles(args: Namespace) -> dict[str, Namespace]:
     """Return a copy of the options for each role. In slime, a role can have its own --load and --save."""
     names = ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",)
     if not getattr(args, "megatron_config_path", None):
@@ -199,22 +230,13 @@ def _roles(args: Any) -> dict[str, Any]:
     return {role: parse_megatron_role_args(args, args.megatron_config_path, role=role) for role in names}
 
 
-def _overwrite_each_other(roles: dict[str, Any]) -> bool:
+def _holds_checkpoints(directory: str | None) -> bool:
+    return directory is not None and (tracked(directory) is not None or bool(finish_times(directory)))
+
+
+def _overwrite_each_other(roles: dict[str, Namespace]) -> bool:
     return "critic" in roles and _same_directory(roles["actor"].save, roles["critic"].save)
 
 
 def _same_directory(one: str | None, other: str | None) -> bool:
     return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()
-
-
-def _complete(directory: str) -> dict[int, float]:
-    """Return when each checkpoint was finished, by rollout. A distributed checkpoint gets its metadata file last."""
-    marks = [mark for name in ("metadata.json", "mp_rank_00*") for mark in Path(directory).glob(f"iter_*/{name}")]
-    return {int(mark.parent.name[5:]): mark.stat().st_mtime for mark in marks if mark.parent.name[5:].isdigit()}
-
-
-def _latest(directory: str | None) -> int | None:
-    try:
-        return int(Path(directory, _TRACKER).read_text()) if directory else None
-    except (OSError, ValueError):  # A converted checkpoint says "release".
-        return None

@@ -6,13 +6,16 @@ import contextlib
 import functools
 import threading
 import uuid
+from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import ray
+from ray.actor import ActorHandle
 
+from megatron_rollout.compat._adapters import renamed_method
 from trainer_hooks.cells.collectives import StoreServer
 from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.quorum import Arbiter
@@ -23,14 +26,18 @@ from trainer_hooks.frameworks.resume import History
 from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
+if TYPE_CHECKING:
+    from trainer_hooks.control import ControlServer
 
+
+@renamed_method(old="steer", new="start_control_api")
 class Run:
     """Holds the rendezvous store, the event log, the GPUs and the injected faults. An existing log is continued."""
 
     def __init__(self, directory: str, trainer_cells: int, checksums: bool, faults: Sequence[str]) -> None:
         path = Path(directory) / "events.jsonl"
         self.store = StoreServer(ray.util.get_node_ip_address())
-        self.log = EventLog(path)
+        self.log = EventLog(path, outlast_failures=True)
         self.history = History(self.log.recovered)
         self.slots: SlotTable | None = None
         first = self.history.first
@@ -47,22 +54,22 @@ class Run:
         )
         self.accepted: set[tuple[int, str]] = set()
         self.groups: dict[str, TrainGroup] = {}
-        self.engines: Callable[[], Sequence[Any]] = lambda: []
+        self.engines: Callable[[], Sequence[ActorHandle | None]] = lambda: []
         self.faults = FaultPlan([parse_fault(f) for f in faults], self._actors_of, self.log)
         # By role. Cleared while colocated engines or the other role hold the GPU memory that a starting cell needs.
         self.may_start: dict[str, threading.Event] = defaultdict(threading.Event)
-        self.steering: Any = None
+        self.steering: ControlServer | None = None
         self._rollout_id = 0
         self._growth: GpuRequest | None = None
         self._grows_after: int | None = None
 
-    def request_gpus(self, args: Any) -> None:
+    def request_gpus(self, args: Namespace) -> None:
         """If the run has resumed on fewer GPUs than it should have, ask Ray for more."""
         if gpus := getattr(args, "gpus_to_grow", 0):
             self._growth = GpuRequest(gpus)
 
     @contextlib.contextmanager
-    def saving(self, args: Any, role: str, rollout_id: int) -> Iterator[bool]:
+    def saving(self, args: Namespace, role: str, rollout_id: int) -> Iterator[bool]:
         """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
 
         Raises:
@@ -93,7 +100,7 @@ class Run:
             for engine in engines:
                 self.log.append("refit", version=version, trainer_cell=cell, rollout_cell=engine, ok=True)
 
-    def steer(self, args: Any) -> None:
+    def start_control_api(self, args: Namespace) -> None:
         """Start the control server."""
         from trainer_hooks.control import ControlServer  # Imported late because it needs httptools.
 
@@ -102,7 +109,7 @@ class Run:
                 raise ValueError("the framework replaces its engines itself")
             return self.groups["actor"]
 
-        def facts() -> dict[str, Any]:
+        def facts() -> dict[str, object]:
             return {
                 "rollout_id": self._rollout_id,
                 "num_rollout": args.num_rollout,
@@ -123,19 +130,21 @@ class Run:
         self.faults.rollout = rollout_id
         self.faults.arm()
 
-    def _actors_of(self, side: str, cell: int) -> Sequence[Any]:
+    def _actors_of(self, side: str, cell: int) -> Sequence[ActorHandle]:
         """Return the actors of a cell, or [] if it is down."""
         if side == "rollout":
             engines = self.engines()
             return [engines[cell]] if cell < len(engines) and engines[cell] is not None else []
-        group = self.groups.get({"trainer": "actor"}.get(side, side))
+        group = self.groups.get("actor" if side == "trainer" else side)
         found = None if group is None else group.cells.get(cell)
         return found.actors if found is not None and found.alive else []
 
     def close(self) -> None:
-        steering, self.steering = self.steering, None
-        if steering is not None:
-            steering.close()
+        """Stop the control API, and write the events that a failing disk has held back."""
+        self.log.flush()
+        if self.steering is not None:
+            self.steering.close()
+            self.steering = None
 
 
 run_of = functools.cache(Run)

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import copy
+from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from types import ModuleType
+from typing import NamedTuple
 
+from megatron_rollout.packing import pad_length
 from megatron_rollout.patches import patched
+from trainer_hooks.frameworks._trainer_protocols import (
+    BuildDpSchedule,
+    DpSchedule,
+)
 from trainer_hooks.frameworks.stored_batch import StoredSamples
 from trainer_hooks.frameworks.train_actor import CellData
 
@@ -21,12 +28,12 @@ class _Schedule(NamedTuple):
 
 
 def schedule_cell(
-    build: Callable[..., Any],
-    args: Any,
-    config: Mapping[str, Any],
+    build: BuildDpSchedule,
+    args: Namespace,
+    config: Mapping[str, int],
     stored: StoredSamples,
     steps: Sequence[Sequence[int]],
-    **entries: Any,
+    **entries: object,
 ) -> CellData:
     """Schedule one cell's part of a stored batch, using only the lengths of the samples.
 
@@ -36,7 +43,8 @@ def schedule_cell(
         steps: The rows that the cell trains in each step.
         **entries: Further entries of each rank's shard.
     """
-    found = _schedule(build, args, config, stored.lengths, stored.rollout_ids, steps, len(stored.samples) - 1)
+    filler = len(stored.samples) - 1
+    found = _schedule(build, args, config, stored.lengths, stored.rollout_ids, steps, filler)
     shards = [
         stored.shard(rows, num_microbatches=found.counts, micro_batch_indices=micro_batches, **entries)
         for rows, micro_batches in zip(found.partitions, found.micro_batches, strict=True)
@@ -45,8 +53,8 @@ def schedule_cell(
 
 
 def schedule_unstored(
-    module: Any,
-    split: Callable[[], Sequence[Any]],
+    module: ModuleType,
+    split: Callable[[], Sequence[object]],
     steps: Sequence[Sequence[int]],
     global_batch_sizes: Sequence[int],
     filler: int,
@@ -55,9 +63,12 @@ def schedule_unstored(
     counts: list[int] = []
     fillers: list[list[int]] = []
 
-    def schedule(args: Any, config: Any, total_lengths: Any, *, rollout_indices: Any, **_: Any) -> Any:
+    def schedule(
+        args: Namespace, config: Mapping[str, int], total_lengths: list[int], *, rollout_indices: list[int], **_: object
+    ) -> DpSchedule:
         found = _schedule(build, args, config, total_lengths, rollout_indices, steps, filler)
-        counts[:], fillers[:] = found.counts, found.fillers
+        counts[:] = found.counts
+        fillers[:] = found.fillers
         return found.partitions, found.micro_batches, counts, list(global_batch_sizes)
 
     with patched(
@@ -72,26 +83,35 @@ def schedule_unstored(
 
 
 def _schedule(
-    build: Callable[..., Any],
-    args: Any,
-    config: Mapping[str, Any],
+    build: BuildDpSchedule,
+    args: Namespace,
+    config: Mapping[str, int],
     total_lengths: Sequence[int],
-    rollout_ids: Sequence[Any],
+    rollout_ids: Sequence[int],
     steps: Sequence[Sequence[int]],
     filler: int,
 ) -> _Schedule:
     """Call the framework's schedule once per step, because it assumes that all steps have the same size."""
-    ranks = range(config["dp_size"])
-    found = _Schedule([[] for _ in ranks], [[] for _ in ranks], [], [])
-    for rows in steps:
+
+    def build_step(rows: Sequence[int]) -> DpSchedule:
         ids = [rollout_ids[row] for row in rows]
         lengths = [total_lengths[row] for row in rows]
         options = _packing(args, config, len(rows))
         if options is not args:
             lengths = [config["cp_size"]] * len(rows)  # The framework multiplies the token budget by this.
-        partitions, micro_batches, counts, _ = build(
-            options, config, lengths, global_batch_size=len(set(ids)), rollout_indices=ids
-        )
+        return build(options, config, lengths, global_batch_size=len(set(ids)), rollout_indices=ids)
+
+    ranks = range(config["dp_size"])
+    found = _Schedule([[] for _ in ranks], [[] for _ in ranks], [], [])
+    for rows in steps:
+        try:
+            partitions, micro_batches, counts, _ = build_step(rows)
+        except AssertionError:
+            # The framework splits micro-batches until the ranks have equally many, and may run out of samples. It
+            # cannot with a multiple of the alignment. Padding costs compute, so it is added only now.
+            missing = pad_length(len(rows), _alignment(config)) - len(rows)
+            rows = [*rows, *[filler] * missing]
+            partitions, micro_batches, counts, _ = build_step(rows)
         for rank in ranks:
             start = len(found.partitions[rank])
             found.partitions[rank].extend(rows[i] for i in partitions[rank])
@@ -101,12 +121,19 @@ def _schedule(
     return found
 
 
-def _packing(args: Any, config: Mapping[str, Any], samples: int) -> Any:
+def _alignment(config: Mapping[str, int]) -> int:
+    """Return the number that must divide a step's micro-batches."""
+    interleaved = (config["vpp_size"] or 1) > 1
+    return config["dp_size"] * (config["microbatch_group_size_per_vp_stage"] if interleaved else 1)
+
+
+def _packing(args: Namespace, config: Mapping[str, int], samples: int) -> Namespace:
     """Return `args`, or dynamic batching options that emulate a --micro-batch-size that does not divide `samples`."""
-    ranks = config["dp_size"] * (config["microbatch_group_size_per_vp_stage"] if (config["vpp_size"] or 1) > 1 else 1)
-    if args.use_dynamic_batch_size or samples % (args.micro_batch_size * ranks) == 0:
+    if args.use_dynamic_batch_size or samples % (args.micro_batch_size * _alignment(config)) == 0:
         return args
     options = copy.copy(args)
-    options.use_dynamic_batch_size, options.max_tokens_per_gpu = True, args.micro_batch_size
-    options.balance_by_flops = options.balance_data = False
+    options.use_dynamic_batch_size = True
+    options.max_tokens_per_gpu = args.micro_batch_size
+    options.balance_by_flops = False
+    options.balance_data = False
     return options

@@ -8,18 +8,23 @@ attempt, the driver assigns rows to the live ranks (`StoredSamples.shard`), and 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import chain
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import ray
 import torch
+from ray import ObjectRef
 
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.sharding import BATCH_WIDE
+from trainer_hooks.frameworks._trainer_protocols import (
+    Batch,
+)
 
 if TYPE_CHECKING:
     from trainer_hooks.cells.rank import CellRank
@@ -33,18 +38,18 @@ _SCHEDULE = ("partition", "micro_batch_indices", "num_microbatches", "global_bat
 _NUMPY_DTYPES = (torch.int64, torch.int32, torch.int16, torch.uint8, torch.float32)
 
 #: Receives a shard of one sample in the framework's format.
-Put = Callable[[dict[str, Any]], None]
+Put = Callable[[Batch], None]
 
 
 @dataclass(frozen=True)
 class Shard:
     """References to the samples of one data-parallel rank and to the batch-wide columns, and the rank's schedule."""
 
-    samples: list[Any]
-    batch_wide: Any
-    schedule: dict[str, Any]
+    samples: list[ObjectRef]
+    batch_wide: ObjectRef
+    schedule: Batch
 
-    def load(self, timeout_s: float) -> tuple[dict[str, Any], dict[str, Any]]:
+    def load(self, timeout_s: float) -> tuple[Batch, Batch]:
         """Return (the batch-wide columns and the schedule, the per-sample columns). Raises Ray's fetch errors."""
         batch_wide, *samples = ray.get([self.batch_wide, *self.samples], timeout=timeout_s)
         columns = {}
@@ -58,17 +63,17 @@ class Shard:
 class StoredSamples:
     """The reference, token count and rollout ID of each row. The last row is the padding sample."""
 
-    samples: list[Any]
+    samples: list[ObjectRef]
     lengths: list[int]
-    rollout_ids: list[Any]
-    batch_wide: Any
+    rollout_ids: list[int]
+    batch_wide: ObjectRef
 
-    def shard(self, rows: Sequence[int], **schedule: Any) -> Shard:
+    def shard(self, rows: Sequence[int], **schedule: object) -> Shard:
         """Return the shard of a rank that trains `rows`. `schedule` holds further entries for the framework."""
         return Shard([self.samples[row] for row in rows], self.batch_wide, {"partition": list(rows), **schedule})
 
 
-def store_batch(batch: dict[str, Any], package: Callable[[dict[str, Any], Put], None]) -> dict[str, Any]:
+def store_batch(batch: Batch, package: Callable[[Batch, Put], None]) -> Batch:
     """Put each sample into the object store. The samples live as long as this process and any reference to them.
 
     Args:
@@ -82,11 +87,12 @@ def store_batch(batch: dict[str, Any], package: Callable[[dict[str, Any], Put], 
     if STORED in batch:
         return batch
     padded, filler = with_filler(batch)
-    lengths = padded["total_lengths"] = [len(tokens) for tokens in padded["tokens"]]
-    samples: list[Any] = []
-    batch_wide: dict[str, Any] = {}
+    lengths = [len(tokens) for tokens in padded["tokens"]]
+    padded["total_lengths"] = lengths
+    samples: list[ObjectRef] = []
+    batch_wide: Batch = {}
 
-    def put(shard: dict[str, Any]) -> None:
+    def put(shard: Batch) -> None:
         sample = {}
         for name, value in shard.items():
             if name in _SCHEDULE:
@@ -103,7 +109,7 @@ def store_batch(batch: dict[str, Any], package: Callable[[dict[str, Any], Put], 
     return columns | {"tokens": [range(length) for length in lengths[:filler]], STORED: stored}
 
 
-def redirected_puts(module: Any, put: Put) -> Any:
+def redirected_puts(module: ModuleType, put: Put) -> AbstractContextManager[object]:
     """Return a context in which the framework's `module` passes its shards to `put` instead of `ray.put`."""
     return patched(
         module, "ray", _RayWithPut(vars(module).get("ray"), put), reason="Store each sample as a separate object."
@@ -114,20 +120,20 @@ def redirected_puts(module: Any, put: Put) -> Any:
 class _RayWithPut:
     """Forwards everything but `put` to a module's `ray`, through which other threads may be starting engines."""
 
-    wrapped: Any
+    wrapped: object
     put: Put
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self.wrapped, name)
 
 
-def read_shards(rank: CellRank, module: Any) -> None:
+def read_shards(rank: CellRank, module: ModuleType | str) -> None:
     """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
 
-    def process_shard(*args: Any, **kwargs: Any) -> Any:
+    def process_shard(*args: object, **kwargs: object) -> Batch:
         given = inspect.signature(process).bind(*args, **kwargs).arguments
         shard = given["rollout_data_ref"][given["dp_rank"]]
-        columns: Mapping[str, Any] = {}
+        columns: Batch = {}
         if isinstance(shard, Shard):
             header, columns = shard.load(rank.timeouts.progress_s)
             given["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(given["rollout_data_ref"])
@@ -142,22 +148,22 @@ def read_shards(rank: CellRank, module: Any) -> None:
     )
 
 
-def with_filler(batch: dict[str, Any]) -> tuple[dict[str, Any], int]:
+def with_filler(batch: Batch) -> tuple[Batch, int]:
     """Append a padding sample with a zero loss mask. Return the new batch and that sample's row."""
     filler, shortest = filler_rows(batch)
-    more = {
+    padded = {
         name: [*column, column[shortest]]
         for name, column in batch.items()
         if isinstance(column, list | tuple) and len(column) == filler
     }
-    more["loss_masks"][filler] = [0] * len(more["loss_masks"][filler])
-    more["rollout_ids"][filler] = max(more["rollout_ids"]) + 1
-    if "rollout_mask_sums" in more:
-        more["rollout_mask_sums"][filler] = 1
-    return {**batch, **more}, filler
+    padded["loss_masks"][filler] = [0] * len(padded["loss_masks"][filler])
+    padded["rollout_ids"][filler] = max(padded["rollout_ids"]) + 1
+    if "rollout_mask_sums" in padded:
+        padded["rollout_mask_sums"][filler] = 1
+    return {**batch, **padded}, filler
 
 
-def filler_rows(batch: dict[str, Any]) -> tuple[int, int]:
+def filler_rows(batch: Batch) -> tuple[int, int]:
     """Return the row of the padding sample and the row that it copies."""
     lengths = [len(tokens) for tokens in batch["tokens"]]
     return len(lengths), lengths.index(min(lengths))
@@ -170,16 +176,17 @@ class _TensorData:
     array: np.ndarray
 
 
-def _encode(column: Any) -> Any:
-    def encode(value: Any) -> Any:
-        supported = isinstance(value, torch.Tensor) and value.dtype in _NUMPY_DTYPES
-        return _TensorData(value.numpy(force=True)) if supported else value
+def _encode(column: object) -> object:
+    def encode(value: object) -> object:
+        if isinstance(value, torch.Tensor) and value.dtype in _NUMPY_DTYPES:
+            return _TensorData(value.numpy(force=True))
+        return value
 
     return [encode(row) for row in column] if isinstance(column, list) else encode(column)
 
 
-def _decode(column: Any) -> Any:
-    def decode(value: Any) -> Any:
+def _decode(column: object) -> Any:
+    def decode(value: object) -> object:
         return torch.from_numpy(value.array.copy()) if isinstance(value, _TensorData) else value  # Ray's is read-only.
 
     return [decode(row) for row in column] if isinstance(column, list) else decode(column)

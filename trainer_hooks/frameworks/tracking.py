@@ -12,15 +12,18 @@ import math
 import sys
 import threading
 import time
+from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from statistics import fmean
-from typing import Any
 
 import ray
 
 from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks._trainer_protocols import (
+    LogMetrics,
+)
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 
@@ -32,12 +35,12 @@ _FINISH_S = 30.0
 class RankTracker:
     """Keeps the current rollout's training metrics. `log` is the framework's function that writes to its trackers."""
 
-    def __init__(self, log: Callable[[Any, dict[str, Any], str], None]) -> None:
+    def __init__(self, log: LogMetrics) -> None:
         self._log = log
         self._rollout_id: int | None = None
         self._values: dict[str, list[float]] = defaultdict(list)
 
-    def record(self, rollout_id: int, metrics: Mapping[str, Any], step_key: str) -> None:
+    def record(self, rollout_id: int, metrics: Mapping[str, float], step_key: str) -> None:
         """Keep the finite numbers that the framework logs for an optimizer step."""
         if step_key != "train/step":
             return
@@ -49,7 +52,7 @@ class RankTracker:
                 if name != step_key and math.isfinite(value):
                     self._values[name].append(float(value))
 
-    def exchange(self, args: Any, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
+    def exchange(self, args: Namespace, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
         """Log `health` and return the rollout's mean metrics. On ranks that do not log, do nothing and return {}."""
         if rollout_id != self._rollout_id:
             return {}
@@ -73,14 +76,14 @@ class RunTracker:
         self._lock = threading.Lock()
         self._row: dict[str, float] = {}
         self._roles: set[str] = set()
-        self._servers: dict[Any, Any] = {}
+        self._servers: dict[int, Hashable] = {}
         for event in log.recovered:
             self._health.see(event)
         log.listeners.append(self._see)
         with suppress(FileNotFoundError), open(self._path, "rb+") as file:  # A crash may have left a partial line.
             file.truncate(file.read().rfind(b"\n") + 1)
 
-    def compare_servers(self, live: Mapping[Any, Any]) -> None:
+    def compare_servers(self, live: Mapping[int, Hashable]) -> None:
         """Count rollout cells whose deaths are not in the event log. `live` maps each live one to its incarnation."""
         changes = [("cell_dead", cell) for cell, known in self._servers.items() if live.get(cell) != known]
         for kind, cell in changes + [("cell_restarted", cell) for cell in live]:

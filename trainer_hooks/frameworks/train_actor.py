@@ -7,25 +7,26 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import random
 import socket
+from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import ray
 import torch
 import torch.distributed as dist
-from megatron.core import parallel_state as mpu
 from megatron.core.distributed.finalize_model_grads import reset_model_temporary_tensors
-from megatron.core.distributed.param_and_grad_buffer import shard_buffer
+from ray import ObjectRef
+from ray.actor import ActorHandle
 
+from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.device import preload, synchronize
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.fault_injection import fault_point
-from trainer_hooks.cells.collectives import GroupError
+from trainer_hooks.cells.collectives import CrossCellGroup, GroupError
 from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Position
@@ -40,9 +41,19 @@ from trainer_hooks.cells.state import (
     random_states,
     raw_tensor,
 )
+from trainer_hooks.frameworks._critic_values import CriticValues
+from trainer_hooks.frameworks._rank_process import gradients as gradients
+from trainer_hooks.frameworks._rank_process import outwait_other_cells, set_cpu_affinity
+from trainer_hooks.frameworks._trainer_protocols import (
+    Batch,
+    DataIterator,
+    WeightBackups,
+)
 from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
 
-logger = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    from megatron.core.optimizer import MegatronOptimizer
+    from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
 
 @dataclass(frozen=True)
@@ -52,6 +63,7 @@ class CellPlace:
     index: int
     timeouts: CellTimeouts
     over_nccl: bool
+    is_replacement: bool = False
 
 
 @dataclass(frozen=True)
@@ -67,46 +79,51 @@ class CellData:
         micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
     """
 
-    boxes: Sequence[Any]
+    boxes: Sequence[object]
     counts: Sequence[int]
     fillers: Sequence[Sequence[int]]
     parts: Sequence[float] = ()
     micro_batches: Sequence[Sequence[Sequence[int]]] = ()
 
 
+@renamed_method(old="pass_over", new="skip_step")
 class FrameworkRank(CellRank):
     """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
 
-    install: Any
+    install: Callable[..., None]
     tracker: RankTracker
     # Attributes of the framework's actor.
-    args: Any
-    model: Any
-    optimizer: Any
-    opt_param_scheduler: Any
-    weights_backuper: Any
-    weight_updater: Any
+    args: Namespace
+    model: Sequence[torch.nn.Module]
+    optimizer: MegatronOptimizer
+    opt_param_scheduler: OptimizerParamScheduler
+    weights_backuper: WeightBackups
+    weight_updater: Any  # Its class differs by framework, version and transport.
     role: str
     _active_model_tag: str
-    _switch_model: Any
-    rollout_manager: Any
-    train_parallel_config: Any
-    train: Any
-    update_weights: Any
+    _switch_model: Callable[[str], None]
+    rollout_manager: ActorHandle
+    train_parallel_config: dict[str, int]
+    train: Callable[..., object]
+    update_weights: Callable[..., Any]
 
     #: The framework's current optimizer step.
     step: Position = (-1, -1)
     #: What `train_one_step` returns for a skipped step: metrics and the gradient norm.
-    passed: tuple[Any, ...] = ({}, float("nan"))
+    skipped_result: tuple[object, ...] = ({}, float("nan"))
     in_step = False
     #: Whether the current step is skipped, because an earlier attempt committed it.
-    passes_over = False
+    skipped = False
+    #: Whether this rank is a replacement that is being initialized.
+    awaits_heal = False
+    #: Whether the running save must leave Megatron's checkpoint as it is.
+    keeps_checkpoint = False
     data: CellData | None = None
     rows: Sequence[int] = ()
     #: Whether an attempt has started and not completed.
     _unfinished = False
     #: Whether this attempt resumes a rollout that already has committed steps.
-    _goes_on = False
+    _resumes_rollout = False
     _awake = True
     _must_be_finite = False
 
@@ -123,16 +140,19 @@ class FrameworkRank(CellRank):
         self._reserved_port.bind(("", 0))
         return address, self._reserved_port.getsockname()[1]
 
-    def init(self, args: Any, role: str, **options: Any) -> Any:
+    def init(self, args: Namespace, role: str, **options: Any) -> int:
         """Initialize the framework's actor and prepare it for cross-cell training."""
         place: CellPlace = args.trainer_cell
         self.begin_process()
         survive_peer_failures()
+        outwait_other_cells(args, place.timeouts)
         type(self).install(self)
+        self.awaits_heal = place.is_replacement
         start = super().init(args, role, **options)  # type: ignore[misc]
+        self.awaits_heal = False
         device = torch.device("cuda", torch.cuda.current_device()) if place.over_nccl else None
         if device is not None:
-            _set_cpu_affinity(device.index)
+            set_cpu_affinity(device.index)
         host = ray.util.get_node_ip_address()
         self.join_cells(role, place.index, dist.get_rank(), place.timeouts, host=host, device=device)
         for chunk in self.model:
@@ -141,7 +161,9 @@ class FrameworkRank(CellRank):
             self.watch_model(chunk, lockstep=True)
         return start
 
-    def train_cell(self, number: int, rollout_id: int, data: Sequence[Any], external_data: Any = None) -> None:
+    def train_cell(
+        self, number: int, rollout_id: int, data: Sequence[ObjectRef], external_data: Sequence[ObjectRef] | None = None
+    ) -> None:
         """Run the framework's `train` on this cell's share, as attempt `number`.
 
         Args:
@@ -158,8 +180,8 @@ class FrameworkRank(CellRank):
                     self.weights_backuper.backup("actor")
                 self.model[0].config.no_sync_func = None  # The framework asserts this before it sets it.
                 self._unfinished = True
-                external = {} if external_data is None else {"external_data": _Values(self, external_data)}
-                with self._going_on(rollout_id):
+                external = {} if external_data is None else {"external_data": CriticValues(self, external_data)}
+                with self._resuming(rollout_id):
                     self.train(rollout_id, self.data.boxes, **external)
                 self._unfinished = False
 
@@ -169,7 +191,7 @@ class FrameworkRank(CellRank):
         finally:
             self.data = None  # Its references would keep the samples in the object store.
 
-    def _get_rollout_data(self, *arguments: Any) -> Any:
+    def _get_rollout_data(self, *arguments: object) -> Batch:
         data = super()._get_rollout_data(*arguments)  # type: ignore[misc]
         self.rows = data["partition"]
         if "raw_reward" in data:  # --log-passrate groups the whole batch's rewards, so drop the padding sample.
@@ -178,8 +200,7 @@ class FrameworkRank(CellRank):
 
     def parallel_config(self) -> dict[str, int]:
         """Return the parallel sizes on which the framework's micro-batch schedule depends."""
-        config: dict[str, int] = self.train_parallel_config
-        return config
+        return self.train_parallel_config
 
     def forget_attempt(self) -> None:
         """Clear what an incomplete attempt left in the model."""
@@ -188,13 +209,13 @@ class FrameworkRank(CellRank):
         reset_model_temporary_tensors(self.model[0].config, self.model)  # The routers' token counts.
 
     @contextlib.contextmanager
-    def _going_on(self, rollout_id: int) -> Iterator[None]:
+    def _resuming(self, rollout_id: int) -> Iterator[None]:
         """Resume after the rollout's committed steps, if any, without resetting the optimizer again."""
-        self._goes_on = self.applied is not None and self.applied[0] == rollout_id
+        self._resumes_rollout = self.applied is not None and self.applied[0] == rollout_id
         resets = self.args.reset_optimizer_states
-        self.args.reset_optimizer_states = resets and not self._goes_on
+        self.args.reset_optimizer_states = resets and not self._resumes_rollout
         try:
-            with self._first_policy() if self._goes_on and self.role == "actor" else contextlib.nullcontext():
+            with self._first_policy() if self._resumes_rollout and self.role == "actor" else contextlib.nullcontext():
                 yield
         except GroupError:  # The attempt may have stopped while the reference model computed logprobs.
             if self.role == "actor" and self._active_model_tag != "actor":
@@ -206,7 +227,8 @@ class FrameworkRank(CellRank):
     @contextlib.contextmanager
     def _first_policy(self) -> Iterator[None]:
         """Compute old logprobs with the weights from the start of the rollout, by way of --keep-old-actor."""
-        backups, kept = self.weights_backuper, self.args.keep_old_actor
+        backups = self.weights_backuper
+        kept = self.args.keep_old_actor
         if not kept:
             backups.backup("old_actor")
             backups.copy(src_tag="actor", dst_tag="old_actor")
@@ -225,12 +247,12 @@ class FrameworkRank(CellRank):
             if not kept:
                 backups._backups.pop("old_actor")
 
-    def critic_values(self, compute: Callable[[], Mapping[str, Any]]) -> Mapping[str, Any]:
+    def critic_values(self, compute: Callable[[], Batch]) -> Batch:
         """Call `compute` with the critic's weights from the start of the rollout.
 
         The values go to the driver with the next vote, because the policy needs them even if this cell dies.
         """
-        if not self._goes_on:
+        if not self._resumes_rollout:
             found = compute()
         else:
             self.weights_backuper.backup("now")
@@ -244,12 +266,26 @@ class FrameworkRank(CellRank):
             self.result = dict(zip(self.rows, [value.cpu() for value in found["values"]], strict=True))
         return found
 
-    def save_model(self, *arguments: Any, **options: Any) -> Any:
-        with self.phase("checkpoint"):
+    def save_model(self, *arguments: object, keep_checkpoint: bool = False, **options: object) -> None:
+        """Run the framework's save. With `keep_checkpoint`, do only what follows Megatron's checkpoint."""
+        was_awake = self._awake
+        with self.phase("save"):
             fault_point("checkpoint")
-            return super().save_model(*arguments, **options)  # type: ignore[misc]
+            self.wake_up()
+            self.keeps_checkpoint = keep_checkpoint
+            super().save_model(*arguments, **options)  # type: ignore[misc]
+            if not was_awake:
+                self.sleep()
 
-    def sleep(self, *arguments: Any) -> Any:
+    def finalize_save(self) -> None:
+        """Finalize an asynchronous save if its files are written. The frameworks do so only at their next save."""
+        from megatron.training.async_utils import maybe_finalize_async_save
+
+        with self.phase("save"):
+            self.wake_up()
+            maybe_finalize_async_save(blocking=False)
+
+    def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
         if not self._awake:
             return None
@@ -258,22 +294,22 @@ class FrameworkRank(CellRank):
         self._awake = False
         return super().sleep(*arguments)  # type: ignore[misc]
 
-    def wake_up(self, *arguments: Any) -> Any:
+    def wake_up(self, *arguments: object) -> object:
         if self._awake:
             return None
         self._awake = True
         return super().wake_up(*arguments)  # type: ignore[misc]
 
-    def in_order(self, work: Callable[[], Any]) -> Any:
+    def in_order[T](self, work: Callable[[], T]) -> T:
         """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
         self.wake_up()
         return work()
 
-    def heal(self, *arguments: Any) -> int:
+    def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
         """Heal, then offload again, except in the middle of a rollout, when the current weights have no backup."""
         slept = not self._awake
         try:
-            return super().heal(*arguments)
+            return super().heal(store, number, rank, transfer)
         finally:
             if slept and not self._unfinished:
                 self.sleep()
@@ -364,7 +400,11 @@ class FrameworkRank(CellRank):
         return self.cells is None or self.cells.rank == 0
 
     def finalize(
-        self, finalize: Callable[..., Any], model: Any, num_tokens: torch.Tensor | None, **options: Any
+        self,
+        finalize: Callable[..., None],
+        model: Sequence[torch.nn.Module],
+        num_tokens: torch.Tensor | None,
+        **options: object,
     ) -> None:
         """Run `finalize_model_grads`, all-reduce across cells, and vote. Raise Discarded if the vote fails."""
         if num_tokens is not None:  # --calculate-per-token-loss divides by the token count of all cells.
@@ -386,14 +426,14 @@ class FrameworkRank(CellRank):
         self.commit(self.step, summed)
 
     def take_step(
-        self, take: Callable[[], Any], step: Position, iterators: Sequence[Any], num_microbatches: int
-    ) -> Any:
+        self, take: Callable[[], object], step: Position, iterators: Sequence[DataIterator], num_microbatches: int
+    ) -> object:
         """Run the framework's `train_one_step`, or skip it if the step is already committed."""
         self.step = step
-        self.passes_over = self.applied is not None and step <= self.applied
-        if self.passes_over:
-            self.pass_over(iterators, num_microbatches)
-            return self.passed
+        self.skipped = self.applied is not None and step <= self.applied
+        if self.skipped:
+            self.skip_step(iterators, num_microbatches)
+            return self.skipped_result
         self.in_step = True
         try:
             answer = take()
@@ -403,23 +443,10 @@ class FrameworkRank(CellRank):
         self.applied = step  # Set last, so that a rank that fails during the step is healed.
         return answer
 
-    def pass_over(self, iterators: Sequence[Any], num_microbatches: int) -> None:
+    def skip_step(self, iterators: Sequence[DataIterator], num_microbatches: int) -> None:
         """Advance the data iterators past a skipped step."""
         for iterator in iterators:
             iterator.offset += num_microbatches
-
-
-def _set_cpu_affinity(gpu: int) -> None:
-    """Bind to the CPUs near this GPU. The frameworks choose them by rank, but ranks start at 0 in every cell."""
-    try:
-        import pynvml
-    except ImportError:
-        return
-    try:
-        pynvml.nvmlInit()
-        pynvml.nvmlDeviceSetCpuAffinity(pynvml.nvmlDeviceGetHandleByIndex(gpu))
-    except pynvml.NVMLError as error:
-        logger.warning("Could not set the CPU affinity for GPU %d, which may slow down training: %s", gpu, error)
 
 
 class OverCells:
@@ -432,13 +459,13 @@ class OverCells:
         self._rank = rank
         self._metrics = metrics
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(dist, name)
 
-    def get_world_size(self, *arguments: Any) -> int:
+    def get_world_size(self, *arguments: object) -> int:
         return dist.get_world_size(*arguments) * (self._rank.num_cells if self._rank.cells else 1)
 
-    def all_reduce(self, tensor: torch.Tensor, *arguments: Any, **options: Any) -> None:
+    def all_reduce(self, tensor: torch.Tensor, *arguments: object, **options: object) -> None:
         dist.all_reduce(tensor, *arguments, **options)
         if self._metrics:
             self._rank.add_metrics([tensor])
@@ -446,39 +473,9 @@ class OverCells:
             self._rank.sum_over_cells([tensor])
 
 
-def gradients(model: Sequence[Any]) -> list[torch.Tensor]:
-    """Return the gradients that this rank's optimizer reads. The distributed optimizer reads one shard per bucket."""
-    found = []
-    for chunk in model:
-        for group in (*chunk.bucket_groups, *chunk.expert_parallel_bucket_groups):
-            for bucket in group.buckets:
-                if chunk.ddp_config.use_distributed_optimizer:
-                    size = group.intra_distributed_optimizer_instance_size
-                    rank = group.intra_distributed_optimizer_instance_rank
-                    found.append(shard_buffer(bucket.grad_data, size)[rank])
-                else:
-                    found.append(bucket.grad_data)
-    return found
-
-
-def tensors(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+def tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:
     """Return the entries of `state` that are tensors."""
     return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
-
-
-class _Values:
-    """The critic's values for this rank's samples, gathered from whichever critic ranks computed them."""
-
-    def __init__(self, rank: FrameworkRank, by_rank: Sequence[Any]) -> None:
-        self._rank = rank
-        self._by_rank = by_rank
-
-    def get(self, name: str) -> Any:
-        alike = dist.get_process_group_ranks(mpu.get_data_parallel_group(with_context_parallel=False))
-        found: dict[int, Any] = {}
-        for values in ray.get([self._by_rank[rank] for rank in alike], timeout=self._rank.timeouts.progress_s):
-            found.update(values)
-        return [found[row] for row in self._rank.rows]
 
 
 def cell_actor(rank: type[FrameworkRank], host: type) -> type:

@@ -43,3 +43,13 @@ def test_host_cells_cut_can_still_be_called_and_overridden():
             return [*super().cut(), "released"]
 
     assert Released.__new__(Released).build_micro_batches() == ["current", "released"]
+
+
+def test_start_host_can_still_be_overridden():
+    from trainer_hooks.frameworks.cell_group import FrameworkCells
+
+    class Released(FrameworkCells):
+        def start_host(self):
+            return "released"
+
+    assert Released.__new__(Released).start_actors() == "released"

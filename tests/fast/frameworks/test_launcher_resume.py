@@ -59,7 +59,7 @@ def save(args, rollout, mtime=4e9):
         tracker.write(str(rollout))
     metadata = Path(args.save, f"iter_{rollout:07d}", "metadata.json")
     metadata.parent.mkdir(exist_ok=True)
-    metadata.touch()
+    metadata.write_text("{}")
     for path in (tracker.name, metadata):
         os.utime(path, (mtime, mtime))
 
@@ -200,6 +200,37 @@ def test_a_job_that_is_requeued_before_its_first_checkpoint_starts_over(args, tm
     assert not prepare_resume(args) and not path.exists()
     assert [old.read_bytes() for old in tmp_path.glob("events*")] == [before]
     assert "rollouts 0 to 1 is lost. Lower --save-interval" in caplog.text
+
+
+@pytest.mark.parametrize("damage", [lambda path: path.write_text(""), Path.unlink])
+def test_a_damaged_tracker_is_repaired_from_the_newest_complete_checkpoint(args, damage):
+    drive(args, range(6))
+    for rollout in (1, 3, 5):
+        save(args, rollout)
+    Path(args.save, "iter_0000005", "metadata.json").write_text("")
+    damage(Path(args.save, "latest_checkpointed_iteration.txt"))
+    assert prepare_resume(args) and loaded(args, "actor") == 3
+
+
+@pytest.mark.parametrize("keeps_metadata", [False, True])
+def test_a_torn_checkpoint_is_passed_over_for_the_previous_one(args, keeps_metadata):
+    drive(args, range(4))
+    for rollout in (1, 3):
+        save(args, rollout)
+    shard = Path(args.save, "iter_0000003", "__0_0.distcp")
+    shard.touch()
+    os.utime(shard, (5e9, 5e9))
+    if not keeps_metadata:
+        shard.with_name("metadata.json").unlink()
+    assert prepare_resume(args) and loaded(args, "actor") == 1
+
+
+def test_a_run_whose_checkpoints_are_out_of_sight_does_not_start_over(args):
+    with EventLog(path := drive(args, (0, 1))) as log:
+        log.append("checkpoint", checkpoint="iter_0000001", steps={"actor": (1, 0)}, version=0)
+    with pytest.raises(ConfigError, match="has had a checkpoint, but --save .* shows none"):
+        prepare_resume(args)
+    assert path.exists()
 
 
 def test_an_active_run_is_not_resumed(args):

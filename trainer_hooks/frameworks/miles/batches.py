@@ -9,6 +9,9 @@ from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
 from trainer_hooks.frameworks import schedule
+from trainer_hooks.frameworks._trainer_protocols import (
+    Batch,
+)
 from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.stored_batch import STORED
@@ -18,19 +21,20 @@ from trainer_hooks.frameworks.train_actor import CellData
 class ObjectStoreCells(FrameworkCells):
     """Trainer cells whose batches come from Miles' object store."""
 
-    def fetch(self, rollout_data: Any) -> dict[str, Any]:
+    def fetch(self, rollout_data: Any) -> Batch:
         reference = rollout_data["data_ref"] if isinstance(rollout_data, dict) else rollout_data.data_ref
         return object_store.get_instance().get(reference).value
 
-    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+    def store(self, batch: Batch) -> Batch:
         return miles_store.store(self.args, batch)
 
     def build_micro_batches(
         self,
-        batch: dict[str, Any],
+        batch: Batch,
         steps: Sequence[Sequence[int]],
         global_batch_sizes: Sequence[int],
         filler: int,
     ) -> CellData:
-        build, sizes = train_data_conversion.build_dp_schedule, list(global_batch_sizes)
+        build = train_data_conversion.build_dp_schedule
+        sizes = list(global_batch_sizes)
         return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, num_rollouts=sizes)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
 
 import torch
+from ray.actor import ActorHandle
 
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patched
@@ -22,12 +22,12 @@ class PushingRank(FrameworkRank):
         updater = self.weight_updater
         updater.weight_version = version
 
-        def send(*arguments: Any, **options: Any) -> Any:
+        def send(*arguments: object, **options: object) -> object:
             self.moved()
             fault_point("refit")
             return original_send(*arguments, **options)
 
-        def connect(engines: Sequence[Any], *arguments: Any, **options: Any) -> None:
+        def connect(engines: Sequence[ActorHandle], *arguments: object, **options: object) -> None:
             original_connect(engines, *arguments, **options)
             updater.rollout_engines = engines
 
@@ -46,6 +46,7 @@ class PushingRank(FrameworkRank):
 
     def leave_engines(self) -> None:
         """Destroy the broadcast group. NCCL completes this only when the engines destroy theirs too."""
-        group, self.weight_updater._model_update_groups = self.weight_updater._model_update_groups, None
+        group = self.weight_updater._model_update_groups
+        self.weight_updater._model_update_groups = None
         if group is not None:
             torch.distributed.destroy_process_group(group)

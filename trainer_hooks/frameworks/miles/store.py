@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from argparse import Namespace
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks._trainer_protocols import (
+    Batch,
+)
 from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 
 if TYPE_CHECKING:
     from trainer_hooks.cells.rank import CellRank
 
 
-def store(args: Any, batch: dict[str, Any]) -> dict[str, Any]:
+def store(args: Namespace, batch: Batch) -> Batch:
     """Store the samples of `batch` with the columns that Miles' own split selects."""
     package_shards = require(
         train_data_conversion,
@@ -24,19 +29,20 @@ def store(args: Any, batch: dict[str, Any]) -> dict[str, Any]:
         reason="Store each sample as a separate object.",
     )
 
-    def package(padded: dict[str, Any], put: Put) -> None:
+    def package(padded: Batch, put: Put) -> None:
         for shard in package_shards(args, padded, [[row] for row in range(len(padded["tokens"]))]):
             put(shard)
 
     return store_batch(batch, package)
 
 
-def store_samples_separately(args: Any) -> None:
+def store_samples_separately(args: Namespace) -> None:
     """Patch the process that builds batches. Mooncake cannot hold Ray's references, so there the driver calls `store`."""
 
-    def put_stored(backend: Any, value: Any, value_spec: Any = None) -> Any:
-        is_batch = isinstance(value, dict) and "tokens" in value
-        return put(backend, store(args, value) if is_batch else value, value_spec)
+    def put_stored(backend: object, value: object, value_spec: object = None) -> object:
+        if isinstance(value, dict) and "tokens" in value:
+            value = store(args, value)
+        return put(backend, value, value_spec)
 
     put = patch(
         object_store.RayObjectStore,
@@ -47,11 +53,11 @@ def store_samples_separately(args: Any) -> None:
     )
 
 
-def with_stored_samples(manager: Any) -> Any:
+def with_stored_samples(manager: Any) -> type:
     """Derive the rollout manager class of Miles v0.1.0."""
 
     class Manager(manager):
-        def __init__(self, args: Any, *rest: Any, **options: Any) -> None:
+        def __init__(self, args: Namespace, *rest: object, **options: object) -> None:
             store_samples_separately(args)
             super().__init__(args, *rest, **options)
 
@@ -61,8 +67,11 @@ def with_stored_samples(manager: Any) -> Any:
 def read_shards(rank: CellRank) -> None:
     """Let Miles' trainer accept one `Shard` per data-parallel rank."""
 
-    def process_shard(args: Any, rollout_data_ref: Any, dp_rank: int, *rest: Any, **options: Any) -> Any:
-        if not isinstance(shard := rollout_data_ref[dp_rank], Shard):
+    def process_shard(
+        args: Namespace, rollout_data_ref: Sequence[object], dp_rank: int, *rest: object, **options: object
+    ) -> tuple[Batch, AbstractContextManager[object]]:
+        shard = rollout_data_ref[dp_rank]
+        if not isinstance(shard, Shard):
             return process(args, rollout_data_ref, dp_rank, *rest, **options)
         header, columns = shard.load(rank.timeouts.progress_s)
         return train_data_conversion.process_rollout_data_shard(args, header | columns), nullcontext()

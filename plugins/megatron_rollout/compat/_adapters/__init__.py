@@ -129,8 +129,15 @@ def renamed_method[C: type](*, old: str, new: str) -> Decorator[C]:
             setattr(cls, new, method)
 
     def decorate(cls: Any) -> Any:
+        earlier = vars(cls).get("__init_subclass__")  # The class may have several renamed methods.
+
+        def init_subclass(subclass: type) -> None:
+            if earlier is not None:
+                earlier.__func__(subclass)
+            add_other_name(subclass)
+
         add_other_name(cls)
-        cls.__init_subclass__ = classmethod(add_other_name)
+        cls.__init_subclass__ = classmethod(init_subclass)
         return cls
 
     return decorate
