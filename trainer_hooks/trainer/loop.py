@@ -9,7 +9,9 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
+from megatron_rollout.patches import PatchError, patched
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
@@ -36,6 +38,7 @@ def run(job: Job) -> int:
         report.note(f"{args.num_trainer_cells} trainer cells, {args.num_rollout_cells} rollout servers; starting")
         try:
             with ExitStack() as started:
+                _hide_worker_deaths(started)
                 train(job, Runtime(args, started), report)
         except Exception as error:  # Print one line and keep the traceback in a file.
             log = Path(args.output_dir) / "error.log"
@@ -46,6 +49,21 @@ def run(job: Job) -> int:
             return 1
     report.summary()
     return 0
+
+
+def _hide_worker_deaths(started: ExitStack) -> None:
+    """Drop Ray's paragraph of IDs about a dead worker. The run reports the cell and the cause in one line."""
+
+    def print_others(data: dict[str, Any], ignore_prefix: bool) -> None:
+        lines = [line for line in data["lines"] if not str(line).startswith("A worker died or was killed")]
+        original({**data, "lines": lines}, ignore_prefix)
+
+    reason = "The built-in trainer reports a dead cell itself."
+    with suppress(PatchError):  # Another version of Ray merely prints more.
+        target = patched(
+            "ray._private.worker", "print_to_stdstream", print_others, reason=reason, params=("data", "ignore_prefix")
+        )
+        original = started.enter_context(target)
 
 
 def train(job: Job, runtime: Runtime, report: Report) -> None:

@@ -56,7 +56,8 @@ def main() -> None:
             port = stack.enter_context(router(args.rollout_python))
             more += ["--sglang-router-ip", "127.0.0.1", "--sglang-router-port", str(port)]
         if args.servers:
-            urls = stack.enter_context(servers(args.rollout_python, job / "hf"))
+            flags = ["--enable-return-routed-experts"] if "--use-rollout-routing-replay" in more else []
+            urls = stack.enter_context(servers(args.rollout_python, job / "hf", *flags))
             more += ["--rollout-external-engine-addrs", *urls]
         else:
             more += ["--rollout-backend", "megatron", "--rollout-python", args.rollout_python]
@@ -103,10 +104,10 @@ def router(python: str) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def servers(python: str, checkpoint: Path) -> Iterator[list[str]]:
+def servers(python: str, checkpoint: Path, *flags: str) -> Iterator[list[str]]:
     """Start external rollout servers and yield their URLs."""
     options = f"--hf-checkpoint {checkpoint} --rollout-kv-cache-gb 0.01 --rollout-max-requests 16"
-    command = [python, "-m", "megatron_rollout.serve", *options.split()]
+    command = [python, "-m", "megatron_rollout.serve", *options.split(), *flags]
     processes = [
         subprocess.Popen(command, env=outside(), stdout=subprocess.PIPE, text=True) for _ in range(ROLLOUT_CELLS)
     ]
