@@ -126,7 +126,7 @@ class Fleet:
         self.restarts = {index: Restarts() for index in self.cells}
         self.replaces = restarts is not None and restarts.max_restarts > 0
         self.changed = threading.Condition(threading.RLock())
-        self._name = role or side
+        self._name = side if role in (None, "", "actor") else role
         self._make_actors = make_actors
         self._policy = restarts or RestartPolicy(max_restarts=0)
         self._step = step

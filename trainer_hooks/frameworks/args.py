@@ -27,6 +27,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
     add_engine_arguments(parser)
     add_cell_arguments(parser)
+    for action in parser._actions:
+        if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
+            action.needs = ""  # type: ignore[attr-defined]
     if "--rollout-python" not in parser._option_string_actions:
         parser.add_argument(
             "--rollout-python",
@@ -41,7 +44,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         parser.add_argument(
             "--rollout-http-token",
             default=NO_TOKEN,
-            help="bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",
+            help="Bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",
         )
         group = parser.add_argument_group("Trainer cells in this trainer")
         group.add_argument(
@@ -52,19 +55,21 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
             "--max-run-restarts",
             type=natural,
             default=3,
-            help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager",
+            help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager "
+            "(default: %(default)g)",
         )
         group.add_argument(
             "--restart-gpu-wait",
             type=natural,
             default=120,
-            help="Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and engines",
+            help="Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers "
+            "(default: %(default)g)",
         )
         group.add_argument(
             "--cell-start-timeout",
             type=positive,
             default=3600.0,
-            help="Seconds that a cell or engine may take to start",
+            help="Seconds that a cell or server may take to start (default: %(default)g)",
         )
         group.add_argument(
             "--cell-save-timeout",
@@ -76,7 +81,8 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
             "--cell-progress-timeout",
             type=positive,
             default=1200.0,
-            help="Seconds without a finished micro-batch after which a working cell counts as hung",
+            help="Seconds without a finished micro-batch after which a working cell counts as hung "
+            "(default: %(default)g)",
         )
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]

@@ -158,7 +158,8 @@ class Runtime:
             )
             started.callback(group.shutdown)
             self.groups[spec.role] = group
-            report_memory(spec.role, group.on_all(lambda actor: actor.memory_use.remote(), timeouts.progress_s))
+            if "hf_checkpoint" in args.given:  # The built-in task needs next to no memory.
+                report_memory(spec.role, group.on_all(lambda actor: actor.memory_use.remote(), timeouts.progress_s))
             return group
 
         with Threads(2) as pool:  # Start the cells concurrently.

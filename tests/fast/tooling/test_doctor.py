@@ -61,3 +61,9 @@ def test_this_environment_and_a_real_model(checkpoints, gpus, status, text, caps
 def test_version(words):
     command = [sys.executable, "-m", "trainer_hooks", *words.split(), "--version"]
     assert subprocess.check_output(command, text=True, timeout=120) == f"megatron-rollout {__version__}\n"
+
+
+def test_a_directory_in_place_of_the_interpreter_is_named_as_such(tmp_path):
+    from trainer_hooks.doctor.cli import run_probe
+
+    assert f"is a directory; give its interpreter, {tmp_path}/bin/python" in run_probe(str(tmp_path), "server")["error"]

@@ -42,7 +42,7 @@ Shard = list[Any]
 
 @contextmanager
 def _as_training() -> Iterator[None]:
-    """Leave megatron-core's global inference mode, which the idle engine of a colocated replacement has entered."""
+    """Leave megatron-core's global inference mode, in case a colocated engine has entered it."""
     from megatron.core.inference.utils import InferenceMode
 
     serving = InferenceMode.is_active()
