@@ -277,7 +277,7 @@ class TrainGroup(Membership):
             action = "It gets a smaller share of each batch" if self._rebalance else "The other cells wait for it"
             logger.warning(
                 "%s cell %d (%s) is a straggler at %.0f %% of the median throughput. %s.",
-                self.role, cell.index, gpus, 100 * speed, action,
+                self._name, cell.index, gpus, 100 * speed, action,
             )  # fmt: skip
             self._note("straggler", cell, gpus=gpus, speed=speed)
 

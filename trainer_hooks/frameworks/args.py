@@ -75,7 +75,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
             "--cell-save-timeout",
             type=positive,
             default=3600.0,
-            help="Seconds for which a save may write nothing before another cell takes it over",
+            help="Seconds for which a save may write nothing before another cell takes it over (default: %(default)g)",
         )
         group.add_argument(
             "--cell-progress-timeout",
