@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -71,6 +72,7 @@ class Membership(Fleet):
         self._linked = False
         self._relaying: WeakSet[Cell] = WeakSet()  # Cells whose first rank has the handles of the others.
         self._deadlocked_at: float | None = None
+        self._save_stalled_at = -math.inf
         self._heals = itertools.count(1)
         self._served: Counter[int] = Counter()
         super().__init__(
@@ -317,8 +319,8 @@ class Membership(Fleet):
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank).
 
         A save may take any time while its files grow. If they do not for `save_stall_s`, the cell may hang, so another
-        one takes over. That happens once, because a second stall shows that the storage is at fault. From then on, and
-        for the last cell, the limit is `attempt_s`.
+        one takes over. A second stall would show that the storage is at fault, so that happens at most once within
+        `attempt_s`. That is also how long the last cell may write nothing.
 
         Args:
             begin: Starts the save on a cell, and returns one call per rank.
@@ -327,10 +329,9 @@ class Membership(Fleet):
         Raises:
             NoLiveCells: No cell is left.
         """
-        has_stalled = False
 
         def limit_s() -> float:
-            if has_stalled or cell in self.irreplaceable():
+            if self._clock() - self._save_stalled_at < self.timeouts.attempt_s or cell in self.irreplaceable():
                 return max(self.timeouts.save_stall_s, self.timeouts.attempt_s)
             return self.timeouts.save_stall_s
 
@@ -339,7 +340,7 @@ class Membership(Fleet):
             calls = dict(zip(cell.actors, begin(cell), strict=True))
             if not await_writes(calls.values(), directories, limit_s):
                 self.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s():g} s"))
-                has_stalled = True
+                self._save_stalled_at = self._clock()
             elif found := self.work([cell], lambda _, actor: calls[actor], self.timeouts.progress_s):  # noqa: B023
                 return cell, found[cell.index]
         raise NoLiveCells(f"no {self.role} cell holds the run's state any more")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from argparse import Namespace
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trainer_hooks.cells.fleet import Cell
@@ -41,6 +43,9 @@ class Saver:
         #: With --async-save, the checkpoint that its cell has yet to finalize.
         self._pending: _Save | None = None
         self._last_rollout: int | None = None
+        if getattr(args, "save", None) and getattr(args, "save_interval", None):
+            with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
+                Path(args.save).mkdir(parents=True, exist_ok=True)
 
     def save(self, rollout_id: int, force_sync: bool) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells."""

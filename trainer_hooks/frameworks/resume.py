@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import itertools
 import logging
 from argparse import Namespace
 from collections import defaultdict
@@ -13,7 +15,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks._checkpoints import TRACKER, finish_times, is_complete, is_torn, track, tracked
-from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse
+from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse, iter_events
 
 logger = logging.getLogger(__name__)
 
@@ -39,13 +41,13 @@ class History:
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
     """
 
-    def __init__(self, events: Iterable[Event]) -> None:
+    def __init__(self, events: Iterable[Event], excluded_gpus: Iterable[tuple[str, int]] = ()) -> None:
         self.first: Event | None = None
         self.steps: dict[str, dict[int, int]] = defaultdict(dict)
         self.accepted: set[int] = set()
         self.version = 0
         self.has_checkpoint = False
-        self.excluded_gpus: set[tuple[str, int]] = set()
+        self.excluded_gpus = set(excluded_gpus)
         for event in events:
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
@@ -116,6 +118,14 @@ class History:
             found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
         return max(set.intersection(*found.values()), default=None)
 
+    def _expects_checkpoint(self, args: Namespace) -> bool:
+        """Return whether a checkpoint was complete, or one was due and the directory that the run created is gone."""
+        directory = getattr(args, "save", None)
+        interval = getattr(args, "save_interval", None)
+        if self.has_checkpoint or not (directory and interval):
+            return self.has_checkpoint
+        return any((rollout + 1) % interval == 0 for rollout in self.trained) and not Path(directory).is_dir()
+
     def explain_loss(self, args: Namespace) -> str:
         """Say what is lost without a checkpoint, and which options prevent that."""
         trained = self.trained
@@ -126,8 +136,10 @@ class History:
         if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
             directories = " and ".join(str(own.save) for own in roles.values())
             return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
-        if self.has_checkpoint and not any(tracked(getattr(own, "save", None)) for own in roles.values()):
-            return f"The run has had a checkpoint, but --save {args.save} shows none. Check that storage and try again."
+        if self._expects_checkpoint(args) and all(
+            tracked(getattr(own, "save", None)) is None for own in roles.values()
+        ):
+            return f"The run should have a checkpoint, but --save {args.save} shows none. Check that storage and try again."
         latest = tracked(getattr(args, "save", None))
         if latest is not None and latest > max(trained, default=latest):
             return (
@@ -140,6 +152,18 @@ class History:
         return (
             f"There is no checkpoint, and {lost}. Set --save DIRECTORY and --save-interval N to resume automatically."
         )
+
+
+def _excluded_by_earlier_logs(path: Path) -> set[tuple[str, int]]:
+    """Return the GPUs that a run had excluded when it last started over and set its event log aside."""
+    excluded: set[tuple[str, int]] = set()
+    for number in itertools.count(1):
+        earlier = path.with_name(f"{path.name}.{number}")
+        if not earlier.exists():
+            break
+        with contextlib.suppress(OSError, ValueError):  # A damaged log of the past must not stop this run.
+            excluded = History(iter_events(earlier), excluded).excluded_gpus
+    return excluded
 
 
 def prepare_resume(args: Namespace) -> bool:
@@ -168,7 +192,8 @@ def prepare_resume(args: Namespace) -> bool:
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     if (rollout := history.resume_point(args)) is None:
         if history.trained:
-            if history.has_checkpoint or any(_holds_checkpoints(getattr(own, "save", None)) for own in roles.values()):
+            directories = [getattr(own, "save", None) for own in roles.values()]
+            if history._expects_checkpoint(args) or any(map(_holds_checkpoints, directories)):
                 raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
             # A job that is requeued before its first checkpoint starts over, as it would without cells.
             set_aside(path)

@@ -22,7 +22,7 @@ from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.resize import GpuRequest, MoreGpus
-from trainer_hooks.frameworks.resume import History
+from trainer_hooks.frameworks.resume import History, _excluded_by_earlier_logs
 from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
@@ -38,7 +38,7 @@ class Run:
         path = Path(directory) / "events.jsonl"
         self.store = StoreServer(ray.util.get_node_ip_address())
         self.log = EventLog(path, outlast_failures=True)
-        self.history = History(self.log.recovered)
+        self.history = History(self.log.recovered, _excluded_by_earlier_logs(path))
         self.slots: SlotTable | None = None
         first = self.history.first
         self.arbiter = Arbiter(self.log)

@@ -228,7 +228,7 @@ def test_a_torn_checkpoint_is_passed_over_for_the_previous_one(args, keeps_metad
 def test_a_run_whose_checkpoints_are_out_of_sight_does_not_start_over(args):
     with EventLog(path := drive(args, (0, 1))) as log:
         log.append("checkpoint", checkpoint="iter_0000001", steps={"actor": (1, 0)}, version=0)
-    with pytest.raises(ConfigError, match="has had a checkpoint, but --save .* shows none"):
+    with pytest.raises(ConfigError, match="should have a checkpoint, but --save .* shows none"):
         prepare_resume(args)
     assert path.exists()
 
