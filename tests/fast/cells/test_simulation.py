@@ -1,0 +1,86 @@
+"""Seeded schedules of overlapping faults break no rule, and the simulation notices when a safeguard is taken out.
+
+`python benchmarks/simulate.py --replay SEED` prints the history of a failing seed.
+"""
+
+import functools
+import itertools
+import re
+
+import pytest
+from simulation.plan import draw
+from simulation.world import simulate, simulated
+
+from trainer_hooks.cells import fleet, health
+from trainer_hooks.cells._remote_exits import RemoteExits
+from trainer_hooks.cells.hardware import SlotTable
+from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.train_group import TrainGroup
+from trainer_hooks.frameworks import _checkpoints, run
+from trainer_hooks.log import EventLog
+
+
+@pytest.fixture(scope="module", autouse=True)
+def simulation():
+    with simulated():
+        yield
+
+
+@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.e2e)], ids=str)
+def test_no_rule_is_broken(seeds):
+    outcomes = map(simulate, seeds)
+    assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
+
+
+def test_a_seed_replays_exactly():
+    first = [simulate(seed).digest for seed in range(8)]
+    again = [simulate(seed).digest for seed in reversed(range(8))]
+    assert first == again[::-1] and len(set(first)) == 8
+
+
+def save_with_a_deadline(cells, begin, directories, prefer=None):
+    """Give a save a fixed time on each cell in turn."""
+    calls_of = functools.cache(lambda cell: dict(zip(cell.actors, begin(cell), strict=True)))
+    return cells.on_one(lambda actor: calls_of(cells.live[0])[actor], cells.timeouts.save_stall_s)
+
+
+#: By name: the safeguard that is replaced, the faults that need it, and the violation that follows without it.
+REVERTED = {
+    "blame only cells that hang": ((health, "_CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
+    "exclude only on evidence": (
+        (fleet, "_points_to_hardware", lambda *_, **__: True),
+        {"outage", "kill"},
+        "sound GPUs are excluded",
+    ),
+    "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
+    "remember exclusions": (
+        (SlotTable, "known_faulty", lambda *_: False),
+        {"cuda_error", "driver_killed"},
+        "a restart uses excluded GPUs",
+    ),
+    "wait for slow saves": ((Membership, "save_on_one", save_with_a_deadline), {"slow"}, "healthy cell . is killed"),
+    "keep complete checkpoints": (
+        (_checkpoints, "is_complete", lambda *_: False),
+        {"kill"},
+        "was complete and is destroyed",
+    ),
+    "await remote ranks": ((RemoteExits, "wait", lambda *_: None), {"slow_exit"}, "the previous one still holds"),
+    "replace a cell after a CUDA error": (
+        (TrainGroup, "_kill_on_gpu_faults", lambda *_: None),
+        {"cuda_error"},
+        "fails whenever it is tried",
+    ),
+}
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("name", REVERTED)
+def test_the_simulation_finds_a_missing_safeguard(name, monkeypatch):
+    replacement, faults, violation = REVERTED[name]
+    monkeypatch.setattr(*replacement)
+    seeds = (seed for seed in itertools.count() if faults <= {fault.kind for fault in draw(seed).faults})
+    found = (seed for seed in itertools.islice(seeds, 300) if re.search(violation, simulate(seed).violation))
+    seed = next(found, None)
+    assert seed is not None
+    monkeypatch.undo()
+    assert simulate(seed).violation == ""

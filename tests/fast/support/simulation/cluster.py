@@ -1,0 +1,253 @@
+"""Ray for the simulation: nodes, placement groups, actors and tasks."""
+
+import functools
+import itertools
+from collections import deque
+from types import SimpleNamespace
+
+from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError, NodeDiedError
+
+from simulation import kernel
+from simulation.kernel import Future, Process
+
+
+class Node:
+    def __init__(self, number, gpus):
+        self.id = f"{number + 1:056x}"
+        self.address = f"node-{number}"
+        self.gpus = gpus
+        self.is_up = True
+        #: Ray notices the loss of a node only after a while.
+        self.is_listed = True
+        self.reserved = set()
+        #: The kind of fault of each faulty GPU.
+        self.faulty = {}
+        #: The processes that have not exited, by pid.
+        self.workers = {}
+
+
+class PlacementGroup:
+    def __init__(self, number, bundles):
+        self.id = number
+        self.bundle_specs = bundles
+        #: (node, GPU index) by bundle.
+        self.places = {}
+
+
+class Worker(Process):
+    """A process on a node, and the handle of the actor in it.
+
+    Attributes:
+        exit_s: How long the process keeps its GPU after it was killed.
+        late_until: Replies are held back until then.
+        resets: How many of the next calls end with a broken connection, although they run.
+    """
+
+    def __init__(self, cluster, node, gpu=None):
+        super().__init__()
+        self.cluster = cluster
+        self.node = node
+        self.gpu = gpu
+        self.pid = next(cluster.numbers)
+        self.actor = None
+        self.exit_s = 0.0
+        self.late_until = 0.0
+        self.resets = 0
+        self.exited = Future()
+        self._death = None
+        self._pending = {}
+        self._in_order = deque()
+        node.workers[self.pid] = self
+        if not node.is_up:
+            self.dead = True
+            if not node.is_listed:
+                self.report_death()
+
+    def __getattr__(self, name):
+        method = getattr(self.actor, name)
+        concurrent = hasattr(method, "__ray_concurrency_group__")
+        handle = SimpleNamespace(remote=functools.partial(self.call, method, concurrent))
+        setattr(self, name, handle)
+        return handle
+
+    def call(self, method, concurrent, /, *args, **kwargs):
+        reply = Future()
+        now = kernel.current.now
+        if self._death is not None:
+            return reply.finish(error=self._death)
+        if method.__name__ == "beat" and not (
+            self.dead or self.resets or max(self.paused_until, self.late_until) > now
+        ):
+            return reply.finish(method())  # Most calls are heartbeats, which need no thread.
+        self._pending[reply] = None
+        if self.resets:
+            self.resets -= 1
+            reply.finish(error=ActorUnavailableError("the connection was reset", None))
+        work = functools.partial(self._answer, reply, method, args, kwargs)
+        if concurrent:
+            kernel.current.spawn(work, self)
+        else:
+            self._in_order.append(work)
+            if len(self._in_order) == 1:
+                kernel.current.spawn(self._serve_in_order, self)
+        return reply
+
+    def _serve_in_order(self):
+        while self._in_order:
+            self._in_order[0]()
+            self._in_order.popleft()
+
+    def _answer(self, reply, method, args, kwargs):
+        outcome = Future()
+        outcome.run(method, *args, **kwargs)
+
+        def send():
+            self._pending.pop(reply, None)
+            reply.finish(outcome.value, outcome.error)
+
+        if self.late_until > kernel.current.now:
+            kernel.current.later(self.late_until - kernel.current.now, send)
+        else:
+            send()
+
+    def kill(self):
+        if not self.dead:
+            self.dead = True
+            kernel.current.later(self.exit_s, self.exit)
+        self.report_death()
+
+    def exit(self):
+        self.node.workers.pop(self.pid, None)
+        self.exited.finish()
+
+    def report_death(self, error=None):
+        self._death = self._death or error or ActorDiedError()
+        for reply in self._pending:
+            reply.finish(error=self._death)
+        self._pending.clear()
+
+
+class Cluster:
+    """Its methods with Ray's names replace Ray's functions. `on_kill` sees each actor that the driver kills."""
+
+    def __init__(self, nodes, gpus_per_node, on_kill):
+        self.numbers = itertools.count(1)
+        self.machines = []
+        self._gpus_per_node = gpus_per_node
+        self._on_kill = on_kill
+        self._groups = []
+        for _ in range(nodes):
+            self.add_node()
+
+    def add_node(self):
+        self.machines.append(Node(len(self.machines), self._gpus_per_node))
+        self._place()
+
+    def lose_node(self, node, notice_s):
+        def notice():
+            node.is_listed = False
+            for worker in list(node.workers.values()):
+                worker.report_death(NodeDiedError("the node died") if worker.actor is None else None)
+            for group in self._groups:
+                group.places = {bundle: place for bundle, place in group.places.items() if place[0] is not node}
+            self._place()
+
+        node.is_up = False
+        for worker in node.workers.values():
+            worker.dead = True
+        kernel.current.later(notice_s, notice)
+
+    def end_job(self):
+        """Free everything, as Ray does when a driver exits."""
+        for group in list(self._groups):
+            self.remove_placement_group(group)
+        for node in self.machines:
+            for worker in list(node.workers.values()):
+                worker.kill()
+                worker.exit()
+
+    def _place(self):
+        """Place the missing bundles of each group, all at once."""
+        for group in self._groups:
+            missing = [bundle for bundle in range(len(group.bundle_specs)) if bundle not in group.places]
+            listed = [node for node in self.machines if node.is_listed] if missing else []
+            free = [(node, gpu) for node in listed for gpu in range(node.gpus) if gpu not in node.reserved]
+            if len(free) >= len(missing):
+                for bundle, (node, gpu) in zip(missing, free, strict=False):
+                    group.places[bundle] = node, gpu
+                    node.reserved.add(gpu)
+
+    def placement_group(self, bundles, strategy="PACK"):
+        self._groups.append(PlacementGroup(next(self.numbers), bundles))
+        self._place()
+        return self._groups[-1]
+
+    def remove_placement_group(self, group):
+        self._groups.remove(group)
+        for node, gpu in group.places.values():
+            node.reserved.discard(gpu)
+
+    def placement_group_table(self, group):
+        return {"bundles_to_node_id": {bundle: node.id for bundle, (node, _) in group.places.items()}}
+
+    def nodes(self):
+        return [{"NodeID": one.id, "NodeManagerAddress": one.address, "Alive": one.is_listed} for one in self.machines]
+
+    def kill(self, worker, no_restart=True):
+        self._on_kill(worker)
+        worker.kill()
+
+    def remote(self, scheduling_strategy, **_):
+        def run(function, *args):
+            if hasattr(scheduling_strategy, "node_id"):
+                place = next(node for node in self.machines if node.id == scheduling_strategy.node_id), None
+            else:
+                place = scheduling_strategy.placement_group.places[scheduling_strategy.placement_group_bundle_index]
+            worker = Worker(self, *place)
+            return worker.call(function, True, *args)
+
+        return lambda function: SimpleNamespace(remote=functools.partial(run, function))
+
+
+def get(references, timeout=None):
+    if not isinstance(references, list):
+        return get([references], timeout)[0]
+    deadline = None if timeout is None else kernel.now() + timeout
+    # Ray raises the first error without waiting for the other calls.
+    while pending := [one for one in references if not one.is_done]:
+        if any(one.error for one in references):
+            break
+        if deadline is not None and kernel.now() >= deadline:
+            raise GetTimeoutError("the calls have not finished")
+        kernel.current.block([one.waiters for one in pending], None if deadline is None else deadline - kernel.now())
+    for one in references:
+        if one.error is not None:
+            raise one.error
+    return [one.value for one in references]
+
+
+def wait(references, num_returns=1, timeout=None):
+    deadline = None if timeout is None else kernel.now() + timeout
+    while True:
+        done = [one for one in references if one.is_done]
+        pending = [one for one in references if not one.is_done]
+        if len(done) >= num_returns or (deadline is not None and kernel.now() >= deadline):
+            return done[:num_returns], done[num_returns:] + pending
+        awaited = pending[:1] if num_returns == len(references) else pending
+        kernel.current.block([one.waiters for one in awaited], None if deadline is None else deadline - kernel.now())
+
+
+def put(value):
+    return Future().finish(value)
+
+
+def get_gpu_ids():
+    return [kernel.current.task.process.gpu]
+
+
+def kill_processes(actors, pids, timeout_s):
+    """Replaces `kill_actors` in a task on a node."""
+    workers = kernel.current.task.process.node.workers
+    exits = [workers[pid].exited for pid in pids if pid in workers]
+    if wait(exits, len(exits), timeout_s)[1]:
+        raise TimeoutError(f"processes {pids} are still there")
