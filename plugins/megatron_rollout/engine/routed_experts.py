@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Buffer
+from dataclasses import dataclass
 from typing import Any, cast
 
 import numpy as np
@@ -10,31 +11,50 @@ import numpy as np
 from megatron_rollout.engine.sample import Sample
 
 
-class _Int32Bytes:
-    """Acts as the bytes of `values` in int32, but widens only what is read, and in the reader's thread.
+@dataclass(slots=True)
+class _Page:
+    """The flat experts of one KV block. `values` is a view of the table until the block is reused, and then a copy."""
 
-    The experts of a long answer take 50 MB in int32, and the step loop must not wait for that. Pickling gives `bytes`.
+    values: np.ndarray
+
+    def widened(self) -> np.ndarray:
+        """Return the values in int32. Any thread may call this."""
+        values = self.values
+        wide = values.astype(np.int32)
+        return wide if values is self.values else self.values.astype(np.int32)  # The block was reused meanwhile.
+
+
+class _Int32Bytes:
+    """Acts as the bytes of the first `count` values of `pages` in int32. Pickling gives `bytes`.
+
+    The experts of a long answer take 50 MB in int32. So the step loop copies nothing, and the reader widens what it reads.
     """
 
-    def __init__(self, values: np.ndarray) -> None:
-        self._values = values.reshape(-1)
+    def __init__(self, pages: list[_Page], count: int) -> None:
+        self._pages = pages
+        self._length = 4 * count
 
     def __len__(self) -> int:
-        return 4 * len(self._values)
+        return self._length
+
+    def _read(self, start: int, stop: int) -> np.ndarray:
+        if start >= stop:
+            return np.empty(0, np.uint8)
+        size = 4 * len(self._pages[0].values)
+        wide = np.concatenate([page.widened() for page in self._pages[start // size : -(-stop // size)]])
+        return wide.view(np.uint8)[start % size : start % size + stop - start]
 
     def __getitem__(self, part: slice) -> bytes:
-        start, stop, _ = part.indices(len(self))
-        widened = self._values[start // 4 : -(-stop // 4)].astype(np.int32).tobytes()
-        return widened[start % 4 : start % 4 + stop - start]
+        return self._read(*part.indices(self._length)[:2]).tobytes()
 
     def __buffer__(self, flags: int) -> memoryview:
-        return self._values.astype(np.int32).view(np.uint8).data
+        return self._read(0, self._length).data
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Buffer) and bytes(self) == bytes(other)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return np.ndarray.tobytes, (self._values.astype(np.int32),)
+        return np.ndarray.tobytes, (self._read(0, self._length),)
 
 
 class RoutedExperts:
@@ -42,9 +62,13 @@ class RoutedExperts:
 
     def __init__(self, blocks: int, block_size: int, *, layers: int, top_k: int, num_experts: int) -> None:
         self._table = np.zeros((blocks, block_size, layers, top_k), np.min_scalar_type(num_experts - 1))
+        self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.
 
     def record(self, places: np.ndarray, experts: np.ndarray) -> None:
         """Store a step's `experts` [tokens, layers, k] under the tokens' `places` in the KV cache."""
+        for block in self._lent.keys() & (places // self._table.shape[1]).tolist():
+            page = self._lent.pop(block)
+            page.values = page.values.copy()
         self._table.reshape(-1, *experts.shape[1:])[places] = experts
 
     def save(self, sample: Sample) -> None:
@@ -61,5 +85,17 @@ class RoutedExperts:
 
     def export(self, sample: Sample) -> bytes | None:
         """Return `GenerationOutput.routed_experts` of a finished sample, or None if it got no token here."""
-        self.save(sample)
-        return None if sample.routing is None else cast(bytes, _Int32Bytes(sample.routing))
+        if sample.routing is not None:  # It was preempted, so the table no longer has all of its routing.
+            self.save(sample)
+            return cast(bytes, _Int32Bytes([_Page(part) for part in self._parts(sample.routing)], sample.routing.size))
+        if not sample.started:
+            return None
+        for block in sample.blocks:
+            if block not in self._lent:
+                self._lent[block] = _Page(self._table[block].reshape(-1))
+        count = (len(sample.tokens) - 1) * self._table[0, 0].size
+        return cast(bytes, _Int32Bytes([self._lent[block] for block in sample.blocks], count))
+
+    def _parts(self, routing: np.ndarray) -> list[np.ndarray]:
+        size = self._table.shape[1]
+        return [routing[start : start + size].reshape(-1) for start in range(0, len(routing), size)]

@@ -133,7 +133,7 @@ def parser() -> argparse.ArgumentParser:
         "--request-timeout",
         "--rollout-request-timeout",
         type=float,
-        help="Seconds after which a generation call is aborted with status 504 (default: 3600).",
+        help="Seconds without a generated token after which waiting calls get status 504 (default: 3600).",
     )
     add(
         "--enable-return-top-p-token-ids",

@@ -7,13 +7,14 @@ import pickle
 import random
 from array import array
 from concurrent.futures import Future
+from types import SimpleNamespace
 
 import httpx
 import numpy as np
 import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
-from megatron_rollout.engine.routed_experts import _Int32Bytes
+from megatron_rollout.engine.routed_experts import RoutedExperts, _Int32Bytes, _Page
 from megatron_rollout.http import _encoding
 from megatron_rollout.http._encoding import Base64, Pacer, Rows, json_pieces
 from megatron_rollout.types import GenerationOutput
@@ -48,9 +49,16 @@ def test_the_pieces_add_up_to_the_plain_json(monkeypatch):
         assert json.loads(b"".join(json_pieces(content))) == expected, seed
 
 
-def test_narrow_experts_act_as_int32_bytes():
-    values = np.arange(300, 324, dtype=np.uint16).reshape(2, 3, 4)
-    experts, expected = _Int32Bytes(values), array("i", range(300, 324)).tobytes()
+@pytest.mark.parametrize("preempted", [False, True])
+def test_exported_experts_act_as_int32_bytes_also_after_their_blocks_are_reused(preempted):
+    table = RoutedExperts(5, 2, layers=2, top_k=2, num_experts=512)
+    table.record(np.array([6, 7, 0, 1, 4, 5]), np.arange(300, 324).reshape(6, 2, 2))
+    sample = SimpleNamespace(tokens=[0] * 7, blocks=[3, 0, 2, 1], started=True, routing=None)
+    if preempted:
+        table.save(sample)
+    experts, expected = table.export(sample), array("i", range(300, 324)).tobytes()
+    for value in (1, 2):
+        table.record(np.array([0, 7]), np.full((2, 2, 2), value))
     assert (len(experts), bytes(experts), experts) == (96, expected, expected)
     assert all(experts[start:stop] == expected[start:stop] for start in range(99) for stop in range(99))
     assert type(copy := pickle.loads(pickle.dumps(experts))) is bytes and copy == expected
@@ -77,8 +85,11 @@ class LongAnswers(FakeEngine):
     def submit(self, request, on_delta=None, *, adapter=None):
         tops = tuple(((token, -0.5),) for token in IDS) if request.sampling.top_logprobs else ()
         output = GenerationOutput(request.request_id, request.prompt_ids, IDS, LOGPROBS, "length", top_logprobs=tops)
+        pages = np.split(EXPERTS.ravel(), range(2048, EXPERTS.size, 2048))
         future = Future()
-        future.set_result(GenerationOutput(**vars(output) | {"routed_experts": _Int32Bytes(EXPERTS)}))
+        future.set_result(
+            GenerationOutput(**vars(output) | {"routed_experts": _Int32Bytes(list(map(_Page, pages)), EXPERTS.size)})
+        )
         return future
 
 
