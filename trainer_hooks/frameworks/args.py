@@ -39,7 +39,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
         parser.add_argument(
             "--rollout-request-timeout",
             type=positive,
-            help="Seconds after which a rollout server aborts a generation call (default: 3600)",
+            help="Seconds without a generated token after which a rollout server aborts its calls (default: 3600)",
         )
         parser.add_argument(
             "--rollout-http-token",
