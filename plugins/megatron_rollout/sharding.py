@@ -10,7 +10,6 @@ only on NumPy.
 
 from __future__ import annotations
 
-import heapq
 import logging
 import math
 from collections.abc import Hashable, Iterator, Mapping, Sequence
@@ -21,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from megatron_rollout._partitioning import differencing, longest_first
 from megatron_rollout.compat._adapters import adapted, old_arguments
 from megatron_rollout.compat._adapters import sharding as _old
 
@@ -302,45 +302,13 @@ def seqlen_balanced_partitions(costs: Sequence[float] | Any, k: int, *, sizes: s
     if sizes == "equal":
         room = [n // k + (part < n % k) for part in range(k)]
         blocks = [order[at : at + k] for at in range(0, n, k)]  # Each partition gets one sample per block.
-        found = [_longest_first(values, order, room), _differencing(values, blocks, k)]
+        found = [longest_first(values, order, room), differencing(values, blocks, k)]
     else:
-        found = [_longest_first(values, order, [n] * k)]
+        found = [longest_first(values, order, [n] * k)]
         if n <= _DIFFERENCING_MAX:
-            found.append(_differencing(values, [[i] for i in order], k))
+            found.append(differencing(values, [[i] for i in order], k))
     best = min(found, key=lambda parts: (parts.count([]), max(sum(values[i] for i in part) for part in parts)))
     return sorted(map(sorted, best), key=lambda part: (-len(part), part[0]))
-
-
-def _longest_first(costs: Sequence[float], order: Sequence[int], room: Sequence[int]) -> list[list[int]]:
-    """Add each sample to the lightest partition that has room. Ties go to the smallest, then to the first."""
-    parts: list[list[int]] = [[] for _ in room]
-    lightest: list[tuple[float, int, int]] = [(0, 0, number) for number in range(len(room))]
-    for i in order:
-        load, size, number = lightest[0]
-        parts[number].append(i)
-        if size + 1 < room[number]:
-            heapq.heapreplace(lightest, (load + costs[i], size + 1, number))
-        else:
-            heapq.heappop(lightest)
-    return parts
-
-
-def _differencing(costs: Sequence[float], blocks: Sequence[Sequence[int]], k: int) -> list[list[int]]:
-    """Run Karmarkar-Karp, starting with one partial solution per block.
-
-    Each round merges the two solutions with the largest spread, pairing heavy partitions with light ones.
-    """
-    solutions = []
-    for number, block in enumerate(blocks):
-        parts = [(costs[i], [i]) for i in block] + [(0, [])] * (k - len(block))
-        solutions.append((parts[-1][0] - parts[0][0], number, parts))
-    heapq.heapify(solutions)
-    for number in range(len(blocks), 2 * len(blocks) - 1):
-        one, other = heapq.heappop(solutions)[2], heapq.heappop(solutions)[2]
-        parts = [(a + b, left + right) for (a, left), (b, right) in zip(one, reversed(other), strict=True)]
-        parts.sort(key=lambda part: -part[0])
-        heapq.heappush(solutions, (parts[-1][0] - parts[0][0], number, parts))
-    return [samples for _, samples in solutions[0][2]]
 
 
 def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:

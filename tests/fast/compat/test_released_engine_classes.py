@@ -21,7 +21,7 @@ def _generate(rank, world, checkpoint):
     context = released.Context(rollout.architecture, rollout.model.config, options)
     controller = released.Controller(GPTInferenceWrapper(rollout.model, context), released.Detokenizer())
     controller._sampling, params = RequestSampler(128, torch.device("cpu")), SamplingParams(max_new_tokens=6, seed=5)
-    controller._sampling.register(0, params, 5, 0)
+    controller._sampling.register(0, params, 5, 3)  # Today's engine skips one random number per prompt token.
     engine = released.BatchEngine(controller, context)
     engine.add_request(
         0, [3, 1, 4], EngineSampling(num_tokens_to_generate=6, return_log_probs=True, skip_prompt_log_probs=True)

@@ -27,7 +27,9 @@ EVENTS = {"stop", "length", "abort", "prefix hit", "preemption", "retract", "upd
 
 
 @pytest.mark.parametrize("seeds", [(0, 1, 5), pytest.param(range(6, 26), marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("family", "options"), CASES)
+@pytest.mark.parametrize(
+    ("family", "options"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:])]
+)
 def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, options, seeds):
     (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options)
     assert set(seen) >= EVENTS

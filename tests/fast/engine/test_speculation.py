@@ -26,7 +26,9 @@ def _lives(rank, world, checkpoint, seeds, options, shared):
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 21), marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("family", "options"), CASES)
+@pytest.mark.parametrize(
+    ("family", "options"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.e2e) for case in CASES[1:])]
+)
 def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, family, options, seeds):
     noise = {"sampling_noise": "gumbel"} if family == "qwen3" else {}
     (seen,) = one_rank.run(_lives, str(checkpoints[family]), seeds, options, noise)

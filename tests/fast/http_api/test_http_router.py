@@ -75,6 +75,7 @@ def test_a_reply_in_chunks_passes_through_whole(router):
         assert router.client.post("/generate", json=body).json() == direct.json()
 
 
+@pytest.mark.e2e
 def test_load_is_balanced_and_a_killed_worker_loses_nothing(router, processes):
     (process, one), (_, two) = processes(2, "--step-s", "0.005")
     router.add(one)
@@ -112,6 +113,7 @@ def stale_engine() -> FakeEngine:
     return engine
 
 
+@pytest.mark.e2e
 def test_a_cell_without_current_weights_gets_no_request_until_a_refit(router):
     refit = {"model_path": "m", "weight_version": "4"}
     with served(FakeEngine(TOKENIZER)) as good, served(stale_engine()) as stale:

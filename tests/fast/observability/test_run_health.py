@@ -168,6 +168,7 @@ def test_a_failing_tracker_only_causes_a_warning(caplog):
     assert "division by zero" in caplog.text
 
 
+@pytest.mark.e2e
 def test_a_dead_or_hung_rank_does_not_keep_the_others_from_finishing_wandb(tmp_path, caplog):
     @ray.remote(num_cpus=0)
     class Rank:

@@ -16,7 +16,7 @@ LAYERS = {
     "megatron_rollout": [
         "_seeds lazy_exports patches types device directories ray_utils threads tracing fault_injection process",
         "distributed placement",
-        "config sharding packing",
+        "config _partitioning sharding packing",
         "kernels",
         "model",
         "engine",

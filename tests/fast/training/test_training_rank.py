@@ -120,23 +120,23 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "CP2": {"cp": 2},
     "DP2": {"micro_batch_size": 2},  # This is data parallelism within the cell.
 }
+MORE_FAMILIES = [
+    ("qwen2_moe", "TP2+SP"),
+    ("glm4_moe", "TP2+SP"),
+    ("glm4_moe", "CP2"),
+    ("glm4_moe_lite", "TP2"),
+    ("glm4_moe_lite", "PP2"),
+    ("deepseek_v3", "TP2+SP"),
+    ("qwen3_next", "TP2"),
+    ("qwen3_5_text", "TP2+SP"),
+]
 
 
 @pytest.mark.parametrize(
     ("family", "name"),
     [("qwen3", name) for name in LAYOUTS if name != "TP2"]
-    + [
-        ("qwen3_moe", "TP2"),
-        ("qwen2_moe", "TP2+SP"),
-        ("glm4_moe", "TP2+SP"),
-        ("glm4_moe", "CP2"),
-        ("qwen2_moe", "PP2"),
-        ("glm4_moe_lite", "TP2"),
-        ("glm4_moe_lite", "PP2"),
-        ("deepseek_v3", "TP2+SP"),
-        ("qwen3_next", "TP2"),
-        ("qwen3_5_text", "TP2+SP"),
-    ],
+    + [("qwen3_moe", "TP2"), ("qwen2_moe", "PP2")]
+    + [pytest.param(*case, marks=pytest.mark.e2e) for case in MORE_FAMILIES],
 )
 def test_layouts_take_the_same_step(
     on_one_rank: Callable[[str], dict[str, Any]],
