@@ -389,7 +389,7 @@ class RolloutSpec:
     initial_version: int = field(default=0, compare=False)
     keep_prefix_cache: bool = field(default=False, compare=False)
     discard_weights: bool = field(default=False, compare=False)
-    model_overrides: Mapping[str, object] | None = field(default=None, compare=False)
+    model_overrides: Mapping[str, Any] | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

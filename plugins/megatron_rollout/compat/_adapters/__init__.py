@@ -6,11 +6,15 @@ import functools
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import InitVar, dataclass, is_dataclass, make_dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from megatron_rollout.compat.deprecation import warn
 
-type Decorator[T] = Callable[[T], T]
+
+class Decorator(Protocol):
+    """A decorator after which type checkers still see today's signature."""
+
+    def __call__[T](self, definition: T, /) -> T: ...
 
 
 @dataclass(frozen=True)
@@ -36,13 +40,13 @@ class OldOrder:
         return dict(zip(self.names.split()[: len(args)], args, strict=True))
 
 
-def old_arguments[C: type](
+def old_arguments(
     *,
     kept: Mapping[str, object] | None = None,
     consumed: Iterable[str] = (),
     order: OldOrder | None = None,
     finish: Callable[[Any, Mapping[str, Any]], None] | None = None,
-) -> Decorator[C]:
+) -> Decorator:
     """Let a constructor take the arguments of earlier releases. Each old keyword warns.
 
     Args:
@@ -94,7 +98,7 @@ class _FieldsWithRemoved:
         return self._fields | {name: field for name, field in self._removed.items() if name in given}
 
 
-def renamed_fields[C: type](**new_names: str) -> Decorator[C]:
+def renamed_fields(**new_names: str) -> Decorator:
     """Keep the old names of fields as attributes and constructor keywords: `@renamed_fields(old="new")`."""
 
     def decorate(cls: Any) -> Any:
@@ -120,7 +124,7 @@ def renamed_fields[C: type](**new_names: str) -> Decorator[C]:
     return decorate
 
 
-def renamed_method[C: type](*, old: str, new: str) -> Decorator[C]:
+def renamed_method(*, old: str, new: str) -> Decorator:
     """Let programs call a method by its old name, and override it under that name."""
 
     def add_other_name(cls: type) -> None:
@@ -143,7 +147,7 @@ def renamed_method[C: type](*, old: str, new: str) -> Decorator[C]:
     return decorate
 
 
-def old_members[C: type](holder: str, *names: str) -> Decorator[C]:
+def old_members(holder: str, *names: str) -> Decorator:
     """Give a class methods and properties that it no longer defines. Each warns when it is used.
 
     Args:
@@ -152,7 +156,7 @@ def old_members[C: type](holder: str, *names: str) -> Decorator[C]:
         *names: The members.
     """
 
-    def decorate(cls: C) -> C:
+    def decorate(cls: Any) -> Any:
         package = cls.__module__.partition(".")[0]
         for name in names:
             setattr(cls, name, _FrozenMember(f"{package}.compat.frozen.{holder}", name))
@@ -172,7 +176,7 @@ class _FrozenMember:
         return vars(pkgutil.resolve_name(self.holder))[self.name].__get__(instance, owner)
 
 
-def adapted[F: Callable[..., Any]](adapter: Callable[..., Any]) -> Decorator[F]:
+def adapted(adapter: Callable[..., Any]) -> Decorator:
     """Pass the calls of a function to `adapter`, which gets that function as its first argument."""
 
     def decorate(current: Any) -> Any:

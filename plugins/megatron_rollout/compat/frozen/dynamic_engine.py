@@ -270,9 +270,10 @@ class Context(DynamicInferenceContext):
             return super().calculate_log_probs_tensors(
                 logits, new_tokens, only_last_token_logits, sampling, row_to_request
             )
-        selected = sampling.take_logprobs()
+        sampler: Any = sampling  # Type checkers do not see its old members.
+        selected = sampler.take_logprobs()
         alternatives = bool((self.active_request_metadata["top_n_logprobs"][:n] > 0).any())
-        return selected, sampling.log_probs_kernel(logits.squeeze(0), self) if alternatives else selected
+        return selected, sampler.log_probs_kernel(logits.squeeze(0), self) if alternatives else selected
 
 
 def _delta_states(
