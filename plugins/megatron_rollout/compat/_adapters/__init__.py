@@ -79,7 +79,7 @@ def old_arguments(
         for name, default in defaults.items():
             setattr(cls, name, default)
         if defaults and is_dataclass(cls):
-            cls.__dataclass_fields__ = _FieldsWithRemoved(cls.__dataclass_fields__, defaults)  # type: ignore[assignment]
+            cls.__dataclass_fields__ = _FieldsWithRemoved(cls.__dataclass_fields__, defaults)  # type: ignore[assignment, misc]
         return cls
 
     return decorate
