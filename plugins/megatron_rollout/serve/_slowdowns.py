@@ -48,11 +48,14 @@ def slowdowns(server: Server) -> tuple[list[str], list[str]]:
     if server.pp > 1:
         reasons.append(f"its {server.pp} pipeline stages do not overlap")
     if reasons:
-        remedies.append(_smaller_layout(server, min(theirs, server.gpus_per_node)))
+        without_copies = 1 if server.architecture.latent else min(server.tp, server.architecture.num_kv_heads)
+        least_gpus = max(theirs, without_copies)
+        remedies.append(_smaller_layout(server, min(least_gpus, server.gpus_per_node)))
+    is_sound = not reasons
     if _is_int4(server.checkpoint):
         reasons.append("INT4 weights run in bfloat16")
         remedies.append("an FP8 checkpoint")
-    if _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node and not server.one_shot_all_reduce:
+    if is_sound and _LATENCY_BOUND_TP <= server.tp <= server.gpus_per_node and not server.one_shot_all_reduce:
         reasons.append("small all-reduces use NCCL")
         remedies.append("--sglang-enable-torch-symm-mem")
     return reasons, remedies

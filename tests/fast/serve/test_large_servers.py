@@ -37,8 +37,8 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
         (QWEN, "--tp 8", ["small all-reduces use NCCL", "try --sglang-enable-torch-symm-mem."]),
         (
             QWEN,
-            "--tp 8 --dp 2 --enable-dp-attention",
-            ["1/2 of the tokens", "try --rollout-num-gpus-per-engine 4, and"],
+            "--tp 8 --dp 8 --enable-dp-attention",
+            ["1/2 of the tokens", "try --rollout-num-gpus-per-engine 4."],
         ),
         (QWEN, "--tp 2 --pp 2", ["2 pipeline stages", "try --rollout-num-gpus-per-engine 2."]),
         (QWEN | INT4, "--tp 2", ["INT4", "an FP8 checkpoint"]),
