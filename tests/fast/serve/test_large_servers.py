@@ -10,7 +10,7 @@ from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.rank_process import _rank_environment
-from trainer_hooks.arguments import add_launcher_arguments
+from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers.process import server_command
 
 COMMON = dict(vocab_size=129280, max_position_embeddings=32768, rms_norm_eps=1e-6, rope_theta=1e4, hidden_act="silu")
