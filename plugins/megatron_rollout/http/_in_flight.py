@@ -59,7 +59,7 @@ class Call:
         names = [name or "" for name in (wanted if isinstance(wanted, list) and wanted else [wanted])]
         if not all(isinstance(name, str) and name == names[0] for name in names):
             raise bad_field("lora_path", f"must name the same adapter for all prompts, got {short_repr(wanted)}")
-        self.adapter = names[0]
+        self.adapter = str(names[0])
 
     def name(self, call_id: str, requests: Sequence[GenerationRequest]) -> None:
         """Give each sample its names: its own id, its prompt's, the call's, and the client's `rid`."""
