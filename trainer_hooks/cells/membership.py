@@ -158,7 +158,7 @@ class Membership(Fleet):
             seconds = time.monotonic() - began
             logger.warning(
                 "%s cell %d healed from cell %d: %d bytes in %.1f s",
-                self.role, cell.index, source.index, nbytes, seconds,
+                self._name, cell.index, source.index, nbytes, seconds,
             )  # fmt: skip
             self.holds_state(cell, source, seconds=seconds, bytes=nbytes)
             return
