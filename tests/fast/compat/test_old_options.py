@@ -74,7 +74,7 @@ def sleep_and_refit(rank, world, checkpoint):
     rollout = build(RolloutConfig(engine=ENGINE, release_weights_on_sleep="discard", **SECOND_MODEL), checkpoint)
     before = generate(rollout)
     rollout.do_release_memory()
-    assert {piece.untyped_storage().nbytes() for pieces in rollout._memory._host for piece in pieces} == {1}
+    assert not rollout._memory.resident and not any(rollout._memory._host)
     rollout.do_resume_memory()
     assert rollout.engine.suspended and "discarded" in rollout.updates.lacking
     rollout.updates.refit(1, lambda: None, lambda: load_hf(rollout.model, rollout.weight_map, checkpoint))
