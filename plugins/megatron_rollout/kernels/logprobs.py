@@ -26,7 +26,8 @@ def _logprob(
     for start in range(0, VOCAB, CHUNK):
         column = start + tl.arange(0, CHUNK)
         x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
-        top = tl.maximum(top, tl.div_rn(x, temperature))
+        # The integer sum below would lose a NaN, so it counts as infinity, which reaches the result.
+        top = tl.maximum(top, tl.where(x == x, tl.div_rn(x, temperature), float("inf")))
     largest = tl.max(top, 0)
     total = tl.zeros([CHUNK], tl.float32)
     for start in range(0, VOCAB, CHUNK):
@@ -36,7 +37,6 @@ def _logprob(
     # Integer sums do not depend on their order. That order varies with the logits' dtype, which can differ between
     # rollout and training.
     whole = tl.sum((total * FIXED_POINT).to(tl.int64), 0).to(tl.float32) / FIXED_POINT
-    whole += 0.0 * tl.sum(total, 0)  # The integers have lost any NaN.
     chosen = tl.load(LOGITS + row * row_stride + tl.load(TOKEN + row)).to(tl.float32)
     tl.store(OUT + row, tl.div_rn(chosen, temperature) - largest - tl.log(whole))
 
