@@ -109,6 +109,11 @@ KINDS: dict[str, Kind] = {
         {"version": int, "trainer_cell": int, "rollout_cell": int, "ok": bool},
         {"seconds": float, "bytes": int, "cause": str},
     ),
+    "weight_versions": Kind(
+        "The weight versions of a rollout's samples were checked. The run allows `oldest` to `newest` (null: any later "
+        "one). trained, masked: the number of samples by version; the loss of masked samples is zero.",
+        {"rollout_id": int, "oldest": int, "newest": (int, None), "trained": dict, "masked": dict},
+    ),
     "cell_dead": Kind("A cell was declared dead.", {**_CELL, "cause": str}, {**_ROLE, "detail": str}, durable=True),
     "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),
     "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),

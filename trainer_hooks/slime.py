@@ -32,9 +32,9 @@ def use_servers(args: argparse.Namespace) -> None:
     if importlib.util.find_spec("slime.backends.sglang_utils.server_control") is None:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)  # An older commit.
         return
-    from trainer_hooks.frameworks.slime.server_watch import with_engine_watch
+    from trainer_hooks.frameworks.slime._watching import with_watch
 
-    derive_actor("slime.ray.rollout", "RolloutManager", lambda base: with_megatron_servers(with_engine_watch(base)))
+    derive_actor("slime.ray.rollout", "RolloutManager", lambda base: with_megatron_servers(with_watch(base)))
     if getattr(args, "use_fault_tolerance", False):
         importlib.import_module("trainer_hooks.frameworks.slime.update_retry").use_update_retries(args)
 

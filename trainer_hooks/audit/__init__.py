@@ -8,7 +8,8 @@ a restore has voided must be repeated. Each step has one commit, which all membe
 its samples.
 2. Membership. A cell leaves a quorum only when it is dead or suspended, and joins only after a heal. Quorum ids
 increase.
-3. Weights. All cells report the same checksum for the same model and version. Versions never decrease.
+3. Weights. All cells report the same checksum for the same model and version. Versions never decrease. Every trained
+sample comes from a version that the run allows.
 4. Faults. Every injected fault was observed and had its effect. In a run with injected faults, no other cell died.
 """
 

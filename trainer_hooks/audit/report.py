@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from trainer_hooks.audit._staleness import StalenessRules
 from trainer_hooks.audit.faults import FaultRules
 from trainer_hooks.audit.membership import MembershipRules
 from trainer_hooks.audit.rules import RunRules
@@ -43,7 +44,9 @@ def audit(
     """
     counts: Counter[str] = Counter()
     problems: list[str] = []
-    groups = [rules(counts) for rules in (RunRules, StepRules, MembershipRules, WeightRules, FaultRules)]
+    groups = [
+        rules(counts) for rules in (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, FaultRules)
+    ]
     for event in events:
         counts[event.kind] += 1
         for rules in groups:

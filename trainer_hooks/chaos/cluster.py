@@ -15,6 +15,7 @@ from trainer_hooks.log import read_events
 #: The scenarios of `testbed/scenarios.py` that share a run, and the rollouts by which each advances it.
 _RUNS = (
     {"straggler": 3, "pause": 1, "server-killed": 2},
+    {"router-killed": 1, "all-servers-lost": 2},
     {"node-lost": 2, "node-joins": 2},
     {"all-cells-lost": 2, "manager-killed": 2, "driver-killed": 2},
     {"restart-shrinks": 2, "restart-grows": 3},

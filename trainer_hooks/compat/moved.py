@@ -25,7 +25,7 @@ MODULES = {
     "trainer_hooks.hosts.miles_cells": "trainer_hooks.frameworks.miles.rollout_manager.pypi",
     "trainer_hooks.hosts.miles_controller": "trainer_hooks.frameworks.miles.worker_manager.controller",
     "trainer_hooks.hosts.miles_engine": "trainer_hooks.frameworks.miles.v0_2",
-    "trainer_hooks.hosts.miles_engine_pool": "trainer_hooks.frameworks.miles.rollout_manager.server_pool",
+    "trainer_hooks.hosts.miles_engine_pool": "trainer_hooks.compat.frozen.miles_engine_pool",
     "trainer_hooks.hosts.miles_executor": "trainer_hooks.frameworks.miles.worker_manager.executor",
     "trainer_hooks.hosts.miles_group": "trainer_hooks.frameworks.miles.rollout_manager.cells",
     "trainer_hooks.hosts.miles_manager": "trainer_hooks.frameworks.miles.rollout_manager.manager",
@@ -52,11 +52,11 @@ MODULES = {
     "trainer_hooks.hosts.slime_actor": "trainer_hooks.frameworks.slime.actor",
     "trainer_hooks.hosts.slime_cells": "trainer_hooks.frameworks.slime.cells",
     "trainer_hooks.hosts.slime_engine": "trainer_hooks.frameworks.slime.server",
-    "trainer_hooks.hosts.slime_engine_pool": "trainer_hooks.frameworks.slime.server_pool",
-    "trainer_hooks.hosts.slime_engine_restarts": "trainer_hooks.frameworks.slime.server_restarts",
+    "trainer_hooks.hosts.slime_engine_pool": "trainer_hooks.frameworks.servers._pool",
+    "trainer_hooks.hosts.slime_engine_restarts": "trainer_hooks.compat.frozen.slime_engine_restarts",
     "trainer_hooks.hosts.slime_engine_retry": "trainer_hooks.frameworks.slime.update_retry",
-    "trainer_hooks.hosts.slime_engine_start": "trainer_hooks.frameworks.slime.server_start",
-    "trainer_hooks.hosts.slime_engine_watch": "trainer_hooks.frameworks.slime.server_watch",
+    "trainer_hooks.hosts.slime_engine_start": "trainer_hooks.compat.frozen.slime_engine_start",
+    "trainer_hooks.hosts.slime_engine_watch": "trainer_hooks.compat.frozen.slime_engine_watch",
     "trainer_hooks.hosts.slime_manager": "trainer_hooks.frameworks.slime.manager",
     "trainer_hooks.hosts.slime_request_migration": "trainer_hooks.frameworks.slime.request_migration",
     "trainer_hooks.hosts.slime_weights": "trainer_hooks.frameworks.slime.weights",
@@ -108,6 +108,13 @@ NAMES = {
     "trainer_hooks.frameworks.miles.worker_manager.spares": {
         "WorkerManager": "trainer_hooks.frameworks.miles.worker_manager.spares:SparesWorkerManager"
     },
+    "trainer_hooks.frameworks.servers._pool": {
+        "Engine": "trainer_hooks.frameworks.servers._control:RolloutServer",
+        "EnginePool": "trainer_hooks.frameworks.servers._pool:ServerPool",
+    },
+    "trainer_hooks.compat.frozen.slime_engine_watch": dict.fromkeys(
+        ("failures", "probe_generation"), "trainer_hooks.frameworks.servers._actors"
+    ),
     "trainer_hooks.miles": {"HOST": "trainer_hooks.miles:FRAMEWORK"},
     "trainer_hooks.chaos.slime": {"host_trials": "trainer_hooks.chaos.slime:framework_trials"},
     "trainer_hooks.chaos.testbed.no_gpu": {

@@ -9,13 +9,16 @@ import argparse
 import math
 import os
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_problems
+
+if TYPE_CHECKING:
+    from trainer_hooks.frameworks._server_protocols import ServerGroupConfig
 
 BACKEND = "megatron"
 
@@ -90,7 +93,7 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     return parser
 
 
-def smallest_cell(args: Any) -> int:
+def smallest_cell(args: argparse.Namespace) -> int:
     """Return the number of ranks in one model replica."""
     layout = {name: getattr(args, f"{name}_model_parallel_size", None) or 1 for name in ("tensor", "pipeline")}
     ranks = layout["tensor"] * layout["pipeline"] * (getattr(args, "context_parallel_size", None) or 1)
@@ -99,9 +102,10 @@ def smallest_cell(args: Any) -> int:
     return math.lcm(ranks, experts)
 
 
-def trainer_cell_problems(args: Any) -> list[str]:
+def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option that trainer cells do not support."""
-    cells, ranks = args.num_trainer_cells, smallest_cell(args)
+    cells = args.num_trainer_cells
+    ranks = smallest_cell(args)
     if problems := out_of_range(add_launcher_arguments(argparse.ArgumentParser()), args):
         return problems
     for role in ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",):
@@ -156,12 +160,12 @@ def trainer_cell_problems(args: Any) -> list[str]:
     return problems
 
 
-def wants_megatron(args: Any) -> bool:
+def wants_megatron(args: argparse.Namespace) -> bool:
     """Return whether the run uses `--rollout-backend megatron`."""
     return getattr(args, "rollout_backend", None) == BACKEND
 
 
-def common_problems(args: Any) -> list[str]:
+def common_problems(args: argparse.Namespace) -> list[str]:
     """Return one message for each option of both frameworks that Megatron rollouts do not support."""
 
     def given(name: str, *nothing: object) -> bool:
@@ -185,7 +189,8 @@ def common_problems(args: Any) -> list[str]:
     settings = {name: getattr(args, f"sglang_{name.replace('-', '_')}", None) for name in names}
     theirs = {name: value for name, value in settings.items() if not name.startswith(_READ_BY_FRAMEWORKS)}
     problems += [f"--sglang-{line}" for line in option_problems(theirs)]
-    gpus, pp = getattr(args, "rollout_num_gpus_per_engine", None) or 1, getattr(args, "sglang_pp_size", None) or 1
+    gpus = getattr(args, "rollout_num_gpus_per_engine", None) or 1
+    pp = getattr(args, "sglang_pp_size", None) or 1
     pp = getattr(args, "rollout_pipeline_model_parallel_size", None) or pp
     if (tp := getattr(args, "rollout_tensor_model_parallel_size", None) or max(1, gpus // pp)) * pp != gpus:
         problems.append(f"--rollout-num-gpus-per-engine {gpus}: the rollout layout TP {tp} x PP {pp} needs {tp * pp}")
@@ -194,7 +199,7 @@ def common_problems(args: Any) -> list[str]:
     )
 
 
-def _image_problems(args: Any) -> list[str]:
+def _image_problems(args: argparse.Namespace) -> list[str]:
     problems = [f"{kind} is not supported, only image" for kind in args.multimodal_keys if kind != "image"]
     default_rollout = getattr(args, "rollout_function_path", None) == "slime.rollout.sglang_rollout.generate_rollout"
     if default_rollout and args.partial_rollout and not args.custom_generate_function_path:
@@ -209,7 +214,7 @@ def _image_problems(args: Any) -> list[str]:
     return problems
 
 
-def group_problems(args: Any, group: Any) -> list[str]:
+def group_problems(args: argparse.Namespace, group: ServerGroupConfig) -> list[str]:
     """Validate one server group of --sglang-config, after the framework has filled in its defaults."""
     kind = getattr(group.worker_type, "value", group.worker_type)
     if kind == "placeholder":
@@ -229,7 +234,7 @@ def group_problems(args: Any, group: Any) -> list[str]:
     return problems
 
 
-def setting_problems(settings: dict[str, Any]) -> list[str]:
+def setting_problems(settings: dict[str, object]) -> list[str]:
     """Validate settings that are named like the fields of SGLang's `ServerArgs`."""
     return option_problems({name.replace("_", "-"): value for name, value in settings.items() if value})
 

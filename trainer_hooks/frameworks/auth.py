@@ -27,7 +27,7 @@ def choose_token(args: Namespace) -> None:
         args.rollout_http_token = secrets.token_urlsafe(32)
 
 
-def token_of(args: Namespace) -> str | None:
+def token_of(args: Namespace | None) -> str | None:
     """Return the rollout servers' bearer token, or None if they have none."""
     token = getattr(args, "rollout_http_token", None)
     return None if token in ("", NO_TOKEN) else token
@@ -59,7 +59,7 @@ def authorize_engine_actor(args: Namespace) -> None:
         return
     import requests
 
-    def request(session: requests.Session, method: str, url: str, **options: object) -> Any:
+    def request(session: requests.Session, method: str, url: str, **options: Any) -> Any:
         if method.upper() == "POST" and url.endswith("/workers"):  # The router needs it to reach this server.
             options["json"] = {**options["json"], "api_key": token}
         else:
@@ -69,7 +69,7 @@ def authorize_engine_actor(args: Namespace) -> None:
     original = patch(requests.Session, "request", request, reason="The engine actors send no token to their servers.")
 
 
-def authorize_rollout_functions(args: Namespace) -> None:
+def authorize_rollout_functions(args: Namespace | None) -> None:
     """Send the token with the requests of this process that bypass the router."""
     if (token := token_of(args)) is None:
         return

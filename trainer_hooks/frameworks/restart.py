@@ -12,8 +12,9 @@ import os
 import re
 import sys
 import traceback
+from argparse import Namespace
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells
@@ -51,13 +52,14 @@ def fatal_loss(error: BaseException | None) -> str:
     return ""
 
 
-def restart(args: Any, error: Exception) -> NoReturn:
+def restart(args: Namespace, error: Exception) -> NoReturn:
     """Run this process's command again, so that it resumes from the last checkpoint.
 
     Raises:
         SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
     """
-    log, details = Path(args.output_dir, "events.jsonl"), Path(args.output_dir, "error.log")
+    log = Path(args.output_dir, "events.jsonl")
+    details = Path(args.output_dir, "error.log")
     with contextlib.suppress(OSError):
         details.parent.mkdir(parents=True, exist_ok=True)
         with details.open("a") as file:

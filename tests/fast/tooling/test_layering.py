@@ -86,6 +86,19 @@ def test_no_imports_form_a_cycle(modules):
     assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(current)
 
 
+def test_no_two_classes_of_the_framework_adapters_share_a_name(modules):
+    trees = [tree for name, tree in modules.items() if name.startswith("trainer_hooks.frameworks.")]
+    names = [node.name for tree in trees for node in tree.body if isinstance(node, ast.ClassDef)]
+    assert {name for name in names if names.count(name) > 1} == set()
+
+
+@pytest.mark.parametrize(("own", "other"), [("miles", "slime"), ("slime", "miles")])
+def test_a_framework_imports_nothing_from_the_other(modules, own, other):
+    inside = (f"trainer_hooks.{own}", f"trainer_hooks.frameworks.{own}.", "trainer_hooks.frameworks.servers.")
+    pairs = [(name, path) for name, tree in modules.items() if name.startswith(inside) for _, path in imports(tree)]
+    assert [pair for pair in pairs if pair[1].startswith(f"trainer_hooks.frameworks.{other}.")] == []
+
+
 def test_source_imports_no_test_code_and_no_deprecated_path(modules):
     banned = {"tests", "unittest", "pytest"} | {path.stem for path in (ROOT / "tests").rglob("*.py")}
     for table in (rollout_moved, trainer_moved):

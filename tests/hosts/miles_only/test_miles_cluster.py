@@ -48,5 +48,10 @@ def test_a_restart_keeps_the_dataset_position_and_leaves_no_process(scenario, tm
 
 
 @pytest.mark.only("miles-0.1")
-def test_a_run_restarts_when_all_servers_die_during_generation(tmp_path):
-    survive(tmp_path, "all-servers-lost", f"--save {tmp_path}/saved --save-interval 2")
+def test_the_run_goes_on_when_the_router_and_then_all_servers_die(tmp_path):
+    survive(tmp_path, "router-killed all-servers-lost", "")
+
+
+@pytest.mark.only("miles-0.1")
+def test_a_colocated_run_goes_on_when_all_servers_die(tmp_path):
+    survive(tmp_path, "all-servers-lost", "--colocate")

@@ -22,6 +22,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers._control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
 
 
@@ -59,17 +60,27 @@ class Engine:
 
 @dataclass
 class Manager:
-    """A fake slime rollout manager for weight updates. Each engine is (handle, GPU count, first GPU)."""
+    """A fake rollout manager that is its own `ServerControl`. Each engine is (handle, GPU count, first GPU)."""
 
     engines: list[tuple[Engine, int, int]]
+    entries: list[LogEntry] = field(default_factory=list)
+
+    def roster(self) -> list[RolloutServer]:
+        return [RolloutServer(number, *engine, {}) for number, engine in enumerate(self.engines)]
+
+    def report(self, received: int) -> ServerReport:
+        return ServerReport(self.entries[received:])
+
+    def find_deaths(self) -> None: ...
+
+    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None: ...
+
+    def end_update(self, version: int) -> None: ...
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        handles, counts, offsets = map(list, zip(*self.engines, strict=True))
-        found = (handles, None, len(handles), counts, offsets, [{}] * len(handles))
-        answer = found if name == "get_updatable_engines_and_lock" else {}
-        return SimpleNamespace(remote=lambda *_, **__: answer)
+        return SimpleNamespace(remote=lambda *_, **__: self if name == "server_control" else {})
 
 
 def train_in_cells(

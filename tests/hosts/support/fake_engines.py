@@ -8,6 +8,9 @@ import torch.distributed as dist
 from cells import Engine, Manager
 from worlds import TrainActor
 
+from trainer_hooks.frameworks.servers._control import entry_of
+from trainer_hooks.frameworks.servers._states import ServerEvent
+
 
 class RecordingEngine(Engine):
     """With `dies_in`, every call fails from the first call of that method on. The methods in `rejects` always fail."""
@@ -42,20 +45,19 @@ class ManagerWithoutSpares(Manager):
 
     probes = 0
 
-    def _find(self, paused):
+    def prepare_update(self, rollout_id, paused, wait_for_all):
         self.probes += not paused
-        return self._dead()
+        self.find_deaths()
 
-    def _drop(self, number, cause):
-        self.engines[number] = (None, *self.engines[number][1:])
+    def find_deaths(self):
+        for number, (engine, *_) in enumerate(self.engines):
+            if engine and engine.dies_in in engine.calls():
+                self.drop(number, "it died")
 
-    def _dead(self, *_):
-        self.engines = [(e if e and e.dies_in not in e.calls() else None, *place) for e, *place in self.engines]
-        return {number: "it died" for number, (engine, *_) in enumerate(self.engines) if engine is None}
-
-    find_dead_engines = property(lambda self: SimpleNamespace(remote=self._find))
-    drop_engine = property(lambda self: SimpleNamespace(remote=self._drop))
-    replace_dead_engines = property(lambda self: SimpleNamespace(remote=self._dead))
+    def drop(self, number, cause):
+        if self.engines[number][0] is not None:
+            self.engines[number] = (None, *self.engines[number][1:])
+            self.entries.append(entry_of(ServerEvent("cell_dead", number, 0, cause)))
 
 
 class BroadcastingActor(TrainActor):

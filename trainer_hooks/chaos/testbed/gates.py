@@ -15,6 +15,7 @@ from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: bool = False) -> Any:
     """Write the rollout, the process ID and the dataset position to the file `gate`, and generate once it is gone."""
+    Path(args.output_dir, "router").write_text(f"http://{args.sglang_router_ip}:{args.sglang_router_port}")
     draft = Path(args.output_dir, "gate.tmp")
     draft.write_text(f"{rollout_id} {os.getpid()} {data_source.sample_index}")
     gate = draft.rename(draft.with_suffix(""))

@@ -32,6 +32,8 @@ from trainer_hooks.log import Event, read_events
 _WAIT_S = 600.0
 #: Seconds within which a framework notices that a new server is healthy.
 _POLL_S = 5.0
+#: Longer than a request to the router may take.
+_ROUTER_PAUSE_S = 8.0
 
 
 class ScenarioFailed(RuntimeError):
@@ -124,10 +126,36 @@ class Scenarios:
         self._lose_everything(lambda: [pid for cell in self._cells() for pid in cell["pids"]])
 
     def all_servers_lost(self) -> None:
-        """This is for the frameworks that restart engines only at a weight update."""
-        processes = self._nodes.job_processes()
-        servers = [one.pid for one in processes if "megatron_rollout.serve" in one.cmdline()]
-        self._lose_everything(lambda: servers)
+        """The servers die while the router is frozen, so that it misses their removal. No checkpoint is needed."""
+        router = self._router()
+        router.suspend()
+        for process in self._nodes.job_processes():
+            if "megatron_rollout.serve" in process.cmdline():
+                process.kill()
+        time.sleep(_ROUTER_PAUSE_S)
+        router.resume()
+        self._advance()
+        expect("deaths", self._deaths(), ["rollout", "rollout"])
+        self._expect_engine_back()
+        self._expect_no_harm()
+
+    def router_killed(self) -> None:
+        self._router().kill()
+        self._advance()
+        expect("deaths", self._deaths(), [])
+        self._expect_no_harm()
+
+    def _router(self) -> psutil.Process:
+        port = httpx.URL((self._output / "router").read_text()).port
+        children = psutil.Process(self._manager).children()
+        return next(one for one in children if any(link.laddr.port == port for link in one.net_connections("tcp")))
+
+    def _expect_no_harm(self) -> None:
+        expect("restarts from a checkpoint", self._events("restored"), [])
+        expect("stale samples", [event["masked"] for event in self._events("weight_versions") if event["masked"]], [])
+        listing = httpx.get(f"{(self._output / 'router').read_text()}/workers", trust_env=False).json()
+        answers = [httpx.get(f"{worker['url']}/health", trust_env=False).status_code for worker in listing["workers"]]
+        expect("the health of the router's workers", answers, [httpx.codes.OK] * 2)
 
     def manager_killed(self) -> None:
         self._lose_everything(lambda: [self._manager])

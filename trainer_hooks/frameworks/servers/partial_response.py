@@ -15,7 +15,8 @@ class PartialResponse:
         self.arrival = arrival
         self.tokens = array("i")
         self._logprobs = array("d")
-        self._nuclei, self._nucleus_offsets = bytearray(), array("i", [0])
+        self._nuclei = bytearray()
+        self._nucleus_offsets = array("i", [0])
         self._version = ""
 
     def extend(self, entry: Mapping[str, Any]) -> None:
@@ -24,7 +25,8 @@ class PartialResponse:
         self._logprobs.frombytes(b64decode(entry["logprobs"]))
         self._version = entry["weight_version"]
         if "top_p_token_ids" in entry:
-            offsets, end = array("i", b64decode(entry["top_p_token_offsets"])), self._nucleus_offsets[-1]
+            offsets = array("i", b64decode(entry["top_p_token_offsets"]))
+            end = self._nucleus_offsets[-1]
             self._nucleus_offsets.extend(end + offset for offset in offsets[1:])
             self._nuclei += b64decode(entry["top_p_token_ids"])
 

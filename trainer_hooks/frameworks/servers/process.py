@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import time
+from argparse import Namespace
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -20,6 +21,7 @@ import httpx
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from trainer_hooks.frameworks._nccl import always_broadcasts
 from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.servers._states import EXIT_S
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 
 logger = logging.getLogger(__name__)
@@ -27,8 +29,6 @@ logger = logging.getLogger(__name__)
 _MODULE = "megatron_rollout.serve"
 _POLL_S = 0.05
 _CONNECT_S = 10.0
-#: A server exits within this many seconds after one of its ranks has died.
-_FOLLOWS_S = 10
 #: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
 _NEED_A_COPY = (
     "sglang_enable_weights_cpu_backup",
@@ -41,7 +41,7 @@ _NEED_A_COPY = (
 )
 
 
-def server_command(args: Any) -> list[str]:
+def server_command(args: Namespace) -> list[str]:
     """Return the server's command line up to SGLang's flags: environment, interpreter and `--rollout-*` flags."""
     python = getattr(args, "rollout_python", None)
     unset = [TOKEN_VARIABLE]
@@ -68,12 +68,12 @@ def server_command(args: Any) -> list[str]:
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 
-def _updates_all_after_sleep(args: Any) -> bool:
+def _updates_all_after_sleep(args: Namespace) -> bool:
     """Return whether the framework sends every weight to every server after each sleep."""
     return bool(getattr(args, "offload_rollout", False)) and not any(getattr(args, name, None) for name in _NEED_A_COPY)
 
 
-def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: Any, **named: Any) -> str:
+def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *given: object, **named: object) -> str:
     """Build the framework's shell command for an engine, with `command` in place of SGLang's launcher.
 
     Raises:
@@ -87,7 +87,7 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
 
 
-def check_backend(url: str, api_key: str | None = None, args: Any = None) -> None:
+def check_backend(url: str, api_key: str | None = None, args: Namespace | None = None) -> None:
     """Raise RuntimeError unless the engine at `url` is a Megatron server that can receive the trainer's weights.
 
     NCCL cannot connect different versions of itself. A mismatch is an error if the framework's options `args` broadcast
@@ -102,7 +102,8 @@ def check_backend(url: str, api_key: str | None = None, args: Any = None) -> Non
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
         )
-    ours, theirs = nccl_version(), answer.json().get("nccl_version")
+    ours = nccl_version()
+    theirs = answer.json().get("nccl_version")
     if ours and theirs and ours != theirs:
         problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
         remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
@@ -127,7 +128,7 @@ async def listens(url: str) -> bool:
 
 async def one_ends(urls: Sequence[str]) -> bool:
     """After a failed call, wait briefly and return whether one of these servers has exited."""
-    for _ in range(_FOLLOWS_S):
+    for _ in range(int(EXIT_S)):
         if not all(await asyncio.gather(*map(listens, urls))):
             return True
         await asyncio.sleep(1.0)
@@ -150,15 +151,17 @@ class StandbyServer:
         **options: Passed to `subprocess.Popen`.
     """
 
-    def __init__(self, args: Any, ranks: int, **options: Any) -> None:
+    def __init__(self, args: Namespace, ranks: int, **options: object) -> None:
         command = server_command(args)
-        self._launcher, self._environment = command[: command.index(_MODULE) + 1], dict(os.environ)
+        self._launcher = command[: command.index(_MODULE) + 1]
+        self._environment = dict(os.environ)
         words = [*self._launcher[:-1], f"{_MODULE}.standby", str(ranks), args.hf_checkpoint]
         self.process, self.channel = _spawn(words, **options)
 
     def become(self, words: Sequence[str]) -> bool:
         """Turn the spare into the server with the command line `words`. If it cannot be, stop it and return False."""
-        launcher, flags = list(words[: len(self._launcher)]), words[len(self._launcher) :]
+        launcher = list(words[: len(self._launcher)])
+        flags = words[len(self._launcher) :]
         if changed := sorted({name for name, _ in set(os.environ.items()) ^ set(self._environment.items())}):
             logger.warning("The warm spare is not used, because these variables have changed: %s", ", ".join(changed))
         elif launcher == self._launcher and self.process.poll() is None:
@@ -174,7 +177,9 @@ class StandbyServer:
 class Server:
     """A server that runs as a child process, with the parts of `multiprocessing.Process` that the frameworks use."""
 
-    def __init__(self, command: Sequence[str], options: dict[str, Any], standby: StandbyServer | None = None) -> None:
+    def __init__(
+        self, command: Sequence[str], options: dict[str, object], standby: StandbyServer | None = None
+    ) -> None:
         """`options` has the fields of SGLang's `ServerArgs` that differ from their defaults."""
         words = [*command, "--faults-from-stdin"]
         for name, value in options.items():
@@ -207,7 +212,7 @@ class Server:
         """Arm a fault at the injection point `moment`, for chaos tests."""
         self._channel.sendall(f"{moment} {how}\n".encode())
 
-    def call(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+    def call(self, command: str, deadline_s: float, **arguments: object) -> Any:
         """Run `RolloutRank.do_<command>` on all ranks, and return the leader's result.
 
         Raises:
@@ -231,7 +236,7 @@ class ServerActor:
     standby: StandbyServer | None = None
 
     @staticmethod
-    def stand_by(args: Any, *_: Any, num_gpus_per_engine: int | None = None, **__: Any) -> None:
+    def stand_by(args: Namespace, *_: object, num_gpus_per_engine: int | None = None, **__: object) -> None:
         ranks = min(num_gpus_per_engine or args.rollout_num_gpus_per_engine, args.num_gpus_per_node)
         ServerActor.standby = StandbyServer(args, ranks)
 
@@ -253,12 +258,12 @@ class ServerActor:
         """Arm an injected fault in the server."""
         self.process.arm_fault(moment, how)
 
-    def call_server(self, command: str, deadline_s: float, **arguments: Any) -> Any:
+    def call_server(self, command: str, deadline_s: float, **arguments: object) -> Any:
         """See `Server.call`."""
         return self.process.call(command, deadline_s, **arguments)
 
 
-def start_server(args: Any, options: Any, flags: Sequence[str] = ()) -> Server:
+def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Server:
     """Start a server from SGLang's `ServerArgs` and further `flags`. On its first node, wait until it generates."""
     defaults = type(options)(model_path="")
     # In SGLang 0.5.21, the options are not a dataclass.

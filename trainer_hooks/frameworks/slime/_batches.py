@@ -8,17 +8,14 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
-from typing import Any
 
 import numpy as np
 import ray
 from slime.utils.misc import Box
 
 from megatron_rollout.patches import patched
+from trainer_hooks.frameworks._trainer_protocols import Batch
 from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
-
-#: Columns by name, each with one entry per sample.
-type Batch = dict[str, Any]
 
 #: The per-token columns that slime converts from lists to tensors, with an `array` type code that loses no precision.
 _TYPE_CODES = {"tokens": "q", "loss_masks": "q", "rollout_log_probs": "d", "teacher_log_probs": "d"}

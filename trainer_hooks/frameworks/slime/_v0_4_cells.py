@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import functools
 from argparse import Namespace
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 import ray
@@ -14,10 +15,15 @@ from slime.data import batch_builder
 from slime.utils.tensor_backper import TensorBackuper
 
 from megatron_rollout.patches import patch
+from trainer_hooks.cells.health import first_line
+from trainer_hooks.frameworks.restart import NoLiveEngines
+from trainer_hooks.frameworks.servers._actors import failures
+from trainer_hooks.frameworks.servers._control import LogEntry, RolloutServer, ServerReport, entry_of
+from trainer_hooks.frameworks.servers._pool import ServerPool
+from trainer_hooks.frameworks.servers._states import Place, ServerEvent
 from trainer_hooks.frameworks.slime._batches import Splitter
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
-from trainer_hooks.frameworks.slime.server_pool import EnginePool
 
 #: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
 #: because they may legitimately change.
@@ -31,11 +37,11 @@ _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 class _Rank(SlimeRank):
     """Emulates --keep-old-actor, which this version lacks and a retried rollout needs for its old logprobs."""
 
-    def init(self, args: Namespace, role: str, **options: object) -> object:
+    def init(self, args: Namespace, role: str, **options: object) -> int:
         vars(args).setdefault("keep_old_actor", False)
         start = super().init(args, role, **options)
         if not hasattr(self.weights_backuper, "copy"):
-            self.weights_backuper.copy = self._copy_backup
+            self.weights_backuper.copy = self._copy_backup  # type: ignore[method-assign]
         return start
 
     def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
@@ -75,8 +81,10 @@ class _Cells(SlimeCells):
         return _SPLITTER
 
     @functools.cached_property
-    def _pool(self) -> EnginePool:
-        return EnginePool(self.args, self._manager, None, self.run.log)
+    def _pool(self) -> ServerPool:
+        pool = ServerPool(self.args, self._manager, None, self.run.log)
+        pool.control = _SlimeRestarts(self.args, self._manager)
+        return pool
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
         if rollout_manager is not None:
@@ -93,6 +101,72 @@ class _Cells(SlimeCells):
         super()._end()
 
 
+class _SlimeRestarts:
+    """A `ServerControl` without our supervisor: slime restarts dead servers in place, and only at a weight update."""
+
+    def __init__(self, args: Namespace, manager: ActorHandle) -> None:
+        self._args = args
+        self._manager = manager
+        self._entries: list[LogEntry] = []
+        self._dead: set[int] = set()
+        self._incarnations: Counter[int] = Counter()
+
+    def roster(self) -> list[RolloutServer]:
+        handles, _, _, counts, offsets, configs = ray.get(self._manager.get_updatable_engines_and_lock.remote())
+        rows = zip(handles, counts, offsets, configs, strict=True)
+        return [RolloutServer(number, *row) for number, row in enumerate(rows)]
+
+    def report(self, received: int) -> ServerReport:
+        return ServerReport(self._entries[received:])
+
+    def find_deaths(self) -> None:
+        pings = {one.number: one.handle.get_url.remote() for one in self.roster() if one.handle is not None}
+        for number, error in failures(pings, self._args.cross_cell_timeout):
+            if not self._args.rollout_external:
+                self.drop(number, first_line(error))
+
+    def drop(self, number: int, cause: str) -> None:
+        ray.get(self._manager.remove_engine.remote(number))
+        self._note_changes(cause)
+
+    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
+        ray.get(self._manager.health_monitoring_pause.remote())
+        if paused or self._args.offload_rollout:  # slime's check would kill paused and offloaded servers.
+            self.find_deaths()
+        elif not self._args.rollout_external:
+            ray.get(self._manager.remove_unhealthy_engines.remote())
+        self._note_changes("it failed slime's health check")
+        if any(self._incarnations[number] > self._args.max_cell_restarts for number in self._dead):
+            if len(self._dead) == len(self.roster()):
+                raise NoLiveEngines("all rollout servers have died, and one has used up its restarts")
+        elif self._dead:  # slime restarts all or none.
+            ray.get(self._manager.recover_updatable_engines.remote(), timeout=2 * self._args.cell_start_timeout)
+            self._note_changes("")
+
+    def _note_changes(self, cause: str) -> None:
+        dead = {server.number for server in self.roster() if server.handle is None}
+        for number in sorted(dead - self._dead):
+            self._entries.append(
+                entry_of(ServerEvent("cell_dead", number, self._incarnations[number], cause or "it died"))
+            )
+            self._incarnations[number] += 1
+        for number in sorted(self._dead - dead):
+            self._entries.append(entry_of(ServerEvent("cell_restarted", number, self._incarnations[number])))
+        self._dead = dead
+
+    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+        """Do nothing, because slime owns the GPUs."""
+
+    def end_update(self, version: int) -> None:
+        ray.get(self._manager.clear_updatable_num_new_engines.remote())
+
+    def begin_rescue(self) -> bool:
+        return False
+
+    def end_rescue(self, failure: str) -> None:
+        """Do nothing, because no rescue begins."""
+
+
 def _with_borrowed_engines(manager: type) -> type:
     """The actor `serving` owns and restarts the engines, and `servers` is only a copy."""
 
@@ -102,25 +176,11 @@ def _with_borrowed_engines(manager: type) -> type:
             unsplit = functools.partial(_SPLITTER.unsplit, self.args)
             patch(self.batch_builder, "split_by_dp", unsplit, reason="The driver splits batches among live cells.")
 
-        def get_updatable_engines_and_lock(self, with_dead: bool = True) -> Any:
-            return super().get_updatable_engines_and_lock()
-
-        def find_dead_engines(self, paused: bool = False) -> dict[int, str]:
-            self.health_monitoring_pause()
-            if not (paused or self.args.offload_rollout):  # This check would kill paused and offloaded engines.
-                self.servers = ray.get(self.serving.finish_rollout.remote())
-            engines, *_ = self.get_updatable_engines_and_lock()
-            return {number: "slime found it dead" for number, engine in enumerate(engines) if engine is None}
-
-        def drop_engine(self, number: int, cause: str) -> None:
+        def remove_engine(self, number: int) -> None:
             self.servers = ray.get(self.serving.__ray_call__.remote(_remove_engine, number))
 
-        def replace_dead_engines(self, places: Mapping[int, Sequence[object]], wait_s: float) -> dict[int, str]:
-            self.recover_updatable_engines()
-            return {}
-
-        def end_update(self) -> None:
-            """Do nothing. slime adds its replacements to the router itself."""
+        def remove_unhealthy_engines(self) -> None:
+            self.servers = ray.get(self.serving.finish_rollout.remote())
 
     return BorrowingManager
 

@@ -21,6 +21,7 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks import hooks
+from trainer_hooks.frameworks._trainer_protocols import DataIterator
 from trainer_hooks.frameworks.slime.weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
@@ -109,8 +110,8 @@ class SlimeRank(FrameworkRank):
         super().forget_attempt()
         RoutingReplay.clear_all()
 
-    def pass_over(self, iterators: Sequence[Any], num_microbatches: int) -> None:
-        super().pass_over(iterators, num_microbatches)
+    def skip_step(self, iterators: Sequence[DataIterator], num_microbatches: int) -> None:
+        super().skip_step(iterators, num_microbatches)
         for replay in RoutingReplay.all_routing_replays:  # Each router has one entry per micro-batch.
             replay.forward_index += num_microbatches
             replay.backward_index += num_microbatches

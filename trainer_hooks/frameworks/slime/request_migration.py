@@ -15,11 +15,12 @@ import random
 import threading
 import time
 import uuid
+from argparse import Namespace
 from collections.abc import Awaitable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 
@@ -27,13 +28,17 @@ from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers.partial_response import PartialResponse, known, updated
 
+if TYPE_CHECKING:
+    from slime.utils.types import Sample
+
 logger = logging.getLogger(__name__)
 
 #: Seconds for one HTTP call, and for the router to list a server that has registered.
 _REQUEST_S = 5.0
 _POLL_S = 0.05
 #: Seconds between two polls of the partial responses: at least the first, and the second per running request.
-_SAVE_S, _SAVE_PER_REQUEST_S = 2.0, 5e-4
+_SAVE_S = 2.0
+_SAVE_PER_REQUEST_S = 5e-4
 #: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings and penalties
 #: do not. A seed asks for samples that repeat, and a new prefill would round their logits differently.
 _CONTINUABLE = (
@@ -50,7 +55,7 @@ class _Request:
     migrating: bool = False
     saved: asyncio.Future[PartialResponse] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
-    async def answer(self, call: Awaitable[Any]) -> Any:
+    async def answer(self, call: Awaitable[object]) -> object:
         """Return the reply to `call`, or else the saved response. The router's retry then ends with its connection."""
         task = asyncio.ensure_future(call)
         try:
@@ -72,7 +77,7 @@ class _Request:
 class RequestMigration:
     """Tracks the requests of slime's own `generate` function. Those that other code sends are never migrated."""
 
-    def __init__(self, args: Any) -> None:
+    def __init__(self, args: Namespace) -> None:
         self._args = args
         self._running: dict[str, _Request] = {}
         #: The partial responses by server and request ID. Each server's are replaced as a whole under `_lock`.
@@ -86,7 +91,7 @@ class RequestMigration:
 
         current: ContextVar[_Request | None] = ContextVar("request", default=None)
 
-        async def post_with_id(url: str, payload: dict[str, Any], *more: Any, **named: Any) -> Any:
+        async def post_with_id(url: str, payload: dict[str, object], *more: object, **named: object) -> Any:
             if (request := current.get()) is None:
                 return await post(url, payload, *more, **named)
             self._running[request.rid] = request
@@ -96,12 +101,15 @@ class RequestMigration:
                 del self._running[request.rid]
 
         @functools.wraps(sglang_rollout.generate)
-        async def generate_across_servers(args: Any, sample: Any, sampling_params: dict[str, Any]) -> Any:
+        async def generate_across_servers(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
             # A saved response has no top logprobs, which score centering needs.
             if getattr(args, "use_score_centering", False) or not _continuable(sample, sampling_params):
                 return await generate(args, sample, sampling_params)
-            state, given = sglang_rollout.GenerateState(args), dict(sampling_params)
-            text, length, migrated = sample.response, sample.response_length, False
+            state = sglang_rollout.GenerateState(args)
+            given = dict(sampling_params)
+            text = sample.response
+            length = sample.response_length
+            migrated = False
             while True:  # Each repetition takes another death or replacement, and the restart budgets bound those.
                 token = current.set(request := _Request())
                 try:
@@ -227,7 +235,7 @@ class RequestMigration:
             logger.warning("Could not migrate requests from the server at %s: %s", url, error)
 
 
-def _continuable(sample: Any, sampling_params: Mapping[str, Any]) -> bool:
+def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:
     """Return whether a response in two parts has the same distribution and text as one in a single part."""
     others = [value for name, value in sampling_params.items() if name not in _CONTINUABLE and value not in (None, [])]
     has_media = any(value is not None for value in (sample.multimodal_inputs or {}).values())

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import ray
+from ray.actor import ActorHandle
 from slime.backends.sglang_utils import sglang_engine as upstream
 
 from megatron_rollout.patches import patch, require
@@ -36,14 +37,14 @@ class SlimeServerActor(ServerActor, upstream.SGLangEngine):
         patch(upstream, "launch_server_process", self._start, reason="slime starts Megatron servers.")
         return super().init(*given, **named)
 
-    def _start(self, options: Any) -> Server:
+    def _start(self, options: upstream.ServerArgs) -> Server:
         # slime asks for nuclei in each request, but the router drops that field.
         flags = ["--enable-return-top-p-token-ids"] * (getattr(self.args, "rollout_top_p", 1.0) != 1.0)
         flags += ["--enable-score-centering"] * bool(getattr(self.args, "use_score_centering", False))
         return start_server(self.args, options, flags)
 
 
-def check_engines(engines: Iterable[Any], args: Namespace | None = None) -> None:
+def check_engines(engines: Iterable[ActorHandle | None], args: Namespace | None = None) -> None:
     """Raise RuntimeError if slime started an engine that is not a Megatron server."""
     for url in ray.get([engine.get_url.remote() for engine in engines if engine is not None]):
         check_backend(url, args=args)

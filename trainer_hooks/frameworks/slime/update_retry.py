@@ -6,9 +6,12 @@ With --use-fault-tolerance, slime restarts dead servers at the beginning of each
 from __future__ import annotations
 
 import logging
+from argparse import Namespace
+from collections.abc import Sequence
 from typing import Any
 
 import ray
+from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group
 
 from megatron_rollout.distributed.cross_world import survive_peer_failures
@@ -25,12 +28,12 @@ _TRIES = 3
 class GuardedActor:
     """A mixin for slime's train actor. All of its ranks complete an update even if a server dies in it."""
 
-    args: Any
+    args: Namespace
     weight_updater: Any
     _repeats = False
 
-    def init(self, *args: Any, **kwargs: Any) -> Any:
-        def connect_proxies(engines: Any, *more: Any, **named: Any) -> None:
+    def init(self, *args: object, **kwargs: object) -> Any:
+        def connect_proxies(engines: Sequence[ActorHandle], *more: object, **named: object) -> None:
             connect([EngineProxy(engine) for engine in engines], *more, **named)
 
         survive_peer_failures()
@@ -47,12 +50,14 @@ class GuardedActor:
 
     def update_weights(self) -> str:
         """Run slime's update. Return the first failure of a server, or ""."""
-        kept, self._guard.error = self.args.keep_old_actor, None
+        kept = self.args.keep_old_actor
+        self._guard.error = None
         self.args.keep_old_actor = kept and not self._repeats  # The first try has rotated the backups.
         try:
             super().update_weights()  # type: ignore[misc]
         finally:
-            self.args.keep_old_actor, self._repeats = kept, False
+            self.args.keep_old_actor = kept
+            self._repeats = False
         return "" if self._guard.error is None else first_line(self._guard.error)
 
     def repeat_update(self) -> None:
@@ -66,7 +71,7 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
     _disk_weight_version: int
 
-    def __init__(self, *args: Any, actor_cls: Any = None, **kwargs: Any) -> None:
+    def __init__(self, *args: object, actor_cls: type | None = None, **kwargs: object) -> None:
         from slime.backends.megatron_utils.actor import MegatronTrainRayActor
 
         if kwargs.get("role", "actor") == "actor":
@@ -76,13 +81,15 @@ class RetryingGroup(actor_group.RayTrainGroup):
 
     def update_weights(self) -> None:
         """Update all servers. Raise RuntimeError if that fails without a server's death, or `_TRIES` times."""
-        version, tries = self._disk_weight_version, 1
+        version = self._disk_weight_version
+        tries = 1
         while failure := self._try_update():
             if tries == _TRIES or not ray.get(self._rollout_manager.await_dead_engine.remote()):
                 raise RuntimeError(f"the rollout servers did not accept the weights: {failure}")
             logger.warning("A server died while the servers got weights, so the update is repeated: %s", failure)
             ray.get([actor.repeat_update.remote() for actor in self._actor_handlers])
-            self._disk_weight_version, tries = version, tries + 1
+            self._disk_weight_version = version
+            tries += 1
 
     def _try_update(self) -> str:
         self._failure = ""
@@ -95,14 +102,14 @@ class RetryingGroup(actor_group.RayTrainGroup):
             return first_line(error)
         return ""
 
-    def _reload_rollout_weights_from_disk(self, *args: Any) -> None:
+    def _reload_rollout_weights_from_disk(self, *args: object) -> None:
         try:
             super()._reload_rollout_weights_from_disk(*args)
         except ray.exceptions.RayError as error:
             self._failure = first_line(error)
 
 
-def use_update_retries(args: Any) -> None:
+def use_update_retries(args: Namespace) -> None:
     """Patch slime in the driver, if it restarts dead servers and keeps its train actors."""
     if not (args.num_trainer_cells or args.rollout_external or args.release_train or args.debug_rollout_only):
         require(

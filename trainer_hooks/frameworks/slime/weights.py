@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Sequence
+from argparse import Namespace
+from collections.abc import Callable, Sequence
 from concurrent.futures import wait
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Protocol
 
 import ray
 import torch
 import torch.distributed as dist
+from ray.actor import ActorHandle
 
 from megatron_rollout.device import on_gpu
 from megatron_rollout.distributed.cross_world import end_waits, in_thread, outlives_peers
@@ -25,6 +27,17 @@ from megatron_rollout.patches import patch
 _ABORT_S = 5.0
 
 
+class _WeightUpdater(Protocol):
+    """slime's object that sends a rank's weights. It has the last three attributes only with --colocate."""
+
+    weight_version: int
+    _group_name: str
+    _model_update_groups: dist.ProcessGroup | None
+    _ipc_gather_group: object
+    use_distribute: bool
+    distributed_rollout_engines: Sequence[ActorHandle]
+
+
 class EngineLost(RuntimeError):
     """A rollout engine failed during a weight update. The trainer cell is intact."""
 
@@ -32,10 +45,12 @@ class EngineLost(RuntimeError):
 class EngineHandles:
     """Stands in for the rollout manager in slime's `update_weights`, and reports only one cell's engines."""
 
-    def __init__(self, found: Any) -> None:
+    def __init__(self, found: tuple[object, ...]) -> None:
         self._found = found
 
     def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
         answer = self._found if name == "get_updatable_engines_and_lock" else None
         return SimpleNamespace(remote=lambda: ray.put(answer))
 
@@ -46,7 +61,7 @@ class EngineProxy:
     It drops `continue_generation`, which the driver sends once it knows that the update is complete.
     """
 
-    def __init__(self, handle: Any) -> None:
+    def __init__(self, handle: ActorHandle | None) -> None:
         self.handle = handle
 
     def __getattr__(self, name: str) -> Any:
@@ -63,7 +78,8 @@ class CellLock:
     It is a key in the cell's own rendezvous store, so it needs no process and cannot outlive a dead holder.
     """
 
-    _KEY, _FREE = "rollout-engine-lock", ""
+    _KEY = "rollout-engine-lock"
+    _FREE = ""
 
     def __init__(self) -> None:
         self._held_in: dist.Store | None = None
@@ -72,14 +88,16 @@ class CellLock:
 
     def try_lock(self) -> bool:
         """Take the lock if it is free, and return whether this rank holds it."""
-        store, holder = dist.distributed_c10d._get_default_store(), str(dist.get_rank())
+        store = dist.distributed_c10d._get_default_store()
+        holder = str(dist.get_rank())
         if store.compare_set(self._KEY, self._FREE, holder).decode() == holder:
             self._held_in = store
         return self._held_in is not None
 
     def unlock(self) -> bool:
         """Release the lock, and return whether this rank held it."""
-        store, self._held_in = self._held_in, None
+        store = self._held_in
+        self._held_in = None
         return store is not None and store.delete_key(self._KEY)
 
 
@@ -93,8 +111,9 @@ class EngineGuard:
         error: The first failure of the current update.
     """
 
-    def __init__(self, updater: Any, timeout_s: float = 480.0) -> None:
-        self._updater, self._timeout_s = updater, timeout_s
+    def __init__(self, updater: _WeightUpdater, timeout_s: float = 480.0) -> None:
+        self._updater = updater
+        self._timeout_s = timeout_s
         self.error: Exception | None = None
 
     def install(self) -> None:
@@ -114,14 +133,14 @@ class EngineGuard:
             patch(
                 updater_module,
                 "connect_rollout_engines_from_distributed",
-                functools.partial(self._connect, vars(updater_module).get("connect_rollout_engines_from_distributed")),
+                functools.partial(self._connect, updater_module.connect_rollout_engines_from_distributed),
                 params=("args", "group_name", "rollout_engines"),
                 reason="The trainer must not wait for a dead engine to join its process group.",
             )
             patch(
                 updater_module,
                 "update_weights_from_distributed",
-                functools.partial(self._broadcast, vars(updater_module).get("update_weights_from_distributed")),
+                functools.partial(self._broadcast, updater_module.update_weights_from_distributed),
                 reason="Broadcasts stop when an engine has died.",
             )
         self._send = patch(
@@ -148,7 +167,7 @@ class EngineGuard:
         else:
             end_waits(group)
 
-    def disconnect(self, engines: Sequence[Any] = ()) -> None:
+    def disconnect(self, engines: Sequence[ActorHandle] = ()) -> None:
         """Destroy the broadcast group on this rank and on `engines`. NCCL needs both ends to do so at the same time."""
         if (group := getattr(self._updater, "_model_update_groups", None)) is None:
             return
@@ -162,7 +181,7 @@ class EngineGuard:
             self.error = error
             self.abort()
 
-    def _get(self, references: Any) -> Any:
+    def _get(self, references: ray.ObjectRef | list[ray.ObjectRef]) -> object:
         if not isinstance(references, list):  # slime calls its lock one at a time, and its engines in lists.
             return ray.get(references)
         if self.error is None:
@@ -172,7 +191,14 @@ class EngineGuard:
                 self._fail(error)
         return None
 
-    def _connect(self, connect: Any, args: Any, name: str, engines: Sequence[Any], **kwargs: Any) -> Any:
+    def _connect(
+        self,
+        connect: Callable[..., dist.ProcessGroup],
+        args: Namespace,
+        name: str,
+        engines: Sequence[ActorHandle],
+        **kwargs: object,
+    ) -> Any:
         deadline = time.monotonic() + self._timeout_s
         with outlives_peers():
             group = in_thread(lambda: connect(args, name, engines, **kwargs))
@@ -189,7 +215,7 @@ class EngineGuard:
             self._fail(error)
             return None
 
-    def _broadcast(self, broadcast: Any, *args: Any, **kwargs: Any) -> Any:
+    def _broadcast(self, broadcast: Callable[..., object], *args: object, **kwargs: object) -> Any:
         if self.error is None:
             try:
                 return broadcast(*args, **kwargs)
@@ -197,11 +223,13 @@ class EngineGuard:
                 self._fail(error)
         return []
 
-    def _repack_all(self, *, rollout_engines: Sequence[Any], **kwargs: Any) -> None:
+    def _repack_all(self, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
         adopted = self._updater.distributed_rollout_engines if self._updater.use_distribute else []
         self._repack(rollout_engines=[*rollout_engines, *adopted], **kwargs)
 
-    def _send_colocated(self, tensors: Any, *, ipc_engine: Any, ipc_gather_group: Any, **kwargs: Any) -> Any:
+    def _send_colocated(
+        self, tensors: object, *, ipc_engine: EngineProxy | None, ipc_gather_group: dist.ProcessGroup, **kwargs: object
+    ) -> Any:
         if ipc_engine is None:
             # On a reconnect, slime would create gather groups on those ranks alone that have none.
             self._updater._ipc_gather_group = dist.GroupMember.NON_GROUP_MEMBER

@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import ray
 from miles.ray import placement_group
 from miles.ray.utils import Lock
+from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
+from trainer_hooks.cells.fleet import Cell
 from trainer_hooks.cells.hardware import near_driver
+from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
-from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.data_position import with_early_position
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
-from trainer_hooks.frameworks.miles.rollout_manager.server_pool import Engine, MilesEnginePool
 from trainer_hooks.frameworks.restart import NoLiveEngines
-
-#: A server needs up to 130 s to leave a broadcast whose sender has died.
-_LEAVE_S = 150.0
+from trainer_hooks.frameworks.servers._control import RolloutServer
+from trainer_hooks.frameworks.servers._updates import LEAVE_BROADCAST_S, UpdatingCells
 
 
 class Engines(NamedTuple):
     """The engines of a weight update. Miles v0.1.0 reads these fields by name, and miles-rl by position."""
 
-    rollout_engines: list[Any]
-    rollout_engine_lock: Any
+    rollout_engines: list[ActorHandle]
+    rollout_engine_lock: ActorHandle
     has_new_engines: bool
     engine_gpu_counts: list[int]
     engine_gpu_offsets: list[int]
@@ -40,45 +41,49 @@ class RayWithActorClass(RayWithThreads):
     def __init__(self, actor_class: type) -> None:
         self._actor_class = actor_class
 
-    def remote(self, **options: Any) -> Any:
+    def remote(self, **options: object) -> Any:
         decorate = super().remote(**options)
         return lambda _: decorate(self._actor_class)
 
 
-class ManagedCells(FrameworkCells):
+class ManagedCells(UpdatingCells):
     """Trainer cells that get their batches and engines from a `RolloutManager`."""
 
-    _version = 0
-    _lock: Any = None
+    _lock: ActorHandle | None = None
     #: Which cell incarnation sent to which engines in the last update.
-    _connected: Any = None
+    _connected: object = None
 
-    def set_rollout_manager(self, rollout_manager: Any) -> None:
+    def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
-        self._pool = MilesEnginePool(self.args, rollout_manager, self.run)
         self._version = max(self._version, self.run.history.version)
         ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
         self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
 
-    def update_weights(self) -> None:
-        """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
-
-        If a cell or an engine dies meanwhile, the update is repeated without it.
-        """
-        args = self.args
-        if args.debug_train_only:
-            return
-        while not self._push(self._pool.repair(self.next_rollout)):  # The restart budgets bound the number of deaths.
-            if not wants_megatron(args):
+    def _send_weights(self) -> None:
+        """Send the weights from the first live cell or, if colocated, from each cell to the servers on its GPUs."""
+        paused = False
+        while not self._push(self._servers_to_update(paused)):  # The restart budgets bound the number of deaths.
+            if not wants_megatron(self.args):
                 raise NoLiveEngines("a cell or an engine died during a weight update, and SGLang may hang in it")
-        self._version = self.cells.version = self._version + 1
-        self.run.begin(self.next_rollout)
+            paused = True
 
-    def _push(self, engines: Sequence[Engine]) -> bool:
+    def _servers_to_update(self, paused: bool) -> list[RolloutServer]:
+        """Return the live servers. Miles' colocated updater cannot leave out one that is on the sender's own GPUs."""
+        colocated = self.args.colocate
+        while True:
+            self._pool.repair(self.next_rollout, paused, wait_for_all=colocated)
+            if colocated and self._pool.given_up:
+                raise NoLiveEngines(f"colocated rollout servers have used up their restarts: {self._pool.given_up}")
+            servers = self._pool.engines()
+            if not self._pool.has_lost_a_server():
+                return [server for server in servers if server.handle is not None]
+
+    def _push(self, engines: Sequence[RolloutServer]) -> bool:
         """Try to update these live engines once, and return whether all participants survived it."""
         handles = [engine.handle for engine in engines]
-        counts, offsets = [engine.gpu_count for engine in engines], [engine.gpu_offset for engine in engines]
+        counts = [engine.gpu_count for engine in engines]
+        offsets = [engine.gpu_offset for engine in engines]
         self.cells.gather(wait=False)
         cells = self.cells.live if self.args.colocate else self.cells.live[:1]
         pairs = self._pairs([cell.index for cell in cells], counts, offsets)
@@ -90,7 +95,7 @@ class ManagedCells(FrameworkCells):
             # A dead cell may still hold the previous lock.
             self._lock = Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
 
-        def push(cell: Any, actor: Any) -> Any:
+        def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
             mine = pairs[cell.index]
             places = [self._offset(cell.index, counts[i], offsets[i]) for i in mine]
             part = Engines([handles[i] for i in mine], self._lock, reconnect, [counts[i] for i in mine], places)
@@ -106,14 +111,15 @@ class ManagedCells(FrameworkCells):
         self.run.log_refits(self._version + 1, {cell: [engines[i].number for i in own] for cell, own in pairs.items()})
         return True
 
-    def _disconnect(self, engines: Sequence[Any]) -> None:
+    def _disconnect(self, engines: Sequence[ActorHandle]) -> None:
         """Destroy the broadcast groups at both ends. Every cell uses the same group names."""
         stages = range(self.args.pipeline_model_parallel_size)
         names = ["miles"] if self.args.colocate else [f"miles-pp_{stage}" for stage in stages]
         calls = [actor.leave_engines.remote() for cell in self.cells.live for actor in cell.actors]
         calls += [engine.destroy_weights_update_group.remote(name) for engine in engines for name in names]
-        limit = self.args.cross_cell_timeout + _LEAVE_S
-        if hanging := ray.wait(calls, num_returns=len(calls), timeout=limit)[1]:
+        limit = self.args.cross_cell_timeout + LEAVE_BROADCAST_S
+        _, hanging = ray.wait(calls, num_returns=len(calls), timeout=limit)
+        if hanging:
             raise NoLiveEngines(
                 f"{len(hanging)} ranks or engines did not leave their broadcast group within {limit:g} s"
             )
@@ -122,17 +128,19 @@ class ManagedCells(FrameworkCells):
 class AsyncGroup:
     """The coroutines that Miles' training scripts await. Each blocks the driver until its work is done."""
 
-    def __init__(self, cells: ManagedCells, rollout_manager: Any) -> None:
-        self.cells, self.args, self.rollout_manager = cells, cells.args, rollout_manager
+    def __init__(self, cells: ManagedCells, rollout_manager: ActorHandle) -> None:
+        self.cells = cells
+        self.args = cells.args
+        self.rollout_manager = rollout_manager
 
     async def init(self) -> list[Any]:
         return self.cells.create()
 
-    async def set_rollout_manager(self, rollout_manager: Any = None) -> None:
+    async def set_rollout_manager(self, rollout_manager: ActorHandle | None = None) -> None:
         self.rollout_manager = rollout_manager or self.rollout_manager
         self.cells.set_rollout_manager(self.rollout_manager)
 
-    async def train(self, rollout_id: int, rollout_data: Any) -> None:
+    async def train(self, rollout_id: int, rollout_data: object) -> None:
         self.cells.async_train(rollout_id, rollout_data)
 
     async def update_weights(self, rollout_id: int | None = None) -> None:
@@ -142,7 +150,7 @@ class AsyncGroup:
         self.cells.save_model(rollout_id, force_sync=force_sync)
 
     async def export_hf(self, rollout_id: int, path: str) -> None:
-        self.cells._one("export_hf", rollout_id, path)
+        self.cells.export_hf(rollout_id, path)
 
     async def onload(self) -> None:
         self.cells.onload()
@@ -158,12 +166,17 @@ def use_group(cells: type[ManagedCells]) -> None:
     """Make Miles' `create_training_models` create `cells`, and prepare its rollout manager for them."""
 
     def allocate(
-        args: Any, num_nodes: int, num_gpus_per_node: int, pg: Any, rollout_manager: Any = None, **options: Any
+        args: Namespace,
+        num_nodes: int,
+        num_gpus_per_node: int,
+        pg: Placement,
+        rollout_manager: ActorHandle | None = None,
+        **options: object,
     ) -> AsyncGroup:
         group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
         return AsyncGroup(group, rollout_manager)
 
-    def near(**given: Any) -> Any:
+    def near(**given: object) -> Any:
         return manager_options(**{"scheduling_strategy": near_driver(), **given})
 
     for derive in (with_early_position, with_replaceable_engines):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -9,10 +10,12 @@ from typing import Any
 import ray
 import torch
 from miles.ray import actor_group, rollout
+from ray.actor import ActorHandle
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks import hooks
+from trainer_hooks.frameworks._trainer_protocols import Batch, Placement
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
@@ -30,7 +33,7 @@ def install(rank: FrameworkRank) -> None:
 
     gather_log_data = log_utils.gather_log_data
 
-    def micro_batches_of_cell(args: Any, model: Any, rollout_data: Any) -> Any:
+    def micro_batches_of_cell(args: Namespace, model: object, rollout_data: object) -> Any:
         """Miles would build the microbatches here, assuming that all ranks have equally many samples."""
         if rank.data is None:
             raise RuntimeError("a rollout came to this cell without its micro-batches")
@@ -38,7 +41,7 @@ def install(rank: FrameworkRank) -> None:
         stages = mpu.get_virtual_pipeline_model_parallel_world_size() or 1
         return [DataIterator(rollout_data, None, mine) for _ in range(stages)], list(rank.data.counts)
 
-    def gather_over_cells(name: str, args: Any, rollout_id: int, log: dict[str, Any]) -> Any:
+    def gather_over_cells(name: str, args: Namespace, rollout_id: int, log: dict[str, float]) -> Any:
         values = torch.tensor([float(value) for value in log.values()], dtype=torch.float64)
         rank.add_metrics([values])
         means = (values / rank.num_cells).tolist()
@@ -58,11 +61,11 @@ class PypiRank(PushingRank):
 
     install = install
 
-    def push(self, version: int, engines: Engines, rollout_manager: Any) -> None:
-        """Send the weights as `version + 1`. Miles asks its manager for the engines, so it gets one that has only these."""
+    def push(self, version: int, engines: Engines, rollout_manager: ActorHandle) -> None:
+        """Send the weights as `version + 1`. Miles gets a stand-in for its manager, which may be busy with a rollout."""
         self.rollout_manager = SimpleNamespace(
             get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(engines)),
-            clear_updatable_num_new_engines=rollout_manager.clear_updatable_num_new_engines,
+            clear_updatable_num_new_engines=SimpleNamespace(remote=lambda: ray.put(None)),
         )
         with self.pushing(version):
             self.update_weights()
@@ -71,13 +74,13 @@ class PypiRank(PushingRank):
 class PypiCells(ManagedCells):
     """Replaces miles-rl's `RayTrainGroup`."""
 
-    def __init__(self, *arguments: Any, actor_cls: Any = None, **options: Any) -> None:
+    def __init__(self, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 
         super().__init__(*arguments, **options)
         self.actor_class = cell_actor(PypiRank, actor_cls or MegatronTrainRayActor)
 
-    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+    def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.use_fault_tolerance = False  # The driver replaces the engines.
         patch(
             actor_group, "ray", RayWithActorClass(self.actor_class), reason="Create the train actors as ranks of cells."
@@ -85,15 +88,15 @@ class PypiCells(ManagedCells):
         group = actor_group.RayTrainGroup(args, 1, self.size, places, **self._options)
         made[:] = group._actor_handles
         calls = [one.init.remote(args, self.role, with_ref=self._options["with_ref"]) for one in made]
-        starts: list[Any] = actor_group.ray.get(calls)
+        starts: list[int] = actor_group.ray.get(calls)
         return starts
 
-    def store(self, batch: dict[str, Any]) -> dict[str, Any]:
+    def store(self, batch: Batch) -> Batch:
         return store_batch(batch, _package)
 
     def build_micro_batches(
         self,
-        batch: dict[str, Any],
+        batch: Batch,
         steps: Sequence[Sequence[int]],
         global_batch_sizes: Sequence[int],
         filler: int,
@@ -102,7 +105,8 @@ class PypiCells(ManagedCells):
         ranks = self._config["dp_size"]
         rows: list[list[int]] = [[] for _ in range(ranks)]
         micro_batches: list[list[list[int]]] = [[] for _ in range(ranks)]
-        counts, fillers = [], []
+        counts = []
+        fillers = []
         for step in steps:
             by_rank = schedule_micro_batches(self._packed(step, lengths), lengths, ranks=ranks)
             counts.append(len(by_rank[0]))
@@ -124,25 +128,25 @@ class PypiCells(ManagedCells):
         return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
 
 
-def _package(batch: dict[str, Any], put: Put) -> None:
+def _package(batch: Batch, put: Put) -> None:
     """Split `batch` into one shard per sample with Miles' own function."""
     split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
     with redirected_puts(rollout, put):
         split(SimpleNamespace(args=SimpleNamespace(balance_data=False)), batch, len(batch["tokens"]))
 
 
-def _with_whole_batches(manager: Any) -> Any:
+def _with_whole_batches(manager: type) -> type:
     require(manager, "_split_train_data_by_dp", reason="Only the driver knows which cells are alive.")
 
     class Manager(manager):
-        def _split_train_data_by_dp(self, data: dict[str, Any], dp_size: int) -> list[Any]:
+        def _split_train_data_by_dp(self, data: Batch, dp_size: int) -> list[Any]:
             batch = {"rollout_ids": list(range(len(data["tokens"]))), **data}
             return [rollout.Box(ray.put(store_batch(batch, _package)))]
 
     return Manager
 
 
-def use_trainer_cells(_: Any) -> None:
+def use_trainer_cells(_: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
     require(
         "miles.ray.train_actor.TrainRayActor",

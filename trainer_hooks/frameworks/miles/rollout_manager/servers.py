@@ -10,12 +10,14 @@ import httpx
 from miles.backends.sglang_utils import sglang_engine
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks._server_protocols import RolloutManager
+from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_engine_actor, authorize_rollout_functions
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.version import is_package
+from trainer_hooks.frameworks.servers._actors import probe_generation
 from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server
-from trainer_hooks.frameworks.slime.server_watch import probe_generation
 
 require(
     sglang_engine.SGLangEngine,
@@ -50,7 +52,7 @@ class MilesServerActor(ServerActor, sglang_engine.SGLangEngine):
         )
         return super().init(*given, **named)
 
-    def _start(self, options: Any) -> Server:
+    def _start(self, options: sglang_engine.ServerArgs) -> Server:
         gpus = self.num_gpus_per_engine or self.args.rollout_num_gpus_per_engine
         options.tp_size = gpus // options.pp_size  # Miles sets TP to the GPU count even with several stages.
         return start_server(self.args, options)
@@ -65,7 +67,7 @@ def prepare_manager(args: Namespace) -> None:
     use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
-    async def send(client: Any, request: httpx.Request, **options: object) -> httpx.Response:
+    async def send(client: httpx.AsyncClient, request: httpx.Request, **options: object) -> httpx.Response:
         try:
             return await original(client, request, **options)
         except httpx.ConnectError:
@@ -76,15 +78,15 @@ def prepare_manager(args: Namespace) -> None:
     original = patch(httpx.AsyncClient, "send", send, reason="Miles ends the run if it cannot abort on a dead server.")
 
 
-def stop_dead_engines(manager: Any) -> None:
+def stop_dead_engines(manager: RolloutManager) -> None:
     """Run the health checks now, so that a server that died during training is replaced before the weight update."""
     manager.health_monitoring_pause()
     probe_generation(manager._health_monitors)
 
 
-def _with_megatron_servers(base: Any) -> Any:
+def _with_megatron_servers(base: type) -> type:
     class Manager(base):
-        def __init__(self, args: Namespace, pg: Any) -> None:
+        def __init__(self, args: Namespace, pg: Placement) -> None:
             prepare_manager(args)
             super().__init__(args, pg)
 

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Any
+from argparse import Namespace
 
 from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
+from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
+from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
-from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.frameworks.miles.store import with_stored_samples
 
 
 class CellActor(MilesRank, MegatronTrainRayActor):
     """The train actor of a trainer cell."""
 
-    def push(self, version: int, info: Any, rollout_manager: Any = None) -> int:
+    def push(self, version: int, info: Engines, rollout_manager: ActorHandle | None = None) -> int:
         self.rollout_manager = rollout_manager
         super().push(version, info)
         return version + 1
@@ -28,7 +30,7 @@ class CellActor(MilesRank, MegatronTrainRayActor):
 class ReleaseCells(ManagedCells, ObjectStoreCells):
     """Replaces Miles' `RayTrainGroup`, the driver's handle on the train actors, with one such group per cell."""
 
-    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
+    def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.delay_split_train_data_by_dp = False  # Each rank receives only its own shard.
         args.use_fault_tolerance = False  # Cells have their own heartbeats, and the driver replaces the engines.
         share = self._options["num_gpus_per_actor"]
@@ -37,7 +39,7 @@ class ReleaseCells(ManagedCells, ObjectStoreCells):
         return actor_factory.ray.get([actor.init.remote(args, self.role, **options) for actor in made])
 
 
-def use_trainer_cells(args: Any) -> None:
+def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
     require(
         "miles.ray.train_actor.TrainRayActor",

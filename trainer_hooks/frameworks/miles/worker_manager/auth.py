@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import functools
+from argparse import Namespace
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import httpx
+from pydantic import BaseModel
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.auth import authorize_rollout_functions, token_of
 
 
-def authorize_workers(args: Any) -> None:
+def authorize_workers(args: Namespace) -> None:
     """Make the driver and every worker that Miles starts send the token. Call this in the driver."""
     if (token := token_of(args)) is None:
         return
 
-    def authorized(spec: Any) -> Any:
+    def authorized(spec: BaseModel) -> BaseModel:
         if not hasattr(spec, "ctor_kwargs"):  # Servers and routers are started by a command line.
             return spec
         return spec.model_copy(update={"ctor_kwargs": functools.partial(_start_worker, token, spec.ctor_kwargs)})
@@ -32,7 +34,7 @@ def authorize_workers(args: Any) -> None:
     _authorize_process(token)
 
 
-def _start_worker(token: str, ctor_kwargs: Callable[[Any], dict[str, Any]], context: Any) -> dict[str, Any]:
+def _start_worker(token: str, ctor_kwargs: Callable[[object], dict[str, object]], context: object) -> dict[str, object]:
     """Miles calls this in a new worker's process to get the arguments of its constructor."""
     _authorize_process(token)
     return ctor_kwargs(context)
@@ -47,7 +49,7 @@ def _authorize_process(token: str) -> None:
         request.headers["Authorization"] = f"Bearer {token}"
         return request
 
-    def call_server(method: str, url: str, **options: Any) -> Any:
+    def call_server(method: str, url: str, **options: object) -> Any:
         return shared.client().request(method, url, auth=add_token, **options)
 
     def call_router(method: str, url: str, **options: Any) -> Any:
@@ -67,9 +69,9 @@ def _authorize_process(token: str) -> None:
         _provider(call_router),
         reason="The router needs the token of each server that Miles registers.",
     )
-    authorize_rollout_functions(SimpleNamespace(rollout_http_token=token))
+    authorize_rollout_functions(Namespace(rollout_http_token=token))
 
 
-def _provider(call: Callable[..., Any]) -> Any:
+def _provider(call: Callable[..., object]) -> SimpleNamespace:
     client = SimpleNamespace(**{name: functools.partial(call, name.upper()) for name in ("get", "post", "delete")})
     return SimpleNamespace(client=lambda: client)

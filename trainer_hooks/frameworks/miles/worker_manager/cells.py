@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import os
+from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
 import ray
+from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.ray.specs import train
 from miles.utils import object_store
+from miles.utils.data import RolloutDataPack
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
 from miles.utils.workers.naming import compute_cell_id
 from miles.utils.workers.ray_worker_manager import RayWorkerManager
 from miles.utils.workers.worker_spec import MASTER_PORT_NAME
+from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import Hardware, SlotTable
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.rank import CONCURRENCY
+from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
@@ -27,7 +32,7 @@ from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardwa
 class WorkerCells(ObjectStoreCells):
     """Replaces Miles' `TrainerController`, the Ray actor that its training script calls."""
 
-    def __init__(self, *, trainer_id: str, deployment_identity: Any, role: str, with_ref: bool, **_: Any) -> None:
+    def __init__(self, *, trainer_id: str, deployment_identity: object, role: str, with_ref: bool, **_: object) -> None:
         """Take the arguments of Miles' controller. The cells start in `init`, which receives the options."""
         self._pool = train.compute_trainer_pool_id(trainer_id)
         self._identity = deployment_identity
@@ -43,7 +48,7 @@ class WorkerCells(ObjectStoreCells):
     def get_deployment_identity(self) -> Any:
         return self._identity
 
-    def init(self, args: Any) -> list[Any]:
+    def init(self, args: Namespace) -> list[Any]:
         object_store.init_instance(args, contribute_segment=False)
         places = ray.get(RayWorkerManager.get_handle().all_gpus.remote(), timeout=args.cell_start_timeout)
         super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
@@ -56,8 +61,9 @@ class WorkerCells(ObjectStoreCells):
         self._gpus = ReportedHardware(cast(SlotTable, self.run.slots), self._places)
         return self._gpus
 
-    def start_host(self, index: int, args: Any, places: tuple[Any, Any, Any], made: list[Any]) -> list[Any]:
-        manager, cell = RayWorkerManager.get_handle(), compute_cell_id(pool_id=self._pool, cell_index=index)
+    def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
+        manager = RayWorkerManager.get_handle()
+        cell = compute_cell_id(pool_id=self._pool, cell_index=index)
         ray.get(self._gpus.report(), timeout=self.timeouts.start_s)
         if index in self._started:  # Miles itself starts the first incarnation.
             ray.get(manager.stop_cells.remote([cell]), timeout=self.timeouts.start_s)
@@ -74,14 +80,16 @@ class WorkerCells(ObjectStoreCells):
         for actor in made:
             actor.configure_master_addr_and_port.remote(**address)
             calls.append(actor.init.remote(args, self.role, with_ref=self._options["with_ref"], **alone))
-        starts: list[Any] = ray.get(calls, timeout=self.timeouts.start_s)
+        starts: list[int] = ray.get(calls, timeout=self.timeouts.start_s)
         return starts
 
-    def train(self, rollout_id: int, rollout_data_pack: Any, external_data: None = None) -> list[Any]:
+    def train(self, rollout_id: int, rollout_data_pack: RolloutDataPack, external_data: None = None) -> list[Any]:
+        if checked := getattr(rollout_data_pack, "weight_versions", None):
+            self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
         self.async_train(rollout_id, rollout_data_pack)
         return []
 
-    def update_weights(self, info: Any, rollout_id: int | None = None) -> int | None:
+    def update_weights(self, info: UpdatableEngines, rollout_id: int | None = None) -> int | None:
         """Send the weights from the first live cell or, if colocated, from each cell to the engines on its GPUs.
 
         The engines of a dead cell receive a broadcast. If this raises, Miles restarts the engines and retries.
@@ -112,9 +120,10 @@ class WorkerCells(ObjectStoreCells):
         self.run.begin(self.next_rollout)
         return self._version
 
-    def _part(self, info: Any, cell: int, engines: Sequence[int]) -> Any:
+    def _part(self, info: UpdatableEngines, cell: int, engines: Sequence[int]) -> Any:
         """Narrow `info` to the engines that `cell` updates."""
-        counts, offsets = info.engine_gpu_counts, info.engine_gpu_offsets
+        counts = info.engine_gpu_counts
+        offsets = info.engine_gpu_offsets
         return replace(
             info,
             rollout_engines=[info.rollout_engines[i] for i in engines],
@@ -133,14 +142,11 @@ class WorkerCells(ObjectStoreCells):
     def get_train_parallel_config(self) -> dict[str, Any]:
         return self._config
 
-    def export_hf(self, rollout_id: int, path: str) -> None:
-        self._one("export_hf", rollout_id=rollout_id, path=path)
-
     def dispose(self) -> None:
         self._end()
 
 
-def use_trainer_cells(args: Any) -> None:
+def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
     args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
     args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.

@@ -21,18 +21,18 @@ _RESTART_S = 3600.0
 class CheckingController(InferenceController):
     """Verifies that the engines are Megatron servers. Miles 0.2.0 and later use only this check."""
 
-    _known_as_ours = False
+    _backend_checked = False
 
-    async def start_update_weights(self, *given: Any, **named: Any) -> Any:
+    async def start_update_weights(self, *given: object, **named: object) -> Any:
         """Start a weight update. Raise RuntimeError if the engines are not Megatron rollout servers."""
         engines = await super().start_update_weights(*given, **named)
         try:
-            for client in () if self._known_as_ours else engines.rollout_engines:
+            for client in () if self._backend_checked else engines.rollout_engines:
                 await asyncio.to_thread(check_backend, client.server_url, client.api_key, self.args)
         except Exception:  # Miles needs the update lock to shut down.
             await self._give_up()
             raise
-        self._known_as_ours = True
+        self._backend_checked = True
         return engines
 
     async def _give_up(self) -> None:
@@ -57,21 +57,21 @@ class Controller(CheckingController):
         if died:
             raise placement_group._RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
 
-    async def wait_expected_num_cells(self, **options: Any) -> None:
+    async def wait_expected_num_cells(self, **options: object) -> None:
         """Wait only at startup. Later the run continues with the surviving servers."""
         if not await self.is_initialized():
             await super().wait_expected_num_cells(**options)
 
     async def offload(self, tags: list[str] | None = None) -> None:
-        await self._by_living(super().offload, tags)
+        await self._call_survivors(super().offload, tags)
 
     async def onload_weights(self) -> None:
-        await self._by_living(super().onload_weights)
+        await self._call_survivors(super().onload_weights)
 
     async def onload_kv(self) -> None:
-        await self._by_living(super().onload_kv)
+        await self._call_survivors(super().onload_kv)
 
-    async def _by_living(self, call: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+    async def _call_survivors(self, call: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Make a call to all servers, and repeat it without those that die during it."""
         await self._remove_dead()
         try:
@@ -79,7 +79,7 @@ class Controller(CheckingController):
         except (httpx.HTTPError, TimeoutError):
             if not await one_ends([cell.server_url for cell in self._cells().values()]):
                 raise
-            await self._by_living(call, *arguments)
+            await self._call_survivors(call, *arguments)
 
     def _cells(self) -> dict[str, Any]:
         """Return Miles' cells whose servers have started, by id."""

@@ -39,7 +39,7 @@ class Actor(MegatronTrainRayActor):
 
     _servers: Servers | None = None
     #: The rollout after which the last weight update ran.
-    _given_after: Any = "none"
+    _updated_after: object = "none"
 
     def update_weights(self, info: UpdatableEngines) -> int | None:
         if self.args.debug_rollout_only:  # This mode builds no model.
@@ -47,9 +47,10 @@ class Actor(MegatronTrainRayActor):
         if self._servers is None:
             self._servers = Servers(self.weight_updater, ours=wants_megatron(self.args))
         self._servers.begin([engine.server_url for engine in info.rollout_engines])
-        kept, again = self.args.keep_old_actor, self._given_after == self._last_rollout_id
-        self.args.keep_old_actor = kept and not again  # A retry must not rotate the old-actor backups again.
-        self._given_after = self._last_rollout_id
+        kept = self.args.keep_old_actor
+        is_retry = self._updated_after == self._last_rollout_id
+        self.args.keep_old_actor = kept and not is_retry  # A retry must not rotate the old-actor backups again.
+        self._updated_after = self._last_rollout_id
         try:
             return super().update_weights(info)
         finally:
@@ -85,31 +86,32 @@ class Servers:
                 patch(updater, "_update_lora_weight_implementation", send, reason="Stop sending once a server is dead.")
 
     def begin(self, urls: Sequence[str]) -> None:
-        self._urls, self._one_is_dead = urls, False
+        self._urls = urls
+        self._one_is_dead = False
 
-    def connect(self, servers: Sequence[Any], **places: Any) -> None:
+    def connect(self, servers: Sequence[object], **places: object) -> None:
         # Miles drops the gather group of a missing colocated server, and recreating it on some ranks would hang.
         vars(self._updater).update(self._gather)
         self._connect(servers, **places)
         # Otherwise servers on other GPUs are not told when an update begins and ends.
         self._updater.rollout_engines = servers
 
-    def wait(self, futures: Sequence[Future[Any]]) -> list[Any]:
+    def wait(self, futures: Sequence[Future[object]]) -> list[object]:
         """Return the responses of the surviving servers."""
         if errors := [error for future in futures if (error := future.exception())]:
-            self._outlive(errors[0])
+            self._tolerate_death(errors[0])
         return [future.result() for future in futures if not future.exception()]
 
-    def join(self, **group: Any) -> Any:
+    def join(self, **group: object) -> Any:
         """Create the broadcast group. Return None if a server died before joining it."""
         try:
             with outlives_peers():
                 return self._join(**group, timeout=timedelta(seconds=_TIMEOUT_S))
         except RuntimeError as error:
-            self._outlive(error)
+            self._tolerate_death(error)
             return None
 
-    def send(self, call: Callable[..., Any], *weights: Any, **options: Any) -> Any:
+    def send(self, call: Callable[..., object], *weights: object, **options: object) -> Any:
         """Send a bucket or a LoRA adapter, unless a server has died.
 
         The group is gone then, and torch would broadcast to the trainer's own ranks instead.
@@ -119,17 +121,18 @@ class Servers:
         try:
             return call(*weights, **options)
         except RuntimeError as error:
-            self._outlive(error)
+            self._tolerate_death(error)
             return []
 
-    def _outlive(self, error: BaseException) -> None:
+    def _tolerate_death(self, error: BaseException) -> None:
         """Abandon the broadcast group if a server has died. Otherwise raise `error`."""
         if self._one_is_dead:
             return
         if not async_utils.run(one_ends(self._urls)):
             raise error
         self._one_is_dead = True
-        group, self._updater._model_update_groups = self._updater._model_update_groups, None
+        group = self._updater._model_update_groups
+        self._updater._model_update_groups = None
         if group is None:
             return
         if on_gpu():  # A broadcast without a receiver would block the GPU forever.

@@ -10,11 +10,13 @@ import asyncio
 import itertools
 import subprocess
 import threading
+from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
 from miles.utils.workers import ray_worker_manager
+from miles.utils.workers.worker_spec import BaseWorkerSpec
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable, near_driver
@@ -44,13 +46,15 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
         patch(ray_worker_manager, "CommandActor", BoundCommandActor, reason="The router must not outlive the run.")
 
     @staticmethod
-    def launch(args: Any, specs: list[Any], pgs: dict[str, Any], **options: Any) -> Any:
+    def launch(args: Namespace, specs: list[BaseWorkerSpec], pgs: dict[str, object], **options: object) -> Any:
         name = require(ray_worker_manager, "_ACTOR_NAME", reason="Miles finds its worker manager by name.")
         manager = ray.remote(WorkerManager).options(name=name, scheduling_strategy=near_driver()).remote()
         ray.get(manager.init.remote(args, specs, pgs, **options))
         return manager
 
-    async def init(self, args: Any, specs: list[Any], pgs: dict[str, Any], **options: Any) -> None:
+    async def init(
+        self, args: Namespace, specs: list[BaseWorkerSpec], pgs: dict[str, object], **options: object
+    ) -> None:
         install_spares(args)
         if not args.pin_rollout_manager_to_head:
             patch(
@@ -69,7 +73,9 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
         """Record the run's current GPUs, and kill the cells whose GPUs have changed. This also ends a pending start."""
         if revision <= self._revision:
             return
-        before, self._slots, self._revision = self._slots or slots, slots, revision
+        before = self._slots or slots
+        self._slots = slots
+        self._revision = revision
         for cell in self._all_cells():
             span = self._span(cell)
             if before[span] != slots[span]:
@@ -88,7 +94,8 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
                     continue
                 if name := cell.spec.scheduling.pg_name:
                     side = self._slots[self._first_slot(name) :]
-                    bundles, gpus = [slot.bundle for slot in side], [slot.gpu for slot in side]
+                    bundles = [slot.bundle for slot in side]
+                    gpus = [slot.gpu for slot in side]
                     self.pgs[name] = type(self.pgs[name])(slots[0].group, bundles, gpus)
                 await super().start_cells([cell.cell_id])
 
@@ -104,7 +111,7 @@ class WorkerManager(ray_worker_manager.RayWorkerManager):
         return slice(first, first + gpus)
 
 
-def _pinned(spec: Any) -> Any:
+def _pinned(spec: BaseWorkerSpec) -> BaseWorkerSpec:
     return spec.model_copy(update={"scheduling": spec.scheduling.model_copy(update={"pin_to_head": True})})
 
 
@@ -127,5 +134,6 @@ class ReportedHardware(SharedHardware):
         """Send the slots if they have changed. Return a reference that resolves once the manager has them."""
         with self._lock:
             if (slots := self._table.slots) != self._reported:
-                self._reported, self._call = slots, self._manager.set_slots.remote(slots, next(self._revisions))
+                self._reported = slots
+                self._call = self._manager.set_slots.remote(slots, next(self._revisions))
             return self._call

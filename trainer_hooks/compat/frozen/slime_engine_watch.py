@@ -1,16 +1,12 @@
-"""Detect dead rollout engines within seconds, inside slime's rollout manager.
-
-slime disables its router's health checks, and its own check is optional and runs only during generation.
-"""
+"""`EngineWatch`, with which a5018e4 detected slime's dead engines. Runs now use `ServerSupervisor`."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
@@ -22,6 +18,7 @@ from megatron_rollout.patches import patch
 from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks.actor_start import use_engine_spares
+from trainer_hooks.frameworks.servers._actors import _refuses
 
 logger = logging.getLogger(__name__)
 
@@ -126,38 +123,6 @@ class EngineWatch:
         ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=grace_s)
         for one in handles:
             ray.kill(one)
-
-
-def probe_generation(monitors: Sequence[Any]) -> None:
-    """Run the framework's health checks on all engines at once. They kill a paused SGLang, which cannot generate."""
-    with ThreadPoolExecutor(256) as pool:
-        checks = [
-            pool.submit(monitor._check_engine_health, index, engine)
-            for monitor in monitors
-            if not monitor._server_group.needs_offload
-            for index, engine in enumerate(monitor._server_group.engines)
-        ]
-    for check in checks:
-        check.result()
-
-
-def failures[K](calls: Mapping[K, Any], timeout_s: float) -> Iterator[tuple[K, Exception]]:
-    """Wait for remote calls with one deadline, and yield the key and error of each that fails or is late."""
-    deadline = time.monotonic() + timeout_s
-    for key, call in calls.items():
-        try:
-            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
-        except ray.exceptions.RayError as error:
-            yield key, error
-
-
-def _refuses(url: str) -> bool:
-    address = httpx.URL(url)
-    try:
-        socket.create_connection((address.host, address.port or 80), timeout=1.0).close()
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    return False
 
 
 def _unregister(router: str, url: str) -> None:

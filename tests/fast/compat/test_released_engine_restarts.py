@@ -1,4 +1,4 @@
-"""The order of events when one of slime's engines is replaced in the background. The engines are fakes."""
+"""The order of events when the released `EngineRestarts` replaces one of slime's engines. The engines are fakes."""
 
 import threading
 from dataclasses import dataclass, field
@@ -9,10 +9,10 @@ import ray
 from dist_utils import wait_for
 
 from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.frameworks.slime import server_start as slime_engine_start
-from trainer_hooks.frameworks.slime import server_watch as slime_engine_watch
-from trainer_hooks.frameworks.slime.server_restarts import EngineRestarts
-from trainer_hooks.frameworks.slime.server_start import STARTING
+from trainer_hooks.compat.frozen import slime_engine_start
+from trainer_hooks.compat.frozen.slime_engine_restarts import EngineRestarts
+from trainer_hooks.compat.frozen.slime_engine_start import STARTING
+from trainer_hooks.frameworks.servers import _actors
 
 PLACES = {1: [Slot(None, 1, "node", "127.0.0.1", 1)]}
 COPY = ["offer_weights", "expect_weights", "send_weights", "receive_weights"]
@@ -158,7 +158,7 @@ def test_all_engines_are_probed_at_once():
     monitor = SimpleNamespace(
         _server_group=Group([None] * 32, []), _check_engine_health=lambda *_: probed.append(together.wait())
     )
-    slime_engine_watch.probe_generation([monitor])
+    _actors.probe_generation([monitor])
     assert len(probed) == 32
 
 
@@ -170,5 +170,5 @@ def test_engines_that_hang_share_one_deadline(monkeypatch):
         raise ray.exceptions.GetTimeoutError
 
     monkeypatch.setattr(ray, "get", hang)
-    monkeypatch.setattr(slime_engine_watch, "time", SimpleNamespace(monotonic=lambda: sum(waited)))
-    assert len(dict(slime_engine_watch.failures(dict.fromkeys(range(8)), 1200))) == 8 and sum(waited) < 1201
+    monkeypatch.setattr(_actors, "time", SimpleNamespace(monotonic=lambda: sum(waited)))
+    assert len(dict(_actors.failures(dict.fromkeys(range(8)), 1200))) == 8 and sum(waited) < 1201

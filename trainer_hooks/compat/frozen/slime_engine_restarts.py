@@ -1,8 +1,4 @@
-"""Replace slime's dead rollout engines while the run continues. This runs in the rollout manager.
-
-The driver knows the hardware and the restart budgets, but cannot reach the manager during generation. At each weight
-update it therefore allows one restart per engine in advance, and collects the outcomes at the next update.
-"""
+"""`EngineRestarts`, with which a5018e4 replaced slime's dead engines. Runs now use `ServerSupervisor`."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ import ray
 
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.health import first_line
-from trainer_hooks.frameworks.slime.server_start import STARTING, Ports, Replacement
+from trainer_hooks.compat.frozen.slime_engine_start import STARTING, Ports, Replacement
 
 logger = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Start a replacement for one of slime's rollout engines in the background. This runs in the rollout manager."""
+"""The parts of `EngineRestarts` that start one engine."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import ray
 
 from trainer_hooks.cells.hardware import Slot, describe_gpus, live_nodes
 from trainer_hooks.cells.health import first_line
+from trainer_hooks.frameworks.servers._actors import _consecutive
 
 #: Reported in place of a failure for a replacement that is not ready yet.
 STARTING = "it is still starting"
@@ -147,8 +148,3 @@ def _register(engine: Any, router_ip: str) -> None:
 
     engine.router_ip = router_ip
     engine._register_to_router(get_server_info(engine.get_url()))
-
-
-def _consecutive(slots: Sequence[Slot], per_node: int) -> bool:
-    starts = [(slot.node, (slot.gpu or 0) - index % per_node) for index, slot in enumerate(slots)]
-    return all(start == starts[index - index % per_node] for index, start in enumerate(starts))

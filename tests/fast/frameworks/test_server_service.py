@@ -1,0 +1,124 @@
+"""The supervisor's thread in a rollout manager, with simulated servers that answer at once. The test is the driver."""
+
+import asyncio
+from argparse import Namespace
+from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from dist_utils import wait_for
+from simulated_servers import ServerWorld
+
+from trainer_hooks.frameworks.restart import NoLiveEngines, fatal_loss
+from trainer_hooks.frameworks.servers import _manager, _service
+
+
+class InstantWorld(ServerWorld):
+    worker_types = {}
+    positions = [(SimpleNamespace(needs_offload=False), None)] * 2
+
+    def later(self, longest_s, work):
+        future = Future()
+        try:
+            future.set_result(work())
+        except (RuntimeError, TimeoutError) as error:
+            future.set_exception(error)
+        return future
+
+
+class Framework:
+    """Its rollouts and evaluations lose all servers, and then send one request that is not retried."""
+
+    _health_monitors = ()
+
+    def __init__(self, args, world):
+        self.args = args
+        self.world = world
+        self.servers = {"default": SimpleNamespace(router_ip="router", router_port=3000)}
+
+    def _get_updatable_server(self):
+        return self.servers["default"]
+
+    def generate(self, rollout_id):
+        for process in self.world.processes:
+            process.alive = False
+        wait_for(lambda: len(self._service.dead_urls) == 2)
+        return asyncio.run(self._request())
+
+    eval = generate
+
+    async def _request(self):
+        def route(request):
+            versions = {process.version for process in self.world.reachable()}
+            return httpx.Response(200 if versions else 503, json=sorted(versions))
+
+        async with httpx.AsyncClient(transport=httpx.MockTransport(route)) as client:
+            return (await client.post("http://router:3000/generate")).raise_for_status().json()
+
+    def health_monitoring_pause(self): ...
+
+    def dispose(self): ...
+
+
+@pytest.fixture
+def start(monkeypatch):
+    world = InstantWorld()
+    managers = []
+    monkeypatch.setattr(httpx.AsyncClient, "send", httpx.AsyncClient.send)  # The service patches it.
+    monkeypatch.setattr(_manager.CellProcess, "begin_process", lambda self: None)
+    monkeypatch.setattr(_service, "ActorLauncher", lambda *_: world)
+    monkeypatch.setattr(_service, "HttpRouter", lambda *_: world.router)
+
+    def start(max_cell_restarts=5):
+        args = Namespace(
+            cell_start_timeout=30.0, max_cell_restarts=max_cell_restarts, rollout_external=False, offload_rollout=False
+        )
+        managers.append(_manager.with_mixin(_manager.BlockingManager, Framework)(args, world))
+        managers[0]._service.follow_hardware(world.places)
+        update(managers[0])
+        return managers[0]
+
+    yield start
+    managers[0].dispose()
+
+
+def update(manager):
+    manager._service.prepare_update(0, False, False)
+    for process in manager.world.members():
+        process.version = 1
+    manager._service.end_update(1)
+
+
+@pytest.mark.parametrize("method", ["generate", "eval"])
+def test_a_request_waits_until_the_trainers_have_given_weights_to_a_new_server(start, method):
+    manager = start()
+    control = manager._service
+    assert not control.begin_rescue()
+    with ThreadPoolExecutor(1) as pool:
+        reply = pool.submit(getattr(manager, method), 0)
+        wait_for(lambda: control.report(0).needs_trainer)
+        assert control.begin_rescue()
+        update(manager)
+        assert not reply.done(), "the script would use the trainers while they still send"
+        control.end_rescue("")
+        assert reply.result(60) == [1]
+    assert [entry.kind for entry in control.report(0).entries[:3]] == ["cell_dead", "cell_dead", "cell_restarted"]
+    assert control.report(2).entries[0].kind == "cell_restarted"
+
+
+@pytest.mark.parametrize("method", ["generate", "eval"])
+def test_without_restarts_the_loss_of_all_servers_restarts_the_run(start, method):
+    with pytest.raises(NoLiveEngines) as lost:
+        getattr(start(max_cell_restarts=0), method)(0)
+    assert "--max-cell-restarts" in fatal_loss(lost.value)
+
+
+def test_a_rescue_that_fails_ends_the_wait(start):
+    manager = start()
+    with ThreadPoolExecutor(1) as pool:
+        reply = pool.submit(manager.generate, 0)
+        wait_for(manager._service.begin_rescue)
+        manager._service.end_rescue("no trainer cell is left")
+        with pytest.raises(NoLiveEngines, match="no trainer cell is left"):
+            reply.result(60)
