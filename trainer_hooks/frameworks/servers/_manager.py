@@ -67,7 +67,7 @@ class SupervisingManager(WatchingManager):
 
     def _version_to_check(self) -> int | None:
         """Return the servers' weight version, or None if the samples are read from a file."""
-        return None if self.args.load_debug_rollout_data else self._service.version
+        return None if getattr(self.args, "load_debug_rollout_data", None) else self._service.version
 
 
 class BlockingManager(SupervisingManager):
