@@ -15,7 +15,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests/fast/support"))
 
-from simulation.world import simulate, simulated
+from simulation.patching import simulated
+from simulation.world import simulate
 
 
 def run(seeds: range, limit_s: float) -> dict[str, object]:

@@ -8,8 +8,9 @@ import itertools
 import re
 
 import pytest
+from simulation.patching import simulated
 from simulation.plan import draw
-from simulation.world import simulate, simulated
+from simulation.world import simulate
 
 from trainer_hooks.cells import fleet, health
 from trainer_hooks.cells._remote_exits import RemoteExits
@@ -17,6 +18,7 @@ from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks import _checkpoints, run
+from trainer_hooks.frameworks.servers import _routing
 from trainer_hooks.log import EventLog
 
 
@@ -53,6 +55,11 @@ REVERTED = {
         "sound GPUs are excluded",
     ),
     "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
+    "repeat a change that the router has lost": (
+        (_routing, "_REPEAT_S", 1e9),
+        {"router_loses_changes", "server_killed"},
+        "a request failed|not back at full size",
+    ),
     "remember exclusions": (
         (SlotTable, "known_faulty", lambda *_: False),
         {"cuda_error", "driver_killed"},

@@ -8,6 +8,9 @@ def inject(world, fault):
         world.storage.fail(fault.kind, fault.duration_s)
     elif fault.kind == "driver_killed":
         world.kill_driver()
+    elif fault.kind in _ON_SERVERS:
+        if world.servers is not None:
+            _ON_SERVERS[fault.kind](world.servers, fault)
     elif state := _victim(world, fault):
         worker = kernel.current.rng.choice(state.workers)
         if fault.kind not in ("slow_cell", "slow_exit"):
@@ -97,6 +100,34 @@ def _suspend(world, state, worker, seconds):
     kernel.current.spawn(operate, world.driver)
 
 
+def _server_killed(servers, fault):
+    servers.processes[int(fault.target * len(servers.processes))].killed = True
+
+
+def _all_servers_killed(servers, fault):
+    for server in servers.processes:
+        server.killed = True
+
+
+def _router_killed(servers, fault):
+    servers.router.killed = True
+
+
+def _router_paused(servers, fault):
+    servers.router.paused_until = kernel.now() + fault.duration_s
+
+
+def _router_loses_changes(servers, fault):
+    servers.router.loses_changes_until = kernel.now() + min(fault.duration_s, 30.0)
+
+
+_ON_SERVERS = {
+    "server_killed": _server_killed,
+    "all_servers_killed": _all_servers_killed,
+    "router_killed": _router_killed,
+    "router_paused": _router_paused,
+    "router_loses_changes": _router_loses_changes,
+}
 _ON_CELLS = {
     "kill": _kill,
     "crash_loop": _crash_loop,

@@ -284,8 +284,9 @@ class Queue:
 
 
 class Thread:
-    def __init__(self, target, args=(), name="", daemon=False):
+    def __init__(self, target=None, args=(), name="", daemon=False):
         self._work = lambda: target(*args)
+        self._started = False
         self._ended = Future()
 
     def start(self):
@@ -294,7 +295,11 @@ class Thread:
             self._work()
             self._ended.finish()
 
+        self._started = True
         current.spawn(work)
+
+    def is_alive(self):
+        return self._started and not self._ended.is_done
 
     def join(self, timeout=None):
         self._ended.wait(timeout)

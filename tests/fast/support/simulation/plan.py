@@ -16,6 +16,7 @@ FAULTS = {
     **dict(kill=6, crash_loop=1, hang=4, pause=3, slow_cell=1, late_replies=2, lost_reply=1, slow_exit=2),
     **dict(node_lost=3, cuda_error=1, nan=1, suspend=1, driver_killed=2),
     **dict(log_full=3, log_unsynced=1, save_full=1, stalled=2, slow=1, absent=1, outage=3),
+    **dict(server_killed=4, all_servers_killed=2, router_killed=1, router_paused=2, router_loses_changes=2),
 }
 
 
@@ -36,6 +37,8 @@ class Plan:
     cells: int
     dp: int
     cell_size: int
+    servers: int
+    servers_copy: bool
     gpus_per_node: int
     spare_nodes: int
     rollouts: int
@@ -47,6 +50,10 @@ class Plan:
     generate_s: float
     options: dict
     faults: tuple
+
+    @property
+    def gpus(self):
+        return self.cells * self.cell_size + (0 if self.options["colocate"] else self.servers)
 
     def weights_after(self, rollout):
         """Return the weights of a run without faults."""
@@ -64,6 +71,12 @@ class Plan:
             num_trainer_cells=self.cells,
             data_parallel_size=self.cells * self.dp,
             global_batch_size=self.samples_per_step,
+            actor_num_nodes=1,
+            actor_num_gpus_per_node=self.cells * self.cell_size,
+            debug_train_only=False,
+            rollout_external=False,
+            rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
+            data_source_path="slime.rollout.data_source.RolloutDataSource",
             num_rollout=10**6,
             num_critic_only_steps=0,
             output_dir=str(storage.output_dir),
@@ -98,18 +111,21 @@ def draw(seed):
     options = dict(
         colocate=colocate,
         offload_train=colocate,
+        offload_rollout=colocate,
         async_save=rng.random() < 0.3,
         save_interval=rng.choice((1, 1, 2)),
         max_cell_restarts=rng.choice((1, 2, 5)),
         on_cell_failure=rng.choice(("continue", "continue", "continue", "wait")),
         deterministic=rng.random() < 0.3,
     )
+    servers = min(rng.choice((0, 0, 1, 2, 3)), cells if colocate else 3)
+    kinds = {kind: weight for kind, weight in FAULTS.items() if servers or not ("server" in kind or "router" in kind)}
     # Faults come in bursts, so that most of them overlap.
     faults = []
     for _ in range(rng.choice((1, 1, 2))):
-        (phase,) = rng.choices(("start", "generate", "train", "save"), (1, 2, 4, 4))
+        (phase,) = rng.choices(("start", "update", "generate", "train", "save"), (1, 2, 2, 4, 4))
         occurrence = 0 if phase == "start" else rng.randrange(2)
-        for kind in rng.choices(list(FAULTS), list(FAULTS.values()), k=rng.choice((1, 2, 2, 3, 3, 4))):
+        for kind in rng.choices(list(kinds), list(kinds.values()), k=rng.choice((1, 2, 2, 3, 3, 4))):
             delay_s = rng.uniform(0, rng.choice((0.0, 8.0, 8.0, 40.0)))
             duration_s = rng.uniform(1, rng.choice((10, 40, 40, 200)))
             faults.append(Fault(kind, phase, occurrence, delay_s, duration_s, rng.random()))
@@ -117,6 +133,8 @@ def draw(seed):
         cells=cells,
         dp=dp,
         cell_size=cell_size,
+        servers=servers,
+        servers_copy=rng.random() < 0.7,
         gpus_per_node=rng.choice((max(1, cell_size // 2), cell_size, cell_size, 2 * cell_size)),
         spare_nodes=rng.choice((0, 0, 2)),
         rollouts=rng.choice((2, 3)),

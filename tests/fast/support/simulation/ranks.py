@@ -9,7 +9,7 @@ from simulation.storage import TRACKER, InjectedError
 from trainer_hooks.cells.collectives import GroupError
 from trainer_hooks.cells.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.frameworks.servers._updates import UpdatingCells
 from trainer_hooks.frameworks.train_actor import CellData
 
 INITIAL_WEIGHTS = 1
@@ -232,6 +232,16 @@ class Rank(CellRank):
         self.weights = stepped(self.weights, gradient[0])
         self.applied = position
 
+    def push(self, version, servers):
+        with self.phase("refit"):
+            self.work(1.0)
+            self.in_cell("refit")
+            if not all(server.alive for server in servers):
+                raise ConnectionError("a server died in the broadcast")
+            for server in servers:
+                server.version = version
+                server.weights = self.weights
+
     def save_model(self, rollout_id, force_sync, keep_checkpoint=False):
         storage = self.world.storage
         weights = self.weights
@@ -264,7 +274,7 @@ class Rank(CellRank):
         self.in_cell("save")
 
 
-class Cells(FrameworkCells):
+class Cells(UpdatingCells):
     """The part of a cell group that each framework supplies."""
 
     def __init__(self, world, *args):
@@ -285,6 +295,20 @@ class Cells(FrameworkCells):
         self._world.cell_states[index] = state
         made[:] = state.workers
         return RayWithThreads().get([worker.init.remote(args, self.role) for worker in made])
+
+    def _send_weights(self):
+        while True:
+            self._pool.repair(self.next_rollout)
+            self.cells.gather(wait=False)
+            servers = [server.handle for server in self._pool.engines() if server.handle is not None]
+            sent, _ = self.cells.by_cell(
+                self.cells.live[:1],
+                lambda _, actor: actor.push.remote(self._version + 1, servers),  # noqa: B023
+                self.timeouts.checkpoint_s,
+            )
+            if sent:
+                return
+            self._pool.await_death()
 
     def fetch(self, rollout_data_ref):
         return rollout_data_ref

@@ -1,36 +1,26 @@
 """Run one schedule: a training script with its launcher and its operator, and the rules that must hold."""
 
-import contextlib
 import hashlib
-import logging
+import math
 import os
-import queue
 import random
-import sys
 import tempfile
-import threading
-import time
 import traceback
 from collections import Counter
 from dataclasses import dataclass
 from types import SimpleNamespace
-from unittest import mock
 
-import ray
-
-from megatron_rollout import ray_utils
 from megatron_rollout.config import ConfigError
-from megatron_rollout.threads import Threads
-from simulation import cluster, faults, kernel, ranks
-from simulation.plan import ATTEMPT_S, draw
+from simulation import cluster, faults, kernel, patching, ranks, servers
+from simulation.patching import Restart
+from simulation.plan import draw
 from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
-from trainer_hooks.cells import _remote_exits, rank
-from trainer_hooks.cells.fleet import Fleet
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks import actor_start, cell_group, restart, resume, run
+from trainer_hooks.frameworks import restart, resume, run
+from trainer_hooks.frameworks.servers import _updates
+from trainer_hooks.frameworks.servers._manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED
 
 #: How long after the last fault the run must have trained a rollout at its full size.
@@ -38,11 +28,7 @@ RECOVERY_S = 2500.0
 #: How long the operator takes to run the command again.
 OPERATOR_S = 30.0
 
-_world = None
-
-
-class Restart(BaseException):
-    """The launcher replaces its process."""
+Manager = with_mixin(BlockingManager, servers.Manager)
 
 
 @dataclass(frozen=True)
@@ -62,12 +48,15 @@ class World:
         self.plan = plan = draw(seed)
         self.kernel = kernel.Kernel(random.Random(seed))
         self.storage = Storage(root)
-        nodes = -(-plan.cells * plan.cell_size // plan.gpus_per_node) + plan.spare_nodes
+        nodes = math.ceil(plan.gpus / plan.gpus_per_node) + plan.spare_nodes
         self.cluster = cluster.Cluster(nodes, plan.gpus_per_node, self._check_kill)
         self.driver = None
         self.group = None
         #: The latest incarnation of each cell.
         self.cell_states = {}
+        self.servers = None
+        self.trainer_has_gpus = False
+        self.generate_s = 0.0
         self.has_faulty_gpus = False
         self.counts = Counter()
         self.calm_at = 0.0
@@ -91,6 +80,7 @@ class World:
             return
         self.driver.dead = True
         self.group = None
+        self.servers = None
         self.cell_states = {}
         self.storage.close_all()
         self.cluster.end_job()
@@ -100,6 +90,8 @@ class World:
         self.counts["drivers"] += 1
         run.run_of.cache_clear()
         resume._resumed.clear()
+        _updates._POOLS.clear()
+        _updates._TRAINERS = kernel.RLock()
         self._phase = "launch"
         try:
             try:
@@ -112,6 +104,7 @@ class World:
             except Exception as error:
                 if not restart.fatal_loss(error):
                     raise
+                self._check_loss(error)
                 self._phase = "exit"
                 restart.restart(self.plan.args(self.storage), error)
         except Restart:
@@ -148,43 +141,86 @@ class World:
             node.faulty.clear()
 
     def _script(self, args):
+        """Do what slime's train.py does, until a rollout has been trained at full size after the last fault."""
         plan = self.plan
-        gpus = plan.cells * plan.cell_size
-        placement = self.cluster.placement_group([{"GPU": 1}] * gpus)
-        while len(placement.places) < gpus:
-            kernel.sleep(10.0)
-        indices = [placement.places[bundle][1] for bundle in range(gpus)]
-        group = ranks.Cells(self, args, 1, gpus, (placement, list(range(gpus)), indices))
-        self._enter("start")
-        rollout = min(group.create())
-        self.group = group
-        group.run.log.listeners.append(self._check_event)
+        group, manager, rollout = self._start(args)
         while True:
+            self._update(group, manager)
             self._enter("generate")
             # A run that waits for the end of its faults would otherwise take many steps.
-            kernel.sleep(plan.generate_s if rollout < plan.rollouts else max(30.0, self.calm_at - kernel.now()))
-            began = kernel.now()
+            self.generate_s = plan.generate_s if rollout < plan.rollouts else max(30.0, self.calm_at - kernel.now())
+            if manager is None:
+                kernel.sleep(self.generate_s)
+            else:
+                manager.generate(rollout)
+            self._offload(manager)
+            is_calm = not self._unfired and kernel.now() > self.calm_at
             self._enter("train")
             group.async_train(rollout, self._batch(rollout))
             for cell in group.cells.members:
                 wrong = {worker.actor.weights for worker in cell.actors} != {plan.weights_after(rollout)}
                 self.violate_if(wrong and cell.alive, f"cell {cell.index} has wrong weights after rollout {rollout}")
-            is_calm = not self._unfired and began > self.calm_at
-            is_last = is_calm and rollout + 1 >= plan.rollouts and len(group.cells.members) == plan.cells
+            is_last = is_calm and rollout + 1 >= plan.rollouts and self._is_at_full_size()
             if is_last or (rollout + 1) % args.save_interval == 0:
                 self._enter("save")
                 group.save_model(rollout, force_sync=is_last)
                 self._log_was_behind |= not group.run.log.flush()
-            rollout += 1
             if is_last:
                 break
-        self.violate_if(
-            self.storage.read_checkpoint(rollout - 1, plan.cell_size) is None, "the last checkpoint is missing"
-        )
+            rollout += 1
+        self.violate_if(self.storage.read_checkpoint(rollout, plan.cell_size) is None, "the last checkpoint is missing")
         self._phase = "exit"
-        args.num_rollout = rollout
+        args.num_rollout = rollout + 1
         group._end()
         self.finished = True
+
+    def _start(self, args):
+        plan = self.plan
+        placement = self.cluster.placement_group([{"GPU": 1}] * plan.gpus)
+        while len(placement.places) < plan.gpus:
+            kernel.sleep(10.0)
+        manager = None
+        handle = None
+        if plan.servers:
+            self.servers = servers.Servers(self, placement)
+            manager = Manager(args, self)
+            handle = SimpleNamespace(
+                server_control=SimpleNamespace(remote=lambda: cluster.put(manager.server_control()))
+            )
+        self._offload(manager)
+        bundles = range(plan.gpus)
+        places = placement, bundles, [placement.places[bundle][1] for bundle in bundles]
+        group = ranks.Cells(self, args, 1, plan.cells * plan.cell_size, places)
+        self._enter("start")
+        rollout = min(group.create(handle))
+        group._version = group.run.history.version
+        group.run.log.listeners.append(self._check_event)
+        self.group = group
+        return group, manager, rollout
+
+    def _offload(self, manager):
+        if manager is not None and self.plan.options["colocate"]:
+            manager.offload()
+        self.trainer_has_gpus = True
+
+    def _update(self, group, manager):
+        self.trainer_has_gpus = False
+        self._enter("update")
+        if manager is None:
+            return
+        if self.plan.options["colocate"]:
+            manager.onload_weights()
+        group.update_weights()
+        if self.plan.options["colocate"]:
+            manager.onload_kv()
+
+    def _is_at_full_size(self):
+        if len(self.group.cells.members) < self.plan.cells:
+            return False
+        if self.servers is None:
+            return True
+        serving = {server.url for server in self.servers.processes if server.alive and server.joined}
+        return len(serving) == self.plan.servers and self.servers.router.workers == serving
 
     def _batch(self, rollout):
         rng = random.Random(rollout)
@@ -205,7 +241,9 @@ class World:
             self.calm_at = max(self.calm_at, kernel.now() + fault.delay_s + fault.duration_s)
             self.kernel.later(fault.delay_s, lambda fault=fault: faults.inject(self, fault))
             if fault.kind in ("cuda_error", "nan", "crash_loop", "slow_exit", "kill", "hang", "pause", "late_replies"):
-                for _ in range(-(-self.plan.cell_size // self.plan.gpus_per_node)):  # The cell may need spare GPUs.
+                for _ in range(
+                    math.ceil(self.plan.cell_size / self.plan.gpus_per_node)
+                ):  # The cell may need spare GPUs.
                     self.kernel.later(fault.delay_s + fault.duration_s, self.cluster.add_node)
 
     # The rules.
@@ -235,6 +273,12 @@ class World:
             excused = cause is not None and ("InjectedError" in cause.detail or "lost or excluded" in cause.detail)
             self.violate_if(not excused, f"the healthy cell {state.index} is killed: {cause}")
 
+    def _check_loss(self, error):
+        """Lost servers cause a restart only if no replacement could start."""
+        if isinstance(error, restart.NoLiveEngines):
+            excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
+            self.violate_if(not any(excuse in str(error) for excuse in excuses), f"a needless restart: {error}")
+
     def _check_event(self, event):
         places = set(map(tuple, event.get("places", ())))
         if event.kind == "cell_resumed":
@@ -256,7 +300,7 @@ class World:
             cells = [table.of_cell(cell) for cell in range(self.plan.cells)]
             sound = any(self._excluded.isdisjoint((slot.node, slot.gpu) for slot in slots) for slots in cells)
             self.violate_if(sound, "a restart uses excluded GPUs")
-        colocated = self.plan.options["colocate"] and self._phase == "generate"
+        colocated = self.plan.options["colocate"] and not self.trainer_has_gpus
         self.violate_if(colocated, "a rank starts while the colocated servers hold its GPU")
 
     def _check_checkpoint(self):
@@ -282,74 +326,11 @@ class World:
         return ""
 
 
-class _Current:
-    """Forwards to a part of the running world."""
-
-    def __init__(self, part):
-        self._part = part
-
-    def __getattr__(self, name):
-        return getattr(getattr(_world, self._part), name)
-
-
-def _of_cluster(name):
-    return lambda *args, **kwargs: getattr(_world.cluster, name)(*args, **kwargs)
-
-
-def _raise_restart(*_):
-    raise Restart
-
-
-def _watcher_failed(message, *args):
-    _world.violate_if(True, f"{message % args}\n{traceback.format_exc()}")
-
-
-@contextlib.contextmanager
-def simulated(verbose=False):
-    """Replace the product's clock, threads, Ray and I/O. `simulate` can be called inside this context."""
-    real = {"time": time, "threading": threading, "queue": queue}
-    packages = ("trainer_hooks.cells", "trainer_hooks.frameworks", "trainer_hooks.log", "trainer_hooks.run_health")
-    with contextlib.ExitStack() as stack:
-
-        def replace(owner, **values):
-            stack.enter_context(mock.patch.multiple(owner, create=True, **values))
-
-        for module in [module for name, module in sys.modules.items() if name.startswith(packages)]:
-            for name, value in real.items():
-                if vars(module).get(name) is value:
-                    replace(module, **{name: kernel.MODULES[name]})
-            if vars(module).get("Threads") is Threads:
-                replace(module, Threads=kernel.Threads)
-        stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
-        replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
-        replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
-        groups = ("placement_group", "placement_group_table", "remove_placement_group")
-        replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
-        replace(ray_utils, forbid_automatic_start=lambda: None)
-        replace(_remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_processes))
-        replace(CellTimeouts, attempt_s=ATTEMPT_S)
-        replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
-        replace(rank, synchronize=lambda: None, fault_point=lambda name: None)
-        replace(log, os=_Current("storage"))
-        replace(actor_start, _thread=kernel.Local())
-        replace(actor_start.RayWithThreads, limit_s=None)
-        no_exit_hooks = SimpleNamespace(register=lambda hook: None, unregister=lambda hook: None)
-        replace(cell_group, atexit=no_exit_hooks, report_memory=lambda *_: None)
-        replace(run, StoreServer=lambda host: SimpleNamespace(address=""))
-        replace(restart, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
-        replace(logging.getLogger(Fleet.__module__), exception=_watcher_failed)
-        stack.callback(run.run_of.cache_clear)
-        if not verbose:
-            stack.callback(logging.disable, logging.root.manager.disable)
-            logging.disable(logging.CRITICAL)
-        yield
-
-
 def simulate(seed, show=None):
     """Run the schedule of a seed and return its `Outcome`. `show` is called with the plan and each logged event."""
-    global _world
     with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as root:
-        _world = world = World(seed, root)
+        world = World(seed, root)
+        patching.world = world
         try:
             violation = world.run()
             path = world.storage.output_dir / "events.jsonl"

@@ -1,0 +1,105 @@
+"""Put the simulation in place of the product's clock, threads, Ray and I/O."""
+
+import contextlib
+import logging
+import queue
+import sys
+import threading
+import time
+import traceback
+from types import SimpleNamespace
+from unittest import mock
+
+import ray
+
+from megatron_rollout import ray_utils
+from megatron_rollout.threads import Threads
+from simulation import cluster, kernel, ranks, servers
+from simulation.plan import ATTEMPT_S
+from trainer_hooks import log
+from trainer_hooks.cells import _remote_exits, rank
+from trainer_hooks.cells.fleet import Fleet
+from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.frameworks import actor_start, cell_group, restart, run
+from trainer_hooks.frameworks.servers import _manager, _pool, _service, _updates
+
+#: The running schedule.
+world = None
+
+
+class Restart(BaseException):
+    """The launcher replaces its process."""
+
+
+class _Current:
+    """Forwards to a part of the running world."""
+
+    def __init__(self, part):
+        self._part = part
+
+    def __getattr__(self, name):
+        return getattr(getattr(world, self._part), name)
+
+
+def _of_cluster(name):
+    return lambda *args, **kwargs: getattr(world.cluster, name)(*args, **kwargs)
+
+
+def _raise_restart(*_):
+    raise Restart
+
+
+def _watcher_failed(message, *args):
+    world.violate_if(True, f"{message % args}\n{traceback.format_exc()}")
+
+
+@contextlib.contextmanager
+def simulated(verbose=False):
+    """Return the context in which `world.simulate` can be called."""
+    real = {"time": time, "threading": threading, "queue": queue}
+    packages = ("trainer_hooks.cells", "trainer_hooks.frameworks", "trainer_hooks.log", "trainer_hooks.run_health")
+    with contextlib.ExitStack() as stack:
+
+        def replace(owner, **values):
+            stack.enter_context(mock.patch.multiple(owner, create=True, **values))
+
+        for module in [module for name, module in sys.modules.items() if name.startswith(packages)]:
+            for name, value in real.items():
+                if vars(module).get(name) is value:
+                    replace(module, **{name: kernel.MODULES[name]})
+            if vars(module).get("Threads") is Threads:
+                replace(module, Threads=kernel.Threads)
+        stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
+        replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
+        replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
+        groups = ("placement_group", "placement_group_table", "remove_placement_group")
+        replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
+        replace(ray_utils, forbid_automatic_start=lambda: None)
+        replace(_remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_processes))
+        replace(CellTimeouts, attempt_s=ATTEMPT_S)
+        replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
+        replace(rank, synchronize=lambda: None, fault_point=lambda name: None)
+        replace(log, os=_Current("storage"))
+        replace(actor_start, _thread=kernel.Local())
+        replace(actor_start.RayWithThreads, limit_s=None)
+        no_exit_hooks = SimpleNamespace(register=lambda hook: None, unregister=lambda hook: None)
+        replace(cell_group, atexit=no_exit_hooks, report_memory=lambda *_: None)
+        replace(run, StoreServer=lambda host: SimpleNamespace(address=""))
+        replace(restart, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
+        replace(
+            _manager,
+            CellProcess=lambda: SimpleNamespace(begin_process=lambda: None),
+            recording_routers=lambda: contextlib.nullcontext({}),
+        )
+        replace(_service, ActorLauncher=lambda *_: world.servers, HttpRouter=lambda *_: world.servers.router)
+        replace(_service, LinkServer=lambda service, *_: SimpleNamespace(link=service), patch=lambda *_, **__: None)
+        replace(_service, ActorServer=servers.Server, _ROUND_S=3.0)
+        replace(_pool, _POLL_S=5.0)
+        replace(_updates, _TRAINERS=None, _POOLS={})  # Each driver gets its own.
+        for module in (Fleet.__module__, _service.__name__, _pool.__name__):
+            replace(logging.getLogger(module), exception=_watcher_failed)
+        stack.callback(run.run_of.cache_clear)
+        if not verbose:
+            stack.callback(logging.disable, logging.root.manager.disable)
+            logging.disable(logging.CRITICAL)
+        yield
