@@ -1,8 +1,10 @@
-"""Confirm that killed ranks on other nodes have exited, so that a replacement finds their GPU memory free."""
+"""Confirm that killed ranks, also those on other nodes, have exited, so that a replacement finds their GPU memory free."""
 
 from __future__ import annotations
 
+import contextlib
 import socket
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -12,9 +14,12 @@ from trainer_hooks.cells.health import Identity
 
 if TYPE_CHECKING:
     from ray import ObjectRef
+    from ray.actor import ActorHandle
 
 #: How long one task waits for its processes. Another one follows if they are still there.
 _TASK_S = 10.0
+#: How long the ranks of a failed start may take to say which processes they are.
+_IDENTITY_S = 2.0
 
 
 class RemoteExits:
@@ -52,6 +57,38 @@ class RemoteExits:
                 del self._pids[node]
         if self._pids:
             raise TimeoutError(f"these processes on other nodes have not exited yet: {dict(self._pids)}")
+
+
+class StartingRanks:
+    """The actors of a start that may fail. They are asked for their processes early, because a dead one cannot answer."""
+
+    def __init__(self) -> None:
+        self.actors: list[ActorHandle] = []
+        self._identities: list[ObjectRef] = []
+
+    def identify(self) -> None:
+        """Ask the actors that were added since the last call."""
+        self._identities += [actor.identity.remote() for actor in self.actors[len(self._identities) :]]
+
+    def kill(self, nodes: Sequence[str], timeout_s: float) -> None:
+        """Kill the actors, and wait up to `timeout_s` seconds for the processes that are known. `nodes` are by rank."""
+        import ray
+
+        known: dict[int, Identity] = {}
+        if self.actors and ray.is_initialized():
+            self.identify()
+            ray.wait(self._identities, num_returns=len(self._identities), timeout=_IDENTITY_S)
+            for rank, call in enumerate(self._identities):
+                with contextlib.suppress(ray.exceptions.RayError):
+                    known[rank] = ray.get(call, timeout=0)
+        identities = list(known.values())
+        remote = RemoteExits(identities, [nodes[rank] for rank in known] if nodes else [])
+        deadline = time.monotonic() + timeout_s
+        with contextlib.suppress(TimeoutError):
+            ray_utils.kill_actors(self.actors, ray_utils.local_pids(identities), timeout_s)
+        while (left_s := deadline - time.monotonic()) > 0:
+            with contextlib.suppress(TimeoutError):
+                return remote.wait(left_s)
 
 
 def _kill_on(node: str, pids: Sequence[int]) -> ObjectRef:

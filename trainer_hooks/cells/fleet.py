@@ -315,7 +315,9 @@ class Fleet:
                 restarts.forget_through(step - policy.window_steps)
                 if cell.suspect:
                     restarts.strikes.append(step)
-                faulty |= self.replaces and len(restarts.strikes) > policy.max_restarts
+                # A cell that never worked on its spare either may have a software problem, and would use up all spares.
+                if self.replaces and index not in self._unproven_spare:
+                    faulty |= len(restarts.strikes) > policy.max_restarts
                 if len(restarts.at_steps) < policy.max_restarts and not faulty:
                     cell.retry_at = self._clock() + policy.delay_s(restarts.failures)
                     restarts.at_steps.append(step)
@@ -346,8 +348,7 @@ class Fleet:
 
     def _request_spare(self, cell: Cell) -> None:
         with self.changed:
-            # A cell that never worked on its spare either has a software problem, and would use up all spares.
-            if cell.state is not State.GIVEN_UP or cell.index in self._unproven_spare:
+            if cell.state is not State.GIVEN_UP:
                 return
             if self.hardware.exclude(cell.index) and self.replaces:
                 self._awaiting_spare.add(cell.index)

@@ -249,6 +249,11 @@ class CellRank(CellProcess):
     # Methods that the driver calls.
 
     @ray.method(concurrency_group="health")
+    def identity(self) -> tuple[str, int]:
+        """Return (hostname, pid), also while the model is being built."""
+        return super().identity()
+
+    @ray.method(concurrency_group="health")
     def next_vote(self, number: int, commit: bool | None = None) -> Vote:
         """Deliver the decision on the previous vote, if any, and return this rank's next vote in attempt `number`."""
         return self._ballot_of(number).next(commit, self.timeouts.attempt_s)

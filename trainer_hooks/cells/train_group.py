@@ -164,7 +164,7 @@ class TrainGroup(Membership):
             self._rotation += self._nonfinite.rotate_shares
             self.disconnect()
             kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
-            seen[kind] += 1
+            seen[kind] += not self._nonfinite.rotate_shares  # The next attempt may still find a faulty GPU.
             if seen[kind] >= _SAME_CAUSE:
                 raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}")
         raise StepFailed(f"{left[0]} was discarded {_ATTEMPTS} times; last cause: {cause}")

@@ -24,8 +24,8 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
-from megatron_rollout.ray_utils import kill_actors
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
+from trainer_hooks.cells._remote_exits import StartingRanks
 from trainer_hooks.cells.early_stop import count_stop_points
 from trainer_hooks.cells.fleet import RestartPolicy
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
@@ -111,6 +111,7 @@ class FrameworkCells:
             rebalance=not args.deterministic,
             hardware=self._hardware(),
         )
+        self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.groups[self.role] = self.cells
         self._saver = Saver(args, self.cells)
         self.cells.on_split = functools.partial(self.run.faults.point, "split")
@@ -155,21 +156,22 @@ class FrameworkCells:
         args = self._options_of_cell(index, is_replacement)
         self.run.may_start[self.role].wait()
         places = self._place(index)
+        ranks = StartingRanks()
 
-        def check_place() -> None:
+        def check() -> None:
+            ranks.identify()
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
 
-        actors: list[ActorHandle] = []
         try:
-            with starting(actors, check_place, self._spares, self.size):
-                first_rollouts = self.start_actors(index, args, places, actors)
+            with starting(ranks.actors, check, self._spares, self.size):
+                first_rollouts = self.start_actors(index, args, places, ranks.actors)
         except BaseException:
-            kill_actors(actors, [])
+            ranks.kill([slot.node for slot in self._places.get(index, ())], self.timeouts.start_s)
             raise
         if not is_replacement:
             self._first_rollouts[index] = first_rollouts
-        return actors
+        return ranks.actors
 
     def _options_of_cell(self, index: int, is_replacement: bool) -> Namespace:
         """Return the options with which the framework takes the cell for the whole trainer."""

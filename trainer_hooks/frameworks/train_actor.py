@@ -86,6 +86,7 @@ class CellData:
     micro_batches: Sequence[Sequence[Sequence[int]]] = ()
 
 
+@renamed_method(old="passed", new="skipped_result")
 @renamed_method(old="pass_over", new="skip_step")
 class FrameworkRank(CellRank):
     """A mixin that precedes the framework's train actor. A subclass's `install(rank)` applies its patches."""
@@ -114,6 +115,7 @@ class FrameworkRank(CellRank):
     in_step = False
     #: Whether the current step is skipped, because an earlier attempt committed it.
     skipped = False
+    passes_over = property(lambda self: self.skipped)  # Its released name.
     #: Whether this rank is a replacement that is being initialized.
     awaits_heal = False
     #: Whether the running save must leave Megatron's checkpoint as it is.

@@ -263,7 +263,8 @@ def test_a_cell_that_also_fails_on_its_spare_takes_no_second_one(tmp_path):
         group.cells[1].actors[0].worker.die()
         wait_for(lambda: hardware.missing)
         hardware.missing.clear()
-        wait_for(lambda: len(logged(log, "gpus_excluded")) == 2)
+        wait_for(lambda: len(logged(log, "cell_given_up")) == 2)
+        assert len(logged(log, "gpus_excluded")) == 1 and 1 in group._retry_at, "it is retried on the spare"
     assert not hardware.missing and group.cells[1].state is State.GIVEN_UP
 
 

@@ -94,7 +94,7 @@ class MilesRank(PushingRank):
     """The mixin that makes Miles' train actor a rank of a trainer cell."""
 
     install = install
-    skipped_result = ({}, float("nan"), TrainStepOutcome.NORMAL)
+    skipped_result: tuple[object, ...] = ({}, float("nan"), TrainStepOutcome.NORMAL)
     #: Miles backs up the weights only if it switches models, but a retried step needs the rollout's initial policy.
     _enable_weight_backup = True
 
