@@ -53,6 +53,7 @@ class Worker(Process):
         self.exit_s = 0.0
         self.late_until = 0.0
         self.resets = 0
+        self.was_unreachable = False
         self.exited = Future()
         self._death = None
         self._pending = {}
@@ -245,8 +246,12 @@ def get_gpu_ids():
     return [kernel.current.task.process.gpu]
 
 
-def kill_processes(actors, pids, timeout_s):
-    """Replaces `kill_actors` in a task on a node."""
+def kill_actors(actors, pids, timeout_s):
+    """Replaces the function that signals real processes. A task passes `pids` on its own node."""
+    for actor in actors:
+        actor.cluster.kill(actor)
+    if not pids:
+        return
     workers = kernel.current.task.process.node.workers
     exits = [workers[pid].exited for pid in pids if pid in workers]
     if wait(exits, len(exits), timeout_s)[1]:

@@ -15,6 +15,7 @@ def inject(world, fault):
         worker = kernel.current.rng.choice(state.workers)
         if fault.kind not in ("slow_cell", "slow_exit"):
             world.harm(state)
+        worker.was_unreachable |= fault.kind in ("pause", "late_replies", "lost_reply")
         _ON_CELLS[fault.kind](world, state, worker, fault.duration_s)
 
 
@@ -61,7 +62,7 @@ def _lost_reply(world, state, worker, seconds):
 def _slow_exit(world, state, worker, seconds):
     """Kill a cell in which one process keeps its GPU for a while."""
     world.harm(state)
-    worker.exit_s = seconds
+    worker.exit_s = max(worker.exit_s, seconds)
     state.workers[0].kill()
 
 

@@ -75,7 +75,7 @@ def simulated(verbose=False):
         groups = ("placement_group", "placement_group_table", "remove_placement_group")
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
         replace(ray_utils, forbid_automatic_start=lambda: None)
-        replace(_remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_processes))
+        replace(_remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(CellTimeouts, attempt_s=ATTEMPT_S)
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None)

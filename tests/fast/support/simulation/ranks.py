@@ -4,6 +4,8 @@ import contextlib
 import itertools
 from collections import Counter, defaultdict
 
+import ray
+
 from simulation import cluster, kernel
 from simulation.storage import TRACKER, InjectedError
 from trainer_hooks.cells.collectives import GroupError
@@ -127,10 +129,13 @@ class Rank(CellRank):
         self.rank = rank
         self.weights = None
         self.hangs = False
+        self.is_identified = False
         self._collectives = Counter()
         self._unfinalized = None
 
+    @ray.method(concurrency_group="health")
     def identity(self):
+        self.is_identified = True
         return self.worker.node.address, self.worker.pid
 
     def work(self, seconds):

@@ -214,9 +214,14 @@ class World:
         if self.plan.options["colocate"]:
             manager.onload_kv()
 
+    def _is_on_faulty_gpu(self, index):
+        return any(worker.gpu in worker.node.faulty for worker in self.cell_states[index].workers)
+
     def _is_at_full_size(self):
-        if len(self.group.cells.members) < self.plan.cells:
-            return False
+        cells = self.group.cells
+        for index in set(cells.cells).difference(cell.index for cell in cells.members):
+            if index not in cells._unproven_spare or not self._is_on_faulty_gpu(index):  # It gets no second spare.
+                return False
         if self.servers is None:
             return True
         serving = {server.url for server in self.servers.processes if server.alive and server.joined}
@@ -265,7 +270,8 @@ class World:
         cell = None if self.group is None else self.group.cells.cells[state.index]
         others = [other for other in self.cell_states.values() if other is not state and other.holds_state]
         cause = None if cell is None else cell.cause
-        stalled = self.storage.has("stalled") or self.storage.has("absent")
+        stall_ends = max(self.storage.until["stalled"], self.storage.until["absent"])
+        stalled = stall_ends > max(0.0, kernel.now() - 60.0)  # The limit and one look at the files.
         if cause is not None and cause.kind.value == "stalled_save" and stalled:
             self.violate_if(self._kills_in_save > 1, "a stalled save kills one cell after another")
             self.violate_if(not others and not self._harms, "a stalled save kills the last cell")
@@ -293,7 +299,9 @@ class World:
 
     def check_gpu_is_free(self, worker):
         others = [one for one in worker.node.workers.values() if one.gpu == worker.gpu and one is not worker]
-        holders = [one for one in others if one.actor is not None and one.actor.cells is not None]
+        # The driver cannot wait for a process that has never said who it is, and waits only for the start timeout.
+        known = [one for one in others if one.actor is not None and one.actor.is_identified and not one.was_unreachable]
+        holders = [one for one in known if one.actor.cells is not None and one.exit_s < 100]
         self.violate_if(holders, "a rank starts on a GPU that the previous one still holds")
         if (worker.node.id, worker.gpu) in self._excluded and self._phase == "start":
             table = run.run_of(str(self.storage.output_dir), self.plan.cells, False, ()).slots
