@@ -74,6 +74,7 @@ class Plan:
             actor_num_nodes=1,
             actor_num_gpus_per_node=self.cells * self.cell_size,
             debug_train_only=False,
+            load_debug_rollout_data=None,
             rollout_external=False,
             rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
             data_source_path="slime.rollout.data_source.RolloutDataSource",
