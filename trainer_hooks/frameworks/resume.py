@@ -118,6 +118,12 @@ class History:
             found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
         return max(set.intersection(*found.values()), default=None)
 
+    def _has_saved_to(self, directory: str | None) -> bool:
+        """Return whether a checkpoint was finished there since the run began, even if the log lacks its steps."""
+        if self.first is None or directory is None:
+            return False
+        return any(time >= self.first.time for time in finish_times(directory).values())
+
     def _expects_checkpoint(self, args: Namespace) -> bool:
         """Return whether a checkpoint was complete, or one was due and the directory that the run created is gone."""
         directory = getattr(args, "save", None)
@@ -141,7 +147,7 @@ class History:
         ):
             return f"The run should have a checkpoint, but --save {args.save} shows none. Check that storage and try again."
         latest = tracked(getattr(args, "save", None))
-        if latest is not None and latest > max(trained, default=latest):
+        if latest is not None and latest > max(trained, default=-1) and self._has_saved_to(args.save):
             return (
                 f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
                 f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
@@ -191,8 +197,8 @@ def prepare_resume(args: Namespace) -> bool:
     if history.first is not None and history.first.get("generates", True):
         raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
     if (rollout := history.resume_point(args)) is None:
-        if history.trained:
-            directories = [getattr(own, "save", None) for own in roles.values()]
+        directories = [getattr(own, "save", None) for own in roles.values()]
+        if history.trained or any(map(history._has_saved_to, directories)):
             if history._expects_checkpoint(args) or any(map(_holds_checkpoints, directories)):
                 raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
             # A job that is requeued before its first checkpoint starts over, as it would without cells.

@@ -233,6 +233,13 @@ def test_a_run_whose_checkpoints_are_out_of_sight_does_not_start_over(args):
     assert path.exists()
 
 
+def test_a_run_whose_log_lacks_all_steps_of_its_checkpoint_does_not_start_over(args):
+    host_run.Run(args.output_dir, 1, False, ()).log.close()
+    save(args, 1)
+    with pytest.raises(ConfigError, match="the log ends before rollout 1"):
+        prepare_resume(args)
+
+
 def test_an_active_run_is_not_resumed(args):
     with EventLog(drive(args, (0,))), pytest.raises(ConfigError, match="another process"):
         prepare_resume(args)
