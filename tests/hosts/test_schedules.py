@@ -6,6 +6,8 @@ import random
 from collections import Counter
 from types import SimpleNamespace
 
+import pytest
+
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.schedule import schedule_cell
@@ -37,6 +39,7 @@ def cells_without_actors(args, config):
     return cells
 
 
+@pytest.mark.only("slime", "miles", "miles-0.1", "miles-rl")
 def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_batches():
     for seed in range(400):
         rng = random.Random(seed)

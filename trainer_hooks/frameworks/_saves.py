@@ -43,9 +43,11 @@ class Saver:
         #: With --async-save, the checkpoint that its cell has yet to finalize.
         self._pending: _Save | None = None
         self._last_rollout: int | None = None
+        self._had_directory = False
         if getattr(args, "save", None) and getattr(args, "save_interval", None):
             with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
                 Path(args.save).mkdir(parents=True, exist_ok=True)
+                self._had_directory = True
 
     def save(self, rollout_id: int, force_sync: bool) -> list[object]:
         """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells."""
@@ -53,9 +55,11 @@ class Saver:
         self._await_log()
         if directory and rollout_id != self._last_rollout:
             _checkpoints.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
-        self._last_rollout = rollout_id
 
         def begin(cell: Cell) -> list[ObjectRef]:
+            if directory and rollout_id == self._last_rollout:
+                self._await_directory()
+            self._last_rollout = rollout_id
             options = {"force_sync": force_sync}
             # The previous cell may have died after the checkpoint, for example in --save-hf.
             if directory and _checkpoints.is_complete(directory, rollout_id):
@@ -129,6 +133,14 @@ class Saver:
         cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
         logger.warning("Checkpoint %s is incomplete: %s.", name, cause)
         self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
+
+    def _await_directory(self) -> None:
+        """Wait for storage that is away. A complete checkpoint on it would otherwise be taken for a missing one."""
+        deadline = time.monotonic() + self._cells.timeouts.attempt_s
+        if self._had_directory and not Path(self._args.save).is_dir():
+            logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
+            while not Path(self._args.save).is_dir() and time.monotonic() < deadline:
+                time.sleep(5.0)
 
     def _await_log(self) -> None:
         deadline = time.monotonic() + _LOG_WAIT_S

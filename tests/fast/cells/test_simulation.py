@@ -21,6 +21,9 @@ from trainer_hooks.frameworks import _checkpoints, run
 from trainer_hooks.frameworks.servers import _routing
 from trainer_hooks.log import EventLog
 
+#: These have found rare faults. A change of the plans gives them other schedules.
+FOUND = (1468, 2359, 2568, 2787, 5211, 5823)
+
 
 @pytest.fixture(scope="module", autouse=True)
 def simulation():
@@ -28,7 +31,7 @@ def simulation():
         yield
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 1000), marks=pytest.mark.e2e)], ids=str)
+@pytest.mark.parametrize("seeds", [range(30), FOUND, pytest.param(range(30, 1000), marks=pytest.mark.e2e)], ids=str)
 def test_no_rule_is_broken(seeds):
     outcomes = map(simulate, seeds)
     assert {outcome.seed: outcome.violation for outcome in outcomes if outcome.violation} == {}
