@@ -27,7 +27,7 @@ from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
 from trainer_hooks.cells._remote_exits import StartingRanks
 from trainer_hooks.cells.early_stop import count_stop_points
-from trainer_hooks.cells.fleet import RestartPolicy
+from trainer_hooks.cells.fleet import RestartPolicy, State
 from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.memory import report_memory
@@ -132,7 +132,7 @@ class FrameworkCells:
 
     def _stop_if_state_is_lost(self) -> None:
         """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
-        if not self.cells.live:
+        if not self.cells.those(State.READY, State.EMPTY):  # An empty cell may already have received the state.
             self.cells.close()
 
     def _hardware(self) -> Hardware:

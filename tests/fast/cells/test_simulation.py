@@ -22,7 +22,7 @@ from trainer_hooks.frameworks.servers import _routing
 from trainer_hooks.log import EventLog
 
 #: These have found rare faults. A change of the plans gives them other schedules.
-FOUND = (1468, 2359, 2568, 2787, 5211, 5823)
+FOUND = (1468, 2359, 2568, 2787, 5211, 5823, 6295)
 
 
 @pytest.fixture(scope="module", autouse=True)
