@@ -55,7 +55,7 @@ class _Request:
     migrating: bool = False
     saved: asyncio.Future[PartialResponse] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
-    async def answer(self, call: Awaitable[object]) -> object:
+    async def answer(self, call: Awaitable[Any]) -> object:
         """Return the reply to `call`, or else the saved response. The router's retry then ends with its connection."""
         task = asyncio.ensure_future(call)
         try:

@@ -23,7 +23,7 @@ class CheckingController(InferenceController):
 
     _backend_checked = False
 
-    async def start_update_weights(self, *given: object, **named: object) -> Any:
+    async def start_update_weights(self, *given: Any, **named: Any) -> Any:
         """Start a weight update. Raise RuntimeError if the engines are not Megatron rollout servers."""
         engines = await super().start_update_weights(*given, **named)
         try:
