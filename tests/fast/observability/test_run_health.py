@@ -10,7 +10,7 @@ import ray
 import torch
 from generation_support import local_ray
 
-from trainer_hooks.hosts.tracking import RankTracker, RunTracker, finish_wandb_on_ranks
+from trainer_hooks.frameworks.tracking import RankTracker, RunTracker, finish_wandb_on_ranks
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 

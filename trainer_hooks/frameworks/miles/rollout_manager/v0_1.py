@@ -14,14 +14,14 @@ from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
-from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.frameworks.miles.store import with_stored_samples
 
 
 class CellActor(MilesRank, MegatronTrainRayActor):
     """The train actor of a trainer cell."""
 
-    def push(self, version: int, info: Engines, rollout_manager: ActorHandle | None = None) -> int:
+    def push(self, version: int, info: object, rollout_manager: ActorHandle | None = None) -> int:
         self.rollout_manager = rollout_manager
         super().push(version, info)
         return version + 1
