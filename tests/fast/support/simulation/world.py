@@ -122,8 +122,8 @@ class World:
         """Return whether the error would end a run without cells too."""
         if isinstance(error, ConfigError | SystemExit):
             return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
-        if isinstance(error, OSError) and not isinstance(error, InjectedError):  # The log cannot be opened.
-            return self._phase == "launch" and self.storage.has("log_unsynced")
+        if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
+            return self.storage.has("log_unsynced")
         if self._phase == "start" and not any(
             state.holds_state and not state.harmed for state in self.cell_states.values()
         ):
