@@ -1,5 +1,6 @@
 """What becomes of a call that meets a pause, an update, another adapter, an abort or the time limit, on a real server."""
 
+import asyncio
 import base64
 import io
 import time
@@ -97,13 +98,14 @@ def _block_images(rank, world):
     import threading
 
     images, running["gate"] = running["app"].state.frontend.images, threading.Event()
-    load = images._load
+    load = images.load
 
-    def blocked(*arguments):
+    async def blocked(*arguments):
         running["decoding"] = True
-        return running["gate"].wait(WAIT_S) and load(*arguments)
+        await asyncio.to_thread(running["gate"].wait, WAIT_S)
+        return await load(*arguments)
 
-    images._load = blocked
+    images.load = blocked
 
 
 def _is_decoding(rank, world):
