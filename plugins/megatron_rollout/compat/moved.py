@@ -110,7 +110,11 @@ NAMES = {
         "short": "megatron_rollout.http.errors:short_repr",
         "split_prompts": "megatron_rollout.http.tokenization",
     },
+    "megatron_rollout.http.logprobs": dict.fromkeys(
+        ("prompt_fields", "sampling_mask_fields", "top_p_fields"), "megatron_rollout.compat._plain_replies"
+    ),
     "megatron_rollout.http.sglang": {
+        "meta_info": "megatron_rollout.compat._plain_replies",
         "Experts": "megatron_rollout.http.sglang:RoutingReplayFields",
         "Asked": "megatron_rollout.http.sglang:PromptFields",
     },

@@ -129,7 +129,7 @@ def _chosen_rows(output: GenerationOutput, scoring: PromptScoring) -> Iterator[R
         start += len(ids)
 
 
-def prompt_fields(
+def _lazy_prompt_fields(
     output: GenerationOutput, scoring: PromptScoring, asked: LogprobFields, texts: TokenText | None
 ) -> dict[str, Any]:
     """Return the `input_*` fields. They are empty if the prompt was not scored, as after an early abort."""
@@ -195,7 +195,7 @@ def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[
     whole = asked.sampling_logprobs_mode == "support"
     if not asked.return_flat_raw_sampling_mask:
         rows = Rows(array("f", row).tolist() for row in output.nucleus_distributions)
-        return sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
+        return _lazy_sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
     logprobs = joined(output.nucleus_distributions) if whole else packed("f", output.nucleus_logprobs)
     lengths, same = (packed("i", (len(nucleus) // 4 for nucleus in output.nucleus)) for _ in range(2))
     base64 = asked.return_flat_raw_sampling_mask_b64
@@ -208,13 +208,13 @@ def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[
     }
 
 
-def top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
+def _lazy_top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in slime's format: all ids end to end, and n + 1 offsets, both as base64 of int32."""
     offsets = packed("i", accumulate((len(nucleus) // 4 for nucleus in nuclei), initial=0))
     return {"top_p_token_ids": Base64(joined(nuclei)), "top_p_token_offsets": Base64(offsets)}
 
 
-def sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
+def _lazy_sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in SGLang's format, as a list of ids per token."""
     masks = Rows(array("i", nucleus).tolist() for nucleus in nuclei)
     return {"output_token_sampling_mask": masks, "output_token_sampling_mask_length": len(nuclei)}

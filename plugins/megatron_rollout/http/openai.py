@@ -20,7 +20,13 @@ from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import chat_images
 from megatron_rollout.http.logprobs import _SamplerFields, top_rows
 from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, _ThinkingBudget, json_logprob, parse
-from megatron_rollout.http.sglang import PromptFields, RoutingReplayFields, _sampler_outputs, check_experts, meta_info
+from megatron_rollout.http.sglang import (
+    PromptFields,
+    RoutingReplayFields,
+    _lazy_meta_info,
+    _sampler_outputs,
+    check_experts,
+)
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
@@ -343,7 +349,7 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
             top_logprobs_num=body.top_logprobs,
             **body.model_dump(include={*RoutingReplayFields.model_fields, *_SamplerFields.model_fields}),
         )
-        choice["meta_info"] = meta_info(frontend, sample, asked)
+        choice["meta_info"] = _lazy_meta_info(frontend, sample, asked)
     return choice
 
 

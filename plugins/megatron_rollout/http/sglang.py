@@ -19,14 +19,14 @@ from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
     LogprobFields,
     _final_mask_fields,
+    _lazy_prompt_fields,
+    _lazy_sampling_mask_fields,
+    _lazy_top_p_fields,
     _long_entries,
     _packed_top_fields,
     _SamplerFields,
     entries,
-    prompt_fields,
     prompt_scoring,
-    sampling_mask_fields,
-    top_p_fields,
 )
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, _ThinkingBudget, parse
 from megatron_rollout.http.tokenization import Prompt, split_prompts
@@ -244,11 +244,11 @@ def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
 
 
 def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
-    reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": meta_info(frontend, sample, asked)}
+    reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": _lazy_meta_info(frontend, sample, asked)}
     return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
-def meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
+def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
     `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
@@ -295,14 +295,14 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     sampling = sample.request.sampling
     logprobs: Iterable[float | None] = sample.logprobs
     if _wants_top_p_ids(frontend, asked):
-        fields |= top_p_fields(sample.nuclei)
+        fields |= _lazy_top_p_fields(sample.nuclei)
         logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
         if output is not None and sampling.return_nucleus_distribution:
             fields["top_p_log_probs"] = Base64(joined(output.nucleus_distributions))
     if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
         fields |= {} if output is None else _final_mask_fields(output, asked)
     elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
-        fields |= sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
+        fields |= _lazy_sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
         fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
     if not asked.return_logprob:
         return fields
@@ -314,7 +314,7 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     elif asked.top_logprobs_num:
         fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
     if output is not None:
-        fields |= prompt_fields(output, sampling.prompt_scoring, asked, texts)
+        fields |= _lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
     return fields
 
 
