@@ -11,7 +11,9 @@ from typing import Any
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-PATHS = [str(path) for path in (HERE / "support", ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
+# Ray's workers import some tests by name, for the functions that they give to the framework.
+TESTS = [HERE, HERE / "support", HERE / "slime_only", HERE / "miles_only"]
+PATHS = [str(path) for path in (*TESTS, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
 sys.path[:0] = PATHS
 os.environ["PYTHONPATH"] = os.pathsep.join([*PATHS, os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
 os.environ |= {
