@@ -102,7 +102,7 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPa
     add("--rollout-kv-cache-gb", positive, "KV cache size per rollout rank, in GB", needs=ours)
     add("--deterministic", None, "Make runs reproducible with fixed sample assignment and deterministic kernels")
     add = option_group(parser, "Advanced: Megatron rollouts")
-    fate = "What to do with the KV cache during training, and during weight updates outside an in_place pause"
+    fate = "What to do with the KV cache in training, and in weight updates outside an in_place pause"
     add("--rollout-kv-mode", ("persist", "offload", "recompute"), fate, "recompute", needs=ours)
     add(
         "--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours

@@ -182,7 +182,7 @@ def test_a_prompt_is_scored_by_the_weights_of_its_first_token(one_rank, checkpoi
 # -- structured output ------------------------------------------------------------------------------------------------
 
 
-class Weather(pydantic.BaseModel):
+class Weather(pydantic.BaseModel, extra="forbid"):  # A random model may never finish an additional property.
     city: Literal["Łódź", "Oslo"]
     days: int = pydantic.Field(ge=1, le=9)
 
