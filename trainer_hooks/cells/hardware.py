@@ -6,6 +6,7 @@ excluded GPU stays reserved, so that Ray cannot hand it out again, and its cell 
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
@@ -18,6 +19,8 @@ logger = logging.getLogger(__name__)
 
 #: Minimum seconds between two routine queries of Ray's node table.
 _REFRESH_S = 2.0
+#: Each failed start of a helper actor makes Ray notice one lost node.
+_START_RETRIES = 3
 #: (Ray's node ID, GPU index). A node that is replaced or rebooted gets a new ID.
 _Gpu = tuple[str, int]
 
@@ -261,6 +264,24 @@ def near_driver() -> Any:
 
     node = ray.get_runtime_context().get_node_id()
     return NodeAffinitySchedulingStrategy(node, soft=True, _spill_on_unavailable=True)
+
+
+def _start_near_driver(actor_class: Any, timeout_s: float) -> Any:
+    """Start an actor that needs no resources, and wait until it runs.
+
+    Ray has a random node schedule such an actor. If that node is lost and Ray does not know it yet, the actor dies.
+    """
+    import ray
+
+    def start() -> Any:
+        actor = actor_class.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
+        ray.get(actor.__ray_ready__.remote(), timeout=timeout_s)
+        return actor
+
+    for _ in range(_START_RETRIES):
+        with contextlib.suppress(ray.exceptions.RayActorError):
+            return start()
+    return start()
 
 
 def describe_gpus(slots: Iterable[Slot]) -> str:

@@ -94,6 +94,8 @@ def death_of(error: BaseException) -> DeathCause | None:
     import ray
 
     text = first_line(error)
+    if isinstance(error, ray.exceptions.RayTaskError):  # The process passes on an error, maybe another actor's death.
+        return DeathCause(DeathKind.HANG, text) if isinstance(error, TimeoutError) else None
     exited = isinstance(error, ray.exceptions.RayActorError)
     why = str(error).lower() if exited else ""
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.

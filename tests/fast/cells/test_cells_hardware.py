@@ -1,6 +1,7 @@
 """Excluding GPUs and moving cells to spares."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import ray
@@ -69,3 +70,11 @@ def test_gpus_that_the_critic_excludes_are_excluded_for_the_actor(monkeypatch):
     assert actor.describe(0, []) == "GPU 3 of node-a"
     assert actor.exclude(0) and actor.available(0) and critic.available(0)
     assert table.describe(0, []) == "GPU 0 of node-b"
+
+
+def test_a_helper_actor_that_dies_with_a_lost_node_is_started_again(monkeypatch):
+    monkeypatch.setattr(hardware, "near_driver", lambda: "here")
+    monkeypatch.setattr(ray, "get", mock.Mock(side_effect=[ray.exceptions.ActorDiedError(), True]))
+    lost, started = (SimpleNamespace(__ray_ready__=mock.Mock()) for _ in range(2))
+    kind = mock.Mock(**{"options.return_value.remote.side_effect": [lost, started]})
+    assert hardware._start_near_driver(kind, 1.0) is started

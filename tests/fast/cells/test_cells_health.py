@@ -9,10 +9,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import ray
 import torch
 from cells_threads import Threads
 
-from trainer_hooks.cells.health import Beat, CellTimeouts, DeathCause, DeathKind, Heartbeat, Pulse
+from trainer_hooks.cells.health import Beat, CellTimeouts, DeathCause, DeathKind, Heartbeat, Pulse, death_of
 from trainer_hooks.cells.rank import CellRank
 
 TIMES = CellTimeouts(heartbeat_s=1, heartbeat_misses=3, progress_s=10, checkpoint_s=25)
@@ -121,3 +122,11 @@ def test_forward_and_backward_of_a_micro_batch_are_progress(with_metrics):
     assert rank.progress == 1
     (found[0] if with_metrics else found).backward()
     assert rank.progress == 2
+
+
+def test_a_rank_that_reports_another_actors_death_is_alive() -> None:
+    died = ray.exceptions.ActorDiedError()
+    passed_on = ray.exceptions.RayTaskError("push", "", died).as_instanceof_cause()
+    assert isinstance(passed_on, ray.exceptions.RayActorError)
+    assert death_of(passed_on) is None
+    assert death_of(died).kind is DeathKind.EXIT

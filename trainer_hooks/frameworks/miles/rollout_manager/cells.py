@@ -13,7 +13,7 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.fleet import Cell
-from trainer_hooks.cells.hardware import near_driver
+from trainer_hooks.cells.hardware import _start_near_driver, near_driver
 from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
@@ -93,7 +93,7 @@ class ManagedCells(UpdatingCells):
                 self._disconnect(handles)
             self._connected = plan
             # A dead cell may still hold the previous lock.
-            self._lock = Lock.options(num_cpus=0, scheduling_strategy=near_driver()).remote()
+            self._lock = _start_near_driver(Lock, self.timeouts.start_s)
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
             mine = pairs[cell.index]
