@@ -27,14 +27,8 @@ settings.load_profile("untimed")
 vars(httpx._config.DEFAULT_TIMEOUT_CONFIG).update(httpx.Timeout(120).as_dict())
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    config.option.loadscopereorder = False  # xdist would start with the files that have the most tests.
-
-
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the `e2e` and `interpreter` tests, unless the command has its own `-m` or names their file."""
-    # The longest test starts first. At the end, it would leave the other worker idle.
-    items.sort(key=lambda item: item.path.name != "test_main_job.py")
     if config.getoption("markexpr") != "not slow":  # The default, from pyproject.toml.
         return
     named = {(config.invocation_params.dir / argument.partition("::")[0]).resolve() for argument in config.args}
