@@ -1,0 +1,19 @@
+"""A package has one pinned version, because the environments of the frameworks are resolved under the project's pins."""
+
+import re
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+
+
+def pinned(requirements):
+    names = (re.match(r"([\w.-]+)(\[.*\])?==", line) for line in requirements)
+    return {re.sub(r"[-_.]+", "-", name[1]).lower() for name in names if name}
+
+
+def test_the_frameworks_environments_repeat_no_pin_of_the_project():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["uv"]["constraint-dependencies"]
+    frameworks = (ROOT / "tests/hosts/requirements.txt").read_text().splitlines()
+    assert pinned(project) and pinned(frameworks)
+    assert pinned(project) & pinned(frameworks) == set()
