@@ -93,6 +93,29 @@ class GatedDeltaNetConfig:
 
 
 @dataclass(frozen=True)
+class AttentionConfig:
+    """The attention of one layer.
+
+    Attributes:
+        scale: The whole factor on the scores, usually 1 / sqrt(head_dim).
+        window: How many keys a token sees, including its own, or None for all.
+        sinks: Whether each head has a learned logit that joins its softmax and has no value.
+        soft_cap: The scaled scores become `soft_cap * tanh(score / soft_cap)`.
+        kv_source: The index of an earlier layer of the same kind, whose keys and values this one reads.
+        kv_copies: The number of TP ranks that hold the same KV head (see `Architecture.over`).
+    """
+
+    num_kv_heads: int
+    head_dim: int
+    scale: float
+    window: int | None = None
+    sinks: bool = False
+    soft_cap: float | None = None
+    kv_source: int | None = None
+    kv_copies: int = 1
+
+
+@dataclass(frozen=True)
 class Architecture:
     """The shape of a decoder-only model.
 
@@ -103,6 +126,8 @@ class Architecture:
         fp8: Whether matrices are stored in FP8, except those of the Hugging Face modules in `fp8_excluded`.
         kv_copies: The number of TP ranks that hold the same KV head (see `over`).
         rotary_scale: A further factor on the rotated dimensions' part of a score (YaRN with partial RoPE).
+        attention_layers: Each layer's attention, or nothing if all have plain attention of the sizes above. Read it
+            through `attention`.
     """
 
     num_layers: int
@@ -131,10 +156,23 @@ class Architecture:
     rotary_scale: float = 1.0
     fp8: bool = False
     fp8_excluded: frozenset[str] = frozenset()
+    attention_layers: tuple[AttentionConfig, ...] = ()
 
     def over(self, tp: int) -> Architecture:
         """Return the architecture for a rollout cell of `tp` ranks, replicating KV heads if there are too few."""
-        return self if tp % self.num_kv_heads else replace(self, kv_copies=tp // self.num_kv_heads)
+        layers = tuple(
+            one if tp % one.num_kv_heads else replace(one, kv_copies=tp // one.num_kv_heads)
+            for one in self.attention_layers
+        )
+        copies = self.kv_copies if tp % self.num_kv_heads else tp // self.num_kv_heads
+        return replace(self, kv_copies=copies, attention_layers=layers)
+
+    def attention(self, layer: int) -> AttentionConfig:
+        """Return the attention of the layer with this index. The MTP head, at `num_layers`, has plain attention."""
+        if layer < len(self.attention_layers):
+            return self.attention_layers[layer]
+        scale = self.attention_scale * self.head_dim**-0.5
+        return AttentionConfig(self.num_kv_heads, self.head_dim, scale, kv_copies=self.kv_copies)
 
     @property
     def active_ffn_size(self) -> int:
@@ -154,6 +192,9 @@ class Architecture:
             "intermediate_size": self.ffn_hidden_size,
             "vocab_size": self.vocab_size,
         }
+        for one in self.attention_layers:
+            if one.num_kv_heads != self.num_kv_heads:
+                sizes["number of KV heads in some layers"] = one.num_kv_heads * one.kv_copies
         if self.experts is not None:
             sizes |= {"number of experts": self.experts.num_experts, "shared expert's size": self.experts.shared_size}
         if self.delta is not None:
@@ -170,6 +211,10 @@ class Architecture:
                 )
         if self.num_layers < pp:
             problems.append(f"{option_prefix}pipeline-model-parallel-size {pp}: the model has {self.num_layers} layers")
+        elif any(self.attention(layer).kv_source not in (None, *stage) for stage in self.stages(pp) for layer in stage):
+            problems.append(
+                f"{option_prefix}pipeline-model-parallel-size {pp} separates layers that share keys and values; lower it"
+            )
         if problems:
             raise ValueError("; ".join(problems))
 
