@@ -25,10 +25,12 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.batch_invariant import make_invariant
 from megatron_rollout.model.fp8_layout import convert_layer
 from megatron_rollout.model.layers.attention import (
+    CoreAttention,
     GatedAttention,
     NormedProjection,
     PairedAttention,
     ValueProjection,
+    _with_head_sizes,
     layer_spec,
 )
 from megatron_rollout.model.layers.fp8 import Fp8Weight
@@ -200,6 +202,11 @@ def decoder_layer_spec(a: Architecture, number: int) -> ModuleSpec:
         attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
     if a.rotary_scale != 1:
         attention.module = with_rotary_scale(attention.module, int(a.head_dim * a.rotary_share), a.rotary_scale)
+    if a.attention_layers:
+        own = a.attention(number)
+        attention.submodules.core_attention = functools.partial(CoreAttention, attention=own)
+        if (own.num_kv_heads, own.head_dim) != (a.num_kv_heads, a.head_dim):
+            attention.module = _with_head_sizes(attention.module, own)
     if a.family.norms_after:
         attention.submodules.linear_proj = NormedProjection
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection

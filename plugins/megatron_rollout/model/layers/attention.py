@@ -1,7 +1,8 @@
 """Attention layers in plain torch, with sequence packing (`thd`), grouped queries and context parallelism (CP).
 
 megatron-core's attention needs Transformer Engine for packing and CP, so these classes replace it in the layer spec.
-They use torch's varlen flash kernel for 16-bit CUDA tensors, and padded SDPA otherwise.
+They use torch's varlen flash kernel for 16-bit CUDA tensors, and padded SDPA otherwise. What those cannot compute goes
+to `_chunked_attention`.
 
 CP uses the zigzag split of `packing.zigzag_indices`. Keys and values are all-gathered, and each local chunk attends to
 its own prefix.
@@ -9,6 +10,7 @@ its own prefix.
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
 from itertools import accumulate
@@ -20,16 +22,21 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_local_spec
 from megatron.core.tensor_parallel import (
     RowParallelLinear,
     gather_from_sequence_parallel_region,
+    set_tensor_model_parallel_attributes,
 )
 from megatron.core.transformer.attention import SelfAttention
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
 
 from megatron_rollout.config import INVARIANT_TILE as TILE
+from megatron_rollout.model.architecture import AttentionConfig
+from megatron_rollout.model.layers._chunked_attention import chunked_attention
 from megatron_rollout.model.layers.exact_forward import ExactForward
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.rope import deinterleave
 from megatron_rollout.packing import zigzag_indices
+
+_WIDEST_FLASH_HEAD = 256
 
 
 def varlen_attention(
@@ -39,23 +46,39 @@ def varlen_attention(
     q_lens: list[int],
     k_lens: list[int],
     scale: float | None = None,
+    window: int | None = None,
+    soft_cap: float | None = None,
+    sinks: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Compute causal attention over packed sequences, aligning each one's last query with its last key.
 
-    `q` and the result are [sum(q_lens), heads, d]. `k` and `v` are [sum(k_lens), kv_heads, d].
+    `q` and the result are [sum(q_lens), heads, d]. `k` and `v` are [sum(k_lens), kv_heads, d]. `sinks` is [heads].
+    See `AttentionConfig` for the meaning of the last three arguments.
     """
-    if q.is_cuda and q.dtype in (torch.bfloat16, torch.float16):
-        return _varlen_flash(q, k, v, q_lens, k_lens, scale)
-    return _varlen_padded(q, k, v, q_lens, k_lens, scale)
+    flash = q.is_cuda and q.dtype in (torch.bfloat16, torch.float16)
+    if soft_cap is None and sinks is None:
+        if flash and q.shape[-1] <= _WIDEST_FLASH_HEAD:
+            return _varlen_flash(q, k, v, q_lens, k_lens, scale, window)
+        if not flash and window is None:
+            return _varlen_padded(q, k, v, q_lens, k_lens, scale)
+    scale = q.shape[-1] ** -0.5 if scale is None else scale
+    return chunked_attention(q, k, v, q_lens, k_lens, scale, window=window, soft_cap=soft_cap, sinks=sinks)
 
 
 def _varlen_flash(
-    q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, q_lens: list[int], k_lens: list[int], scale: float | None
+    q: torch.Tensor,
+    k: torch.Tensor,
+    v: torch.Tensor,
+    q_lens: list[int],
+    k_lens: list[int],
+    scale: float | None,
+    window: int | None,
 ) -> torch.Tensor:
     from torch.nn.attention.varlen import varlen_attn
 
     bounds = [_bounds(tuple(lens), q.device) for lens in (q_lens, k_lens)]
-    out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(-1, 0))
+    before = -1 if window is None else window - 1
+    out = varlen_attn(q, k, v, *bounds, max(q_lens), max(k_lens), scale=scale, window_size=(before, 0))
     return out[0] if isinstance(out, tuple) else out
 
 
@@ -151,15 +174,31 @@ class CoreAttention(MegatronModule):
     """Causal core attention for padded or packed sequences.
 
     It maps q [s, b, heads, d] to [s, b, heads·d], and packed q [t, heads, d] to [t, heads·d]. `make_invariant` sets
-    `invariant` for batch invariance, which excludes context parallelism.
+    `invariant` for batch invariance, which excludes context parallelism. `attention` describes the layer if the
+    model's layers are not all plain.
     """
 
     invariant = False
 
-    def __init__(self, *, config: Any, softmax_scale: float | None, pg_collection: Any, **_: Any) -> None:
+    def __init__(
+        self,
+        *,
+        config: Any,
+        softmax_scale: float | None,
+        pg_collection: Any,
+        attention: AttentionConfig | None = None,
+        **_: Any,
+    ) -> None:
         super().__init__(config=config)
-        self.softmax_scale = softmax_scale
+        self.softmax_scale = attention.scale if attention else softmax_scale
+        self.window = attention.window if attention else None
+        self.soft_cap = attention.soft_cap if attention else None
         self.cp_group = pg_collection.cp
+        self.sinks: torch.Tensor | None = None
+        if attention and attention.sinks:
+            heads = config.num_attention_heads // pg_collection.tp.size()
+            self.sinks = torch.nn.Parameter(torch.zeros(heads, dtype=config.params_dtype))
+            set_tensor_model_parallel_attributes(self.sinks, is_parallel=True, dim=0, stride=1)
 
     def forward(
         self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
@@ -182,12 +221,13 @@ class CoreAttention(MegatronModule):
                 k,
                 v,
             )
+        options = self.softmax_scale, self.window, self.soft_cap, self.sinks
         if cp == 1:
-            return varlen_attention(q, k, v, lens, lens, self.softmax_scale)
+            return varlen_attention(q, k, v, lens, lens, *options)
         # Backward is a reduce-scatter.
         k, v = (gather_from_sequence_parallel_region(x, group=self.cp_group) for x in (k, v))
         q_lens, k_lens, index = _zigzag_pieces(tuple(lens), cp, self.cp_group.rank(), q.device)
-        return varlen_attention(q, k[index], v[index], q_lens, k_lens, self.softmax_scale)
+        return varlen_attention(q, k[index], v[index], q_lens, k_lens, *options)
 
 
 class GatedAttention(SelfAttention):
@@ -216,6 +256,19 @@ class PairedAttention(SelfAttention):
 
     def _reordered(self, x: torch.Tensor) -> torch.Tensor:
         return torch.cat([deinterleave(x[..., : self.rotated]), x[..., self.rotated :]], -1)
+
+
+def _with_head_sizes(module: Any, attention: AttentionConfig) -> Any:
+    """Subclass an attention `module` for a layer whose KV heads or head size are not those of the model's config."""
+
+    class ResizedAttention(module):
+        def __init__(self, *args: Any, config: Any, **rest: Any) -> None:
+            config = copy.copy(config)
+            config.kv_channels = attention.head_dim
+            config.num_query_groups = attention.num_kv_heads * attention.kv_copies
+            super().__init__(*args, config=config, **rest)
+
+    return ResizedAttention
 
 
 class NormedProjection(RowParallelLinear):
