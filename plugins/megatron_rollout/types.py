@@ -370,6 +370,8 @@ class RolloutSpec:
         releasable_weights: Whether the weights' GPU memory can be released while the cell sleeps.
         trust_remote_code: Whether to run tokenizer code that comes with the checkpoint.
         tokenizer_path: The directory of the tokenizer, if it is not the checkpoint's.
+        attention_dp: The attention DP groups into which the `tp` ranks of a server are divided. The sizes in `engine`
+            are those of one group.
         initial_version: The weight version of the checkpoint.
         keep_prefix_cache: Whether prefixes that were cached with older weights stay in use after a refit.
         discard_weights: Whether released weights are discarded instead of offloaded.
@@ -386,10 +388,16 @@ class RolloutSpec:
     trust_remote_code: bool = False
     _: KW_ONLY
     tokenizer_path: str | None = None
+    attention_dp: int = 1
     initial_version: int = field(default=0, compare=False)
     keep_prefix_cache: bool = field(default=False, compare=False)
     discard_weights: bool = field(default=False, compare=False)
     model_overrides: Mapping[str, Any] | None = field(default=None, compare=False)
+
+    @property
+    def attention_tp(self) -> int:
+        """The TP ranks of one attention DP group, which shard all weights but the experts."""
+        return self.tp // self.attention_dp
 
 
 @dataclass(frozen=True)

@@ -30,9 +30,22 @@ _MLP_POSITIONS = 8192
 class _TooLong(RuntimeError):
     """A prompt cannot be scored in the free memory. All ranks raise this together, so the cell can go on."""
 
+    @classmethod
+    def of(cls, length: int) -> _TooLong:
+        return cls(
+            f"the device has too little free memory to score a prompt of {length} tokens; shorten it, or lower "
+            "--mem-fraction-static"
+        )
+
 
 def score_prompt(
-    model: torch.nn.Module, request: GenerationRequest, *, raw_logprobs: bool, vocab_size: int, groups: Any
+    model: torch.nn.Module,
+    request: GenerationRequest,
+    *,
+    raw_logprobs: bool,
+    vocab_size: int,
+    groups: Any,
+    padded_to: int = 0,
 ) -> dict[str, Any]:
     """Score a request's prompt. Collective over the ranks of the cell, which all get the result.
 
@@ -42,6 +55,7 @@ def score_prompt(
         raw_logprobs: Whether the engine reports all logprobs without temperature.
         vocab_size: The vocabulary without padding.
         groups: The cell's process groups.
+        padded_to: With attention DP, the length of the pass in all groups. The caller must have checked that it fits.
 
     Returns:
         The prompt-related fields of `GenerationOutput`, or nothing if the request does not ask for them.
@@ -54,23 +68,22 @@ def score_prompt(
         return {}
     scaled = scoring.use_temperature and not (params.greedy or raw_logprobs)
     length = len(request.prompt_ids)
-    problem = (
-        f"the device has too little free memory to score a prompt of {length} tokens; shorten it, or lower "
-        "--mem-fraction-static"
-    )
-    alone = groups.tp.size() * groups.pp.size() == 1
-    if not alone and length > _MLP_POSITIONS and not _all_have_room(model.config, length, groups):
-        raise _TooLong(problem)
+    temperature = params.temperature if scaled else 1.0
+    alone = groups.tp.size() * groups.pp.size() == 1 and not padded_to
+    if not (alone or padded_to or _has_room(model.config, length, groups)):
+        raise _TooLong.of(length)
     try:
-        return _score(model, request.prompt_ids, scoring, params.temperature if scaled else 1.0, vocab_size, groups)
+        return _score(model, request.prompt_ids, scoring, temperature, vocab_size, groups, padded_to)
     except torch.OutOfMemoryError:
         if not alone:  # The other ranks are waiting in a collective.
             raise
-    raise _TooLong(problem)
+    raise _TooLong.of(length)
 
 
-def _all_have_room(config: Any, length: int, groups: Any) -> bool:
+def _has_room(config: Any, length: int, groups: Any) -> bool:
     """Try to allocate about what the hidden states and one attention layer will take. Collective over the cell."""
+    if length <= _MLP_POSITIONS:
+        return True
     attention = config.num_attention_heads // groups.tp.size() * config.kv_channels
     room = torch.ones(1)
     try:
@@ -122,6 +135,7 @@ def _score(
     temperature: float,
     vocab_size: int,
     groups: Any,
+    padded_to: int = 0,
 ) -> dict[str, Any]:
     tokens = torch.tensor(ids, device=device())
     first = min(scoring.start, len(ids))
@@ -145,7 +159,7 @@ def _score(
             chosen[written : written + len(values)] = values
             written += len(values)
 
-    _forward(model, tokens, first, record, groups)
+    _forward(model, tokens, first, record, groups, padded_to)
     for result in (own, top_ids, top_logprobs, chosen):
         if groups.pp.size() > 1 and result.numel():
             dist.broadcast(result, group=groups.pp, group_src=groups.pp.size() - 1)
@@ -171,11 +185,12 @@ def _forward(
     first: int,
     record: Callable[[int, int, torch.Tensor], None],
     groups: Any,
+    padded_to: int,
 ) -> None:
     """Run the pipeline. The last stage calls `record(start, end, logits)` with the logits that predict these positions."""
     pipeline, length = groups.pp, len(tokens)
     shards = groups.tp.size() if model.config.sequence_parallel else 1
-    padded = torch.nn.functional.pad(tokens, (0, -length % shards))
+    padded = torch.nn.functional.pad(tokens, (0, -(-max(length, padded_to) // shards) * shards - length))
 
     def project(*, hidden_states: torch.Tensor, output_layer: Any, output_weight: Any, **_: Any) -> torch.Tensor:
         sharded, output_layer.sequence_parallel = output_layer.sequence_parallel, False

@@ -9,7 +9,7 @@ import importlib.util
 import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -89,6 +89,13 @@ def _generating() -> Iterator[None]:
             yield
     finally:
         InferenceMode.unset_active()
+
+
+class _StepShape(NamedTuple):
+    """What selects a step's padded size and its CUDA graph. Attention DP groups share it, whatever their batches."""
+
+    tokens: int
+    prefill: bool
 
 
 @dataclass
@@ -228,9 +235,10 @@ class ModelRunner:
         return sizes[index] if index < len(sizes) else -(-tokens // self._multiple) * self._multiple
 
     @_generating()
-    def launch(self, batch: Batch, samples: list[Sample], version: int) -> Launched:
+    def launch(self, batch: Batch, samples: list[Sample], version: int, shape: _StepShape | None = None) -> Launched:
         """Queue a step on the device. `samples` are the first `batch.sampling` requests of the batch."""
-        hidden = self._decoder(batch, self._padded_size(len(batch.tokens), prefill=batch.has_prefill))
+        tokens, prefill = shape or (len(batch.tokens), batch.has_prefill)
+        hidden = self._decoder(batch, self._padded_size(tokens, prefill=prefill), prefill)
         for row, sample in enumerate(samples[batch.decoding :], batch.decoding):
             slot = int(batch.slots[row])
             self.sampler.register(slot, sample.params, sample.seed, sample.generated)
@@ -245,6 +253,12 @@ class ModelRunner:
             step.routing = to_host(self.forward.inputs["places"][: len(batch.tokens)].clone()), to_host(experts)
         step.done.record()
         return step
+
+    @_generating()
+    def launch_dummy(self, shape: _StepShape) -> None:
+        """Queue the decoder's pass of a step, with its collectives, without touching any request."""
+        size = self._padded_size(shape.tokens, prefill=shape.prefill)
+        self._decoder(self._dummy(prefill=False), size, shape.prefill)
 
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
         """Set the step's draws, and return its tokens on the device, [scored tokens]."""
@@ -262,7 +276,7 @@ class ModelRunner:
         inputs, n = self.forward.inputs, batch.decoding
         torch.index_select(self._newest, 0, inputs["slots"][:n], out=inputs["tokens"][:n])
 
-    def _decoder(self, batch: Batch, size: int) -> Tensor:
+    def _decoder(self, batch: Batch, size: int, any_prefill: bool = False) -> Tensor:
         images = None
         if self._vision and (batch.position_offsets or batch.images):
             batch, images = place_images(batch, self._vision, self.model)
@@ -276,7 +290,7 @@ class ModelRunner:
             recv_from_prev_pipeline_rank_(hidden, self.groups.pp)
         if images is not None:
             hidden = self.forward.with_images(hidden, images)
-        elif (graph := self.graphs.get((batch.has_prefill, size))) is None:
+        elif (graph := self.graphs.get((batch.has_prefill or any_prefill, size))) is None:
             hidden = self.forward(hidden)
         else:
             hidden = self._graph_hidden[: len(hidden)].copy_(hidden)

@@ -59,7 +59,8 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "preferred_sampling_params": None,
         "tp_size": spec.tp,
         "pp_size": spec.pp,
-        "dp_size": 1,
+        "dp_size": 1,  # A router would choose among more, but the server places requests itself.
+        "attention_dp_size": spec.attention_dp,
         "ep_size": 1,
         "num_gpus": spec.tp * spec.pp,
         "host": frontend.settings.host,
@@ -70,7 +71,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "enable_return_routed_experts": spec.engine.return_routed_experts,
         "context_length": spec.engine.max_sequence_length,
         "max_total_num_tokens": status.kv_capacity_tokens,
-        "max_running_requests": spec.engine.max_requests,
+        "max_running_requests": spec.engine.max_requests * spec.attention_dp,
         "cell": frontend.client.cell,
         "status": status.state,
         "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],
@@ -109,7 +110,7 @@ async def get_load(frontend: Frontend, request: Request) -> Response:
 
 
 def _load(frontend: Frontend) -> dict[str, Any]:
-    status = frontend.client.status()
+    status, spec = frontend.client.status(), frontend.client.spec
     waiting = status.waiting_requests + frontend.in_flight.arriving
     return {
         "dp_rank": 0,
@@ -120,7 +121,7 @@ def _load(frontend: Frontend) -> dict[str, Any]:
         "num_used_tokens": status.used_tokens,
         "num_total_tokens": status.outstanding_tokens,
         "max_total_num_tokens": status.kv_capacity_tokens,
-        "max_running_requests": frontend.client.spec.engine.max_requests,
+        "max_running_requests": spec.engine.max_requests * spec.attention_dp,
         "token_usage": status.kv_usage,
         "utilization": status.kv_usage,
     }

@@ -139,12 +139,8 @@ class LeaderClient:
         """Return a snapshot without waiting for the step loop."""
         engine, outstanding = self._rollout.engine, self._loop.outstanding()
         state, reason = self._state()
-        running = capacity = used = 0
-        if engine.built:
-            running = min(outstanding, int(engine.context.total_request_count))
-            blocks, block = engine.context.kv_block_allocator, engine.context.block_size_tokens
-            capacity = (blocks.pool_size - 1) * block
-            used = 0 if engine.suspended else capacity - engine.scheduler.free_blocks * block
+        running, used, capacity = engine.occupancy
+        running = min(outstanding, running)
         return EngineStatus(
             state=state,
             reason=reason,
@@ -154,7 +150,7 @@ class LeaderClient:
             outstanding_tokens=self._outstanding_tokens,
             generated_tokens=engine.tokens_generated,
             prompt_tokens=self._prompt_tokens,
-            used_tokens=used,
+            used_tokens=0 if engine.suspended else used,
             kv_capacity_tokens=capacity,
             adapter=self._rollout.adapter.name,
             drafts=engine.draft_counts,

@@ -22,6 +22,7 @@ class MoEConfig:
         normalized, sigmoid: See `Family`.
         scale: `routed_scaling_factor`.
         groups: `(n_group, topk_group)` for group-limited routing, or None.
+        attention_dp: The attention DP groups across which the experts are sharded, in addition to the TP ranks.
     """
 
     layers: frozenset[int]
@@ -34,6 +35,7 @@ class MoEConfig:
     scale: float
     groups: tuple[int, int] | None
     names: ExpertNames
+    attention_dp: int = 1
 
 
 @renamed_fields(
@@ -157,6 +159,15 @@ class Architecture:
     fp8: bool = False
     fp8_excluded: frozenset[str] = frozenset()
     attention_layers: tuple[AttentionConfig, ...] = ()
+
+    @property
+    def attention_dp(self) -> int:
+        """The number of groups of TP ranks that share the experts, and each hold all other weights."""
+        return self.experts.attention_dp if self.experts else 1
+
+    def with_attention_dp(self, groups: int) -> Architecture:
+        """Return the architecture whose experts, if it has any, are shared by so many groups of TP ranks."""
+        return replace(self, experts=self.experts and replace(self.experts, attention_dp=groups))
 
     def over(self, tp: int) -> Architecture:
         """Return the architecture for a rollout cell of `tp` ranks, replicating KV heads if there are too few."""

@@ -17,14 +17,17 @@ class MTPWeightMap(WeightMap):
 
     @classmethod
     def for_rank(cls, architecture: Architecture, tp: int = 1, tp_rank: int = 0) -> MTPWeightMap:
-        """Return a TP rank's map for a model whose family has an MTP head. Its layer always has full attention."""
+        """Return a TP rank's map for a model whose family has an MTP head. Its layer always has full attention.
+
+        Each attention DP group has all of the head's experts, so that it can draft without the other groups.
+        """
         a, names = architecture, architecture.family.mtp
         assert names is not None
         number = 0 if names.prefix else a.num_layers
         layer = replace(
             a,
             family=replace(a.family, prefix=names.prefix or a.family.prefix),
-            experts=a.experts and replace(a.experts, layers=frozenset({number})),
+            experts=a.experts and replace(a.experts, layers=frozenset({number}), attention_dp=1),
             delta=a.delta and replace(a.delta, layers=frozenset()),
         )
         return cls(layer, tp, tp_rank, number, names=names)

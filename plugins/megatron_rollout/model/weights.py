@@ -250,7 +250,8 @@ class Slice:
 class WeightMap:
     """Locates the shard of TP rank `tp_rank` with the layers from `layer_offset` on.
 
-    With `value_head`, the output layer is a critic's single row, which transformers calls score.weight.
+    With `value_head`, the output layer is a critic's single row, which transformers calls score.weight. `group` is
+    the rank's attention DP group.
     """
 
     architecture: Architecture
@@ -258,6 +259,7 @@ class WeightMap:
     tp_rank: int
     layer_offset: int
     value_head: bool = False
+    group: int = field(default=0, kw_only=True)
 
     @classmethod
     def of(cls, architecture: Architecture, config: Any, groups: Any, *, value_head: bool = False) -> WeightMap:
@@ -265,7 +267,8 @@ class WeightMap:
         from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
 
         offset = get_transformer_layer_offset(config, pp_rank=groups.pp.rank())
-        return cls(architecture, groups.tp.size(), groups.tp.rank(), offset, value_head)
+        group = groups.dp.rank() if architecture.attention_dp > 1 else 0
+        return cls(architecture, groups.tp.size(), groups.tp.rank(), offset, value_head, group=group)
 
     def mapping(self, name: str) -> Mapping:
         """Return how a megatron-core parameter maps to Hugging Face tensors.
@@ -291,8 +294,8 @@ class WeightMap:
         fp8, local = local if isinstance(local, Fp8Weight) else None, local.detach()
         tensors = list(mapping.tensors.items())
         if mapping.whole:
-            count = len(tensors) // self.tp
-            tensors = tensors[self.tp_rank * count : (self.tp_rank + 1) * count]
+            count = len(tensors) // (self.tp * self.architecture.attention_dp)
+            tensors = tensors[(self.group * self.tp + self.tp_rank) * count :][:count]
             local = local.flatten(0, 1)
         dim = mapping.dim or 0
         places = []  # (tensor, its shape, first row and size of the part)
@@ -313,9 +316,10 @@ class WeightMap:
         return found
 
     def slices_of_all(self, name: str, local: torch.Tensor) -> list[tuple[Slice, ...]]:
-        """Return each slice together with its counterparts on all TP ranks. Only this rank's views are valid."""
-        ranks = [replace(self, tp_rank=rank).slices(name, local) for rank in range(self.tp)]
-        return list(zip(*ranks, strict=True))
+        """Return each slice together with its counterparts on all ranks that shard it. Only this rank's views are valid."""
+        groups = range(self.architecture.attention_dp if self.mapping(name).whole else 1)
+        maps = (replace(self, tp_rank=rank, group=group) for group in groups for rank in range(self.tp))
+        return list(zip(*(one.slices(name, local) for one in maps), strict=True))
 
 
 class ModelPart(Protocol):
@@ -344,9 +348,10 @@ def whole_tensors(part: ModelPart) -> Iterator[tuple[str, torch.Tensor]]:
 
 
 def gathered(part: ModelPart, name: str, local: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
-    """Gather the full Hugging Face tensors of parameter `name` from its shard `local`. Collective over TP."""
-    rank, group = part.weight_map.tp_rank, part.groups.tp
+    """Gather the full Hugging Face tensors of parameter `name` from its shard `local`. Collective over its ranks."""
     places = part.weight_map.slices_of_all(name, local)
+    group = part.groups.tp if len(places[0]) == part.weight_map.tp else part.groups.tp_dp_cp
+    rank = group.rank()
     for names, of_tensor in itertools.groupby(places, lambda ranks: tuple(dict.fromkeys(p.name for p in ranks))):
         pieces: list[torch.Tensor] = []  # For a fused tensor: all ranks' slices of each part in turn.
         for ranks in of_tensor:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from megatron_rollout import __version__
 from megatron_rollout.device import on_gpu, release_cached_memory
+from megatron_rollout.engine._attention_dp.engine import GroupedEngine
 from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.engine.speculation.support import without_unusable_drafts
@@ -64,7 +65,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self.cell_rank = self.cell_group.rank()
         spec = without_unusable_drafts(spec)
         self.spec = spec = replace(spec, engine=with_smallest_sizes(spec.engine, self.cell_group))
-        self.architecture: Architecture = read_architecture(spec.hf_checkpoint).over(spec.tp)
+        architecture = read_architecture(spec.hf_checkpoint).with_attention_dp(spec.attention_dp)
+        self.architecture: Architecture = architecture.over(spec.attention_tp)
         tokenizer = _tokenizer(spec)
         # A chat model's config may not list the tokenizer's EOS token.
         if (eos := getattr(tokenizer, "eos_token_id", None)) is not None:
@@ -80,7 +82,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         if model is None:
             config = transformer_config(
                 self.architecture,
-                tp=spec.tp,
+                tp=spec.attention_tp,
                 pp=spec.pp,
                 sequence_parallel=spec.sequence_parallel,
                 dtype=getattr(torch, spec.engine.dtype),
@@ -110,7 +112,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             self.loader.load_files(self.loader.optional, HFReader(spec.hf_checkpoint))
         self.adapter = Adapter(self.loader)
         has_weights = self.shares_model or spec.load_weights
-        self.engine = Engine(
+        self.engine = (GroupedEngine if spec.attention_dp > 1 else Engine)(
             model,
             self.architecture,
             spec.engine,
@@ -156,7 +158,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
 
     def do_partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
         """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
-        return [] if self.cell_rank else self.engine.partial_responses(known)
+        leads_group = self.groups.tp.rank() == self.groups.pp.rank() == 0
+        return self.engine.partial_responses(known) if leads_group else []
 
     def do_pause(self, mode: str | None = None) -> None:
         """Stop stepping until `resume`.

@@ -84,8 +84,9 @@ class RolloutWorker(CellProcess):
         """Build the model and the engine of this rank and start its step loop. Collective over the cell."""
         from megatron_rollout.rank.rollout_rank import RolloutRank
 
-        require_same({"tp": spec.tp, "pp": spec.pp}, dist.group.WORLD)  # Different groups would never form.
-        parallel.init_megatron(tp=spec.tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
+        layout = {"tp": spec.tp, "pp": spec.pp, "attention_dp": spec.attention_dp}
+        require_same(layout, dist.group.WORLD)  # Different groups would never form.
+        parallel.init_megatron(tp=spec.attention_tp, pp=spec.pp, seed=seed, timeout_s=timeout_s)
         self.host_rollout(RolloutRank(spec), cell)
         gc.freeze()  # A full collection would scan all of torch and megatron-core while the GPU waits.
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
+import torch.distributed as dist
 from safetensors import SafetensorError
 
 from megatron_rollout.device import device
@@ -78,10 +79,15 @@ class BroadcastTransfer:
     ) -> None:
         self._bucket_bytes = bucket_bytes
         self._buckets: list[tuple[int, list[Entry]]] = []  # The sending stage and the entries of each bucket.
-        self._source = source if source is not None and source.groups.dp_cp.rank() == 0 else None
+        self._source: ModelPart | None = None
+        self._helpers: tuple[dist.ProcessGroup, ...] = ()  # The ranks that gather a stage's tensors.
+        if source is not None and source.weight_map.architecture.attention_dp > 1:
+            self._source, self._helpers = source, (source.groups.tp_dp_cp,)
+        elif source is not None and source.groups.dp_cp.rank() == 0:
+            self._source, self._helpers = source, (source.groups.tp,)
         self._destination = destination
         place, members = stages + rank - source_ranks, stages + world_size - source_ranks
-        if self._source is not None and self._source.groups.tp.rank() == 0:
+        if self._source is not None and self._helpers[0].rank() == 0:
             place = self._source.groups.pp.rank()
         elif destination is None:  # This rank only takes part in the TP gather.
             place, members = 0, 1
@@ -89,9 +95,8 @@ class BroadcastTransfer:
 
     def prepare(self, version: int, within_s: float | None = None) -> None:
         """Let every rollout rank check the trainer's list of tensors against its model."""
-        helpers = () if self._source is None else (self._source.groups.tp,)
         self.link.within(within_s)
-        with together(*helpers):  # Otherwise the other TP ranks would hang in `move`.
+        with together(*self._helpers):  # Otherwise the other TP ranks would hang in `move`.
             if self.link.world_size > 1:
                 self._agree(version)
         fault_point("refit_planned")

@@ -17,7 +17,10 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     from megatron_rollout.engine.cache_size import kv_bytes_per_token, state_bytes
     from megatron_rollout.model.hf_config import read_architecture
 
-    architecture, layout = read_architecture(checkpoint), dict(tp=tp, pp=pp, dtype="float32")
+    architecture, layout = (
+        read_architecture(checkpoint),
+        dict(tp=tp // options.get("attention_dp", 1), pp=pp, dtype="float32"),
+    )
     options = dict(max_sequence_length=40960, block_size_tokens=BLOCK, async_scheduling=True, max_requests=8) | options
     size = (
         (blocks + 1)

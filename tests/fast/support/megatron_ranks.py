@@ -41,6 +41,7 @@ def build_rank(
     *,
     tp: int = 1,
     pp: int = 1,
+    attention_dp: int = 1,
     sequence_parallel: bool = False,
     tokenizer: Any = None,
     load_weights: bool = True,
@@ -52,13 +53,14 @@ def build_rank(
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import RolloutSpec
 
-    use_layout(tp, pp)
+    use_layout(tp // attention_dp, pp)
     options: dict[str, Any] = dict(max_sequence_length=128, max_requests=16, buffer_size_gb=0.02) | engine
     spec = RolloutSpec(
         checkpoint,
         EngineConfig.for_device("cpu", **options),
         tp=tp,
         pp=pp,
+        attention_dp=attention_dp,
         sequence_parallel=sequence_parallel,
         load_weights=load_weights,
         releasable_weights=releasable_weights,

@@ -21,6 +21,7 @@ from torch import Tensor
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
+from megatron_rollout.model.layers._expert_exchange import ExpertExchange
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 
@@ -122,8 +123,11 @@ class SparseMLP(MegatronModule):
         super().__init__(config=config)
         self.tp = pg_collection.tp
         self.router = Router(experts, config)
-        count, hidden, size = experts.num_experts // self.tp.size(), config.hidden_size, experts.ffn_hidden_size
-        self.first = self.tp.rank() * count
+        self.exchange = ExpertExchange(pg_collection.dp) if experts.attention_dp > 1 else None
+        self._shards = self.tp.size() * experts.attention_dp
+        count, hidden, size = experts.num_experts // self._shards, config.hidden_size, experts.ffn_hidden_size
+        group = pg_collection.dp.rank() if self.exchange else 0
+        self.first = (group * self.tp.size() + self.tp.rank()) * count
         self.fc1 = _parameter(count, 2 * size, hidden, dtype=config.params_dtype)  # Gate rows, then up rows.
         self.fc2 = _parameter(count, hidden, size, dtype=config.params_dtype)
         for weight in (self.fc1, self.fc2):
@@ -170,7 +174,8 @@ class SparseMLP(MegatronModule):
             routing[: len(chosen)] = chosen
         if isinstance(self.fc1, Fp8Weight) and not self.config.sequence_parallel:
             vars(tokens).update(vars(hidden))  # Keep the FP8 copy that the norm may have attached.
-        out = self._experts(tokens, scores, chosen)
+        experts = functools.partial(self.exchange, self._experts) if self.exchange else self._experts
+        out = experts(tokens, scores, chosen)
         if self.shared is not None and shared_is_partial:
             out = out + self._gated(run_shared(self.shared, hidden).flatten(0, 1), tokens)
         out = leave(out, group=self.tp).view_as(hidden)
@@ -200,7 +205,7 @@ class SparseMLP(MegatronModule):
             self.first,
             *adapters,
             scales=scales,
-            ranks=self.tp.size(),
+            ranks=self._shards,
         )
 
     def _grouped(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
@@ -210,7 +215,7 @@ class SparseMLP(MegatronModule):
         expert = expert.where((expert >= 0) & (expert < count), count)  # `count` marks another rank's expert.
         ends = expert.bincount(minlength=count + 1)[:count].cumsum(0, dtype=torch.int32)
         rows = expert.argsort(stable=True)
-        if self.tp.size() > 1:  # Rows after the last local expert's would stay uninitialized.
+        if self._shards > 1:  # Rows after the last local expert's would stay uninitialized.
             rows = rows[: int(ends[-1])]
         gate, up = _grouped_linear(tokens[rows // k], self.fc1, ends, adapter_of(self, "fc1")).chunk(2, -1)
         weighted = F.silu(gate) * up * scores.flatten()[rows, None]

@@ -1,0 +1,93 @@
+"""Chooses the attention DP group of each request. Every rank runs this on the same calls, and gets the same answers."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+#: To keep a prefix, a group may have this many more requests than the emptiest one, plus a share of that one's.
+_SLACK_REQUESTS, _SLACK_SHARE = 16, 0.25
+
+
+@dataclass
+class _Group:
+    """A group's unfinished requests, the tokens that they may reach, and the prompts that it has probably cached.
+
+    Attributes:
+        prompts: The number of full blocks by the hash of those blocks, least recently used first.
+    """
+
+    requests: int = 0
+    tokens: int = 0
+    prompts: OrderedDict[int, int] = field(default_factory=OrderedDict)
+
+
+class Placement:
+    """Sends a request to the group that had the longest earlier prompt with which it begins, or else to the emptiest.
+
+    Only the full blocks of a whole prompt count, so a common system prompt does not draw all requests to one group.
+
+    Args:
+        groups: The number of groups.
+        max_requests, blocks: What each group holds at once.
+        block_size: The tokens in a KV block.
+        affinity: Whether prefixes are cached.
+
+    Attributes:
+        placed: The group and the token budget of each unfinished request.
+    """
+
+    def __init__(self, groups: int, *, max_requests: int, blocks: int, block_size: int, affinity: bool) -> None:
+        self._groups = [_Group() for _ in range(groups)]
+        self._max_requests = max_requests
+        self._blocks = blocks
+        self._block_size = block_size
+        self._affinity = affinity
+        self.placed: dict[str, tuple[int, int]] = {}
+
+    def place(self, request_id: str, prompt: Sequence[int], tokens: int) -> int:
+        """Return the group of a new request that may grow to `tokens`."""
+        hashes = self._hashes(prompt) if self._affinity else []
+        candidates = [number for number, group in enumerate(self._groups) if self._has_room(group, tokens)]
+        candidates = candidates or list(range(len(self._groups)))
+        fewest = min(self._groups[number].requests for number in candidates)
+        most = fewest * (1 + _SLACK_SHARE) + _SLACK_REQUESTS
+
+        def preference(number: int) -> tuple[int, int, int]:
+            group = self._groups[number]
+            known = group.prompts.keys() & hashes if group.requests < most else ()
+            return -max((group.prompts[key] for key in known), default=0), group.requests, group.tokens
+
+        chosen = min(candidates, key=preference)
+        group = self._groups[chosen]
+        group.requests += 1
+        group.tokens += tokens
+        if hashes:
+            self._remember(group, hashes[-1], len(hashes))
+        self.placed[request_id] = chosen, tokens
+        return chosen
+
+    def remove(self, request_id: str) -> None:
+        """Forget a request that has ended."""
+        number, tokens = self.placed.pop(request_id)
+        self._groups[number].requests -= 1
+        self._groups[number].tokens -= tokens
+
+    def _has_room(self, group: _Group, tokens: int) -> bool:
+        """Return whether the request would be certain to run at once and to its end."""
+        return group.requests < self._max_requests and group.tokens + tokens <= self._blocks * self._block_size
+
+    def _hashes(self, prompt: Sequence[int]) -> list[int]:
+        """Hash each prefix of full blocks. Python's hash of integers is the same in all processes."""
+        hashes = [0]
+        for end in range(self._block_size, len(prompt) + 1, self._block_size):
+            hashes.append(hash((hashes[-1], *prompt[end - self._block_size : end])))
+        return hashes[1:]
+
+    def _remember(self, group: _Group, key: int, blocks: int) -> None:
+        """Add a prompt, and forget the oldest ones beyond the number of blocks, since the cache cannot hold them."""
+        group.prompts[key] = blocks
+        group.prompts.move_to_end(key)
+        if len(group.prompts) > self._blocks:
+            group.prompts.popitem(last=False)

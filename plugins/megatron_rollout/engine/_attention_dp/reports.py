@@ -1,0 +1,72 @@
+"""What the attention DP groups tell each other after a step or an abort. It travels between the hosts, over gloo."""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from megatron_rollout.engine.engine import StepResult
+from megatron_rollout.engine.routed_experts import _Int32Bytes
+
+
+@dataclass(frozen=True)
+class Report:
+    """The state of one group, which every rank gets.
+
+    Attributes:
+        finished: The ids of the requests that have ended since the last report.
+        in_flight: Whether a step has been launched and not collected.
+        occupancy: The running requests, and the tokens in their KV blocks.
+        lockstep: The group's `Engine.lockstep_state`.
+        result_bytes: The size of the result that it sends to the leader.
+    """
+
+    finished: tuple[str, ...]
+    in_flight: bool
+    occupancy: tuple[int, int]
+    lockstep: dict[str, int]
+    result_bytes: int = 0
+
+
+def exchange(
+    report: Report, result: StepResult, group: dist.ProcessGroup, *, with_leader: bool
+) -> tuple[list[Report], list[StepResult]]:
+    """Return the reports of all groups and, on the leader, the results of the other groups. Collective over `group`.
+
+    Args:
+        group: The ranks that have this rank's place in their attention DP groups.
+        with_leader: Whether its first rank is the leader. Results are large, so only these ranks send them.
+    """
+    sends = with_leader and group.rank() > 0 and bool(result.finished or result.deltas)
+    message = _pickled(result) if sends else bytearray()
+    reports = [report] * group.size()
+    dist.all_gather_object(reports, replace(report, result_bytes=len(message)), group=group)
+    if sends:
+        dist.send(torch.frombuffer(message, dtype=torch.uint8), group=group, group_dst=0)
+    results = []
+    for sender, theirs in enumerate(reports if group.rank() == 0 else ()):
+        if theirs.result_bytes:
+            received = bytearray(theirs.result_bytes)
+            dist.recv(torch.frombuffer(received, dtype=torch.uint8), group=group, group_src=sender)
+            results.append(pickle.loads(received))
+    return reports, results
+
+
+def _narrow(experts: _Int32Bytes) -> tuple[Callable[..., Any], tuple[type], dict[str, Any]]:
+    """Pickle routed experts as they are stored. Their own method would widen them to four times the size."""
+    return object.__new__, (_Int32Bytes,), vars(experts)
+
+
+def _pickled(result: StepResult) -> bytearray:
+    file = io.BytesIO()
+    pickler = pickle.Pickler(file, pickle.HIGHEST_PROTOCOL)
+    pickler.dispatch_table = copyreg.dispatch_table | {_Int32Bytes: _narrow}
+    pickler.dump(result)
+    return bytearray(file.getbuffer())
