@@ -1,6 +1,8 @@
 """The supervisor's thread in a rollout manager, with simulated servers that answer at once. The test is the driver."""
 
 import asyncio
+import threading
+import time
 from argparse import Namespace
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import SimpleNamespace
@@ -12,6 +14,8 @@ from simulated_servers import ServerWorld
 
 from trainer_hooks.frameworks.restart import NoLiveEngines, fatal_loss
 from trainer_hooks.frameworks.servers import _manager, _service
+from trainer_hooks.frameworks.servers._control import LogEntry, ServerReport
+from trainer_hooks.frameworks.servers._pool import ServerPool
 
 
 class InstantWorld(ServerWorld):
@@ -122,3 +126,27 @@ def test_a_rescue_that_fails_ends_the_wait(start):
         manager._service.end_rescue("no trainer cell is left")
         with pytest.raises(NoLiveEngines, match="no trainer cell is left"):
             reply.result(60)
+    update(manager)
+    assert manager._service.failure == "", "the script may have gone on, and a later update has succeeded"
+
+
+def test_two_threads_of_the_driver_lose_no_entry_of_the_log():
+    """The supervisor deletes what a request acknowledges, so an older request must not arrive after a newer one."""
+    acknowledged = []
+    first_is_sent = threading.Event()
+
+    def report(received):
+        if not first_is_sent.is_set():
+            first_is_sent.set()
+            time.sleep(0.2)
+        acknowledged.append(received)
+        return ServerReport([LogEntry("weight_versions", {})])
+
+    pool = ServerPool(Namespace(colocate=True), None, None, SimpleNamespace(append=lambda kind: None))
+    pool.control = SimpleNamespace(report=report)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(pool.log_events)
+        first_is_sent.wait(60)
+        pool.log_events()
+        pool.log_events()
+    assert acknowledged == [0, 1, 2]

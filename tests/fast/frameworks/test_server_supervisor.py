@@ -54,6 +54,13 @@ def test_a_dead_or_frozen_router_is_restarted_while_requests_wait(fault):
     assert world.router.starts == 2 and versions(world) == [1, 1] and world.events() == []
 
 
+def test_a_pause_of_the_supervisor_itself_costs_no_router():
+    world = started()
+    world.now += 600.0
+    world.run(10.0)
+    assert world.router.starts == 1
+
+
 def test_after_losing_all_servers_requests_wait_for_the_trainers_weights():
     world = started()
     for process in world.processes:

@@ -16,7 +16,7 @@ from trainer_hooks.cells.hardware import Slot, SlotTable
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks.restart import NoLiveEngines
 from trainer_hooks.frameworks.servers._actors import failures
-from trainer_hooks.frameworks.servers._control import RolloutServer, ServerControl, ServerReport
+from trainer_hooks.frameworks.servers._control import LogEntry, RolloutServer, ServerControl, ServerReport
 from trainer_hooks.frameworks.servers._states import EXIT_S
 from trainer_hooks.log import EventLog
 
@@ -43,6 +43,7 @@ class ServerPool:
         self._log = log
         self._first_slot = 0 if args.colocate else args.actor_num_nodes * args.actor_num_gpus_per_node
         self._logging = threading.Lock()
+        self._fetching = threading.Lock()
         self._placing = threading.Lock()
         self.given_up: set[object] = set()
         self._places: dict[int, list[Slot] | None] = {}
@@ -88,10 +89,14 @@ class ServerPool:
 
     def log_events(self) -> ServerReport:
         """Write the supervisor's news to the log."""
-        received = self._received
-        report = self.control.report(received)
+        with self._fetching:  # The supervisor forgets what was received, so a request must not overtake another.
+            report = self.control.report(self._received)
+            self._write(report.entries)
+        return report
+
+    def _write(self, entries: Iterable[LogEntry]) -> None:
         with self._logging:
-            for kind, fields in () if self._closed.is_set() else report.entries[self._received - received :]:
+            for kind, fields in () if self._closed.is_set() else entries:
                 self._log.append(kind, **fields)
                 self._received += 1
                 if kind == "cell_dead":
@@ -100,7 +105,6 @@ class ServerPool:
                     self.given_up.add(fields["cell"])
                 elif kind == "cell_restarted":
                     self.given_up.discard(fields["cell"])
-        return report
 
     def _follow_hardware(self, force: bool) -> None:
         if (slots := self._slots) is None or self._args.rollout_external:

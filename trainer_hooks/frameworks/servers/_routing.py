@@ -15,7 +15,7 @@ _READ_S = 2.0
 _CONFIRM_S = 0.1
 #: Seconds after which a change that has not appeared in the list is sent again. The router applies changes later.
 _REPEAT_S = 2.0
-#: Seconds without an answer after which a router is replaced. This includes its start.
+#: Seconds of failing calls after which a router is replaced. This includes its start.
 _SILENCE_S = 120.0
 #: Seconds between two starts of a router.
 _RESTART_S = 5.0
@@ -54,7 +54,7 @@ class Routing:
         self._sent_at: dict[str, float] = {}
         self._call: Future[set[str]] | None = None
         self._read_at = -math.inf
-        self._answered_at = clock()
+        self._silent_since = clock()
         self._started_at = -math.inf
 
     @property
@@ -77,7 +77,7 @@ class Routing:
         if self._router.restartable and now >= self._started_at + _RESTART_S:
             if self._router.exited():
                 self._restart("it has exited", now)
-            elif now > self._answered_at + _SILENCE_S:
+            elif self.listed is None and now > self._silent_since + _SILENCE_S:
                 self._restart(f"it has not answered for {_SILENCE_S:g} s", now)
         if self._call is None:
             self._send(now)
@@ -87,9 +87,9 @@ class Routing:
         self._read_at = now
         if (error := call.exception()) is None:
             self.listed = call.result()
-            self._answered_at = now
             return
         if self.listed is not None:
+            self._silent_since = now  # The time since the last answer may have been this process's own pause.
             logger.warning("The router does not answer, and is asked again: %r", error)
         self.listed = None
 
@@ -100,7 +100,7 @@ class Routing:
         self._call = None
         self._sent_at.clear()
         self._started_at = now
-        self._answered_at = now
+        self._silent_since = now
 
     def _send(self, now: float) -> None:
         listed = self.listed or set()

@@ -313,6 +313,7 @@ class ServerService:
         if (policy := self.policy) is not None:
             with self._changed:
                 policy.end_update(version)
+                self._rescue_failure = ""
             self._wait(lambda: policy.routing.settled, _ROUTE_S)
 
     def _needs_trainer(self) -> bool:

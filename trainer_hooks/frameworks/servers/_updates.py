@@ -71,11 +71,13 @@ class UpdatingCells(FrameworkCells):
                 return
             logger.warning("No rollout server has the weights, so the trainers send them again.")
             failure = ""
+            version = self._version
             try:
                 if not self._has_trained:  # The same weights keep their version.
                     self._version -= 1
                 self._update()
             except Exception as error:
+                self._version = max(self._version, version)  # The next weights must not reuse a version.
                 logger.exception("The trainers could not send their weights")
                 failure = f"all rollout servers have died, and new ones got no weights ({first_line(error)})"
             control.end_rescue(failure)
