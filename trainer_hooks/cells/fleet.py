@@ -23,12 +23,13 @@ from typing import Any
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells._exclusions import Exclusions
 from trainer_hooks.cells._remote_exits import RemoteExits
 from trainer_hooks.cells.hardware import Hardware, _gpus_of
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
 from trainer_hooks.cells.restarts import RestartPolicy as RestartPolicy
 from trainer_hooks.cells.restarts import Restarts as Restarts
-from trainer_hooks.cells.restarts import _points_to_hardware
+from trainer_hooks.cells.restarts import _points_to_hardware, _ranks_named
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -134,8 +135,7 @@ class Fleet:
         self.hardware = hardware or Hardware()
         self._lingering: list[Cell] = []
         self._blocked_since: dict[int, float] = {}
-        self._awaiting_spare: set[int] = set()
-        self._unproven_spare: set[int] = set()
+        self._exclusions = Exclusions(self.hardware)
         self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
@@ -208,7 +208,7 @@ class Fleet:
     def was_useful(self, cell: Cell) -> None:
         """Reset the restart backoff after the cell has done useful work."""
         self.restarts[cell.index].note_useful_work()
-        self._unproven_spare.discard(cell.index)
+        self._exclusions.note_useful_work(cell.index)
 
     def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
         """Kill a cell and schedule its replacement. Thread-safe and idempotent."""
@@ -258,7 +258,7 @@ class Fleet:
                 raise ValueError("this run does not replace cells (--use-fault-tolerance)")
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
-            self._awaiting_spare.discard(index)
+            self._exclusions.awaiting.discard(index)
             places = _gpus_of(self.hardware.readmit(index) or ())
             self.restarts[index] = Restarts()
             self._restart_now(cell)
@@ -315,9 +315,12 @@ class Fleet:
                 restarts.forget_through(step - policy.window_steps)
                 if cell.suspect:
                     restarts.strikes.append(step)
+                    restarts.named_ranks |= _ranks_named(cell.cause)
                 # A cell that never worked on its spare either may have a software problem, and would use up all spares.
-                if self.replaces and index not in self._unproven_spare:
-                    faulty |= len(restarts.strikes) > policy.max_restarts
+                struck_out = self.replaces and len(restarts.strikes) > policy.max_restarts
+                if struck_out and not faulty and index not in self._exclusions.unproven:
+                    faulty = True
+                    cell.faulty_ranks = sorted(restarts.named_ranks)
                 if len(restarts.at_steps) < policy.max_restarts and not faulty:
                     cell.retry_at = self._clock() + policy.delay_s(restarts.failures)
                     restarts.at_steps.append(step)
@@ -348,10 +351,8 @@ class Fleet:
 
     def _request_spare(self, cell: Cell) -> None:
         with self.changed:
-            if cell.state is not State.GIVEN_UP:
-                return
-            if self.hardware.exclude(cell.index) and self.replaces:
-                self._awaiting_spare.add(cell.index)
+            if cell.state is State.GIVEN_UP:
+                self._exclusions.request_spare(cell.index, cell.faulty_ranks)
 
     def start_all(self, *, partial: bool = False) -> None:
         """Start all cells in parallel. Raises the first failure after all starts have ended.
@@ -442,10 +443,8 @@ class Fleet:
             if self._overdue(cell) or self._kill(cell, 0.0):
                 self._lingering.remove(cell)
                 self._decide(cell)
-        for index in list(self._awaiting_spare):
-            if self.hardware.available(index):
-                self._unproven_spare.add(index)
-                self.resume(index)
+        for index in self._exclusions.arrivals() if self.replaces else ():
+            self.resume(index)
         for index, at in list(self._retry_at.items()):
             with self.changed:
                 cell = self.cells[index]

@@ -1,7 +1,8 @@
 """Track the nodes and GPUs under cells: lost nodes, excluded GPUs and spares.
 
 When a node dies, Ray moves its placement group bundles to another node as soon as one has room, possibly never. An
-excluded GPU stays reserved, so that Ray cannot hand it out again, and its cell asks for a new placement group.
+excluded GPU stays reserved, so that Ray cannot hand it out again, and its cell asks for a new placement group
+in place of that node, or of all its GPUs.
 """
 
 from __future__ import annotations
@@ -51,6 +52,13 @@ class Hardware:
         """Stop using the cell's GPUs. Return True if a spare was requested; `available` then reports its arrival."""
         return False
 
+    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
+        """Like `exclude`, but only for the cell's GPUs on the nodes of `ranks` and of GPUs that are known to be faulty.
+
+        If the cell would keep none of its GPUs or all of them, do nothing and return False.
+        """
+        return False
+
     def readmit(self, cell: int) -> Sequence[Slot] | None:
         """Undo `exclude` unless the cell has moved to a spare. Return the places that are used again, if any."""
         return None
@@ -80,6 +88,9 @@ class SharedHardware(Hardware):
     def exclude(self, cell: int) -> bool:
         # If another role has already moved the cell, the table holds the spare, which is not at fault.
         return self.slots_of(cell) != self._table.of_cell(cell) or self._table.exclude(cell)
+
+    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
+        return self.slots_of(cell) == self._table.of_cell(cell) and self._table.exclude_nodes(cell, ranks)
 
     def readmit(self, cell: int) -> Sequence[Slot] | None:
         return self._table.readmit(cell)
@@ -125,15 +136,20 @@ class SlotTable(Hardware):
             Further slots may follow, for example those of rollout engines.
         cell_size: Ranks per cell.
         faulty: The GPUs that were excluded before the run's restart, as (node ID, GPU index).
+        block_size: How many consecutive ranks must be in one placement group. By default, all ranks of a cell must.
     """
 
-    def __init__(self, slots: Sequence[Slot], cell_size: int, faulty: Iterable[_Gpu] = ()) -> None:
+    def __init__(
+        self, slots: Sequence[Slot], cell_size: int, faulty: Iterable[_Gpu] = (), block_size: int | None = None
+    ) -> None:
         self._cell_size = cell_size
+        self._block_size = block_size or cell_size
         self._faulty = set(faulty)
         self._lock = threading.RLock()
         self._refreshed = time.monotonic()
         self._slots = _locate(slots, live_nodes())
-        self._excluded: dict[int, list[Slot]] = {}
+        #: By cell, the slots that it has left, by their index in the table.
+        self._excluded: dict[int, dict[int, Slot]] = {}
         self._probes: dict[tuple[Any, int, str], Any] = {}
 
     @property
@@ -165,29 +181,49 @@ class SlotTable(Hardware):
         return not self._faulty.isdisjoint(_gpus_of(self.of_cell(cell)))
 
     def exclude(self, cell: int) -> bool:
+        with self._lock:
+            if self.available(cell):  # Otherwise Ray is already looking for another node.
+                self._request_spare(cell, range(self._cell_size))
+        return True
+
+    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
+        with self._lock:
+            slots = dict(enumerate(self.of_cell(cell)))
+            nodes = {
+                slot.node for rank, slot in slots.items() if rank in ranks or (slot.node, slot.gpu) in self._faulty
+            }
+            blocks = {rank // self._block_size for rank, slot in slots.items() if slot.node in nodes}
+            moving = [rank for rank in slots if rank // self._block_size in blocks]
+            if not (self.available(cell) and 0 < len(moving) < len(slots)):
+                return False
+            self._request_spare(cell, moving)
+        return True
+
+    def _request_spare(self, cell: int, ranks: Iterable[int]) -> None:
         import ray
 
-        with self._lock:
-            if not self.available(cell):  # Ray is already looking for another node.
-                return True
-            self._excluded[cell] = old = self.of_cell(cell)
-            bundles = list(dict.fromkeys(slot.bundle for slot in old))
-            strategy = "STRICT_PACK" if len({slot.node for slot in old}) == 1 else "PACK"
-            spare = ray.util.placement_group([old[0].group.bundle_specs[bundle] for bundle in bundles], strategy)
-            self._slots[self._span(cell)] = [Slot(spare, bundles.index(slot.bundle), gpu=slot.gpu) for slot in old]
-        return True
+        first = self._span(cell).start
+        old = {first + rank: self._slots[first + rank] for rank in ranks}
+        specs = {(slot.group.id, slot.bundle): slot.group.bundle_specs[slot.bundle] for slot in old.values()}
+        strategy = "STRICT_PACK" if len({slot.node for slot in old.values()}) == 1 else "PACK"
+        spare = ray.util.placement_group(list(specs.values()), strategy)
+        self._excluded[cell] = old
+        for index, slot in old.items():
+            self._slots[index] = Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu)
 
     def readmit(self, cell: int) -> Sequence[Slot] | None:
         import ray
 
         with self._lock:
-            old = self._excluded.pop(cell, None)
-            if old is None or self.available(cell):
+            old = self._excluded.pop(cell, {})
+            spares = [self._slots[index] for index in old]
+            if all(slot.node for slot in spares):
                 return None
-            ray.util.remove_placement_group(self.of_cell(cell)[0].group)
-            self._slots[self._span(cell)] = old
-            self._faulty.difference_update(_gpus_of(old))
-            return old
+            ray.util.remove_placement_group(spares[0].group)
+            for index, slot in old.items():
+                self._slots[index] = slot
+            self._faulty.difference_update(_gpus_of(old.values()))
+            return list(old.values())
 
     def refresh(self, *, force: bool = False) -> None:
         import ray
@@ -200,7 +236,8 @@ class SlotTable(Hardware):
             nodes = live_nodes()
             for address in {slot.address for slot in self._slots if slot.node and slot.node not in nodes}:
                 logger.warning("Node %s is lost. The run continues without it until Ray has another node.", address)
-            for cell, old in list(self._excluded.items()):
+            for cell in list(self._excluded):
+                old = list(self._excluded[cell].values())
                 # Ray has moved the excluded bundles off a drained node, so they now hold other GPUs.
                 if any(slot.node not in nodes for slot in old) and all(s.node in nodes for s in _locate(old, nodes)):
                     self.readmit(cell)
@@ -212,7 +249,8 @@ class SlotTable(Hardware):
             for indices in vacant.values():
                 self._fill(indices, nodes)
             for cell in list(self._excluded):
-                if self.known_faulty(cell):  # After a restart, Ray offers the excluded GPUs as spares.
+                # After a restart, Ray offers the excluded GPUs as spares.
+                if self.known_faulty(cell) and not self.exclude_nodes(cell, ()):
                     self.exclude(cell)
 
     def _fill(self, indices: Sequence[int], nodes: dict[str, str]) -> None:

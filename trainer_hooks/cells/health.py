@@ -94,8 +94,10 @@ def death_of(error: BaseException) -> DeathCause | None:
     import ray
 
     text = first_line(error)
+    if isinstance(error, TimeoutError):
+        return DeathCause(DeathKind.HANG, text)
     if isinstance(error, ray.exceptions.RayTaskError):  # The process passes on an error, maybe another actor's death.
-        return DeathCause(DeathKind.HANG, text) if isinstance(error, TimeoutError) else None
+        return None
     exited = isinstance(error, ray.exceptions.RayActorError)
     why = str(error).lower() if exited else ""
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
@@ -103,9 +105,7 @@ def death_of(error: BaseException) -> DeathCause | None:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
     if isinstance(error, ray.exceptions.NodeDiedError) or ("node where" in why and ("died" in why or "dead" in why)):
         return DeathCause(DeathKind.NODE_LOST, text)
-    if exited:
-        return DeathCause(DeathKind.EXIT, text)
-    return DeathCause(DeathKind.HANG, text) if isinstance(error, TimeoutError) else None
+    return DeathCause(DeathKind.EXIT, text) if exited else None
 
 
 def first_line(error: BaseException) -> str:
@@ -190,6 +190,12 @@ class Pulse:
         self.silent_s = 0.0
         self._still_s = 0.0
 
+    @property
+    def activity(self) -> str:
+        """The activity in the latest heartbeat."""
+        _, activity, _ = self._last
+        return activity
+
     def judge(self, beat: Beat | None, elapsed_s: float, *, last: bool = False) -> DeathCause | None:
         """Return why the cell is dead, or None if it is alive.
 
@@ -244,7 +250,7 @@ class Heartbeat:
     @property
     def activity(self) -> str:
         """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
-        return self._pulse._last[1]
+        return self._pulse.activity
 
     def check(self, *, last: bool = False) -> DeathCause | None:
         """Read one rank's heartbeat and request the next. Return why the cell is dead, or None.

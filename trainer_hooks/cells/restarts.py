@@ -63,17 +63,21 @@ class Restarts:
         failures: Its restarts since its last useful work.
         strikes: The rollouts at which it died in a way that points to its hardware.
         retries: How often it was given up since its last useful work.
+        named_ranks: The ranks whose GPUs were named in those strikes.
     """
 
     at_steps: list[int] = field(default_factory=list)
     failures: int = 0
     strikes: list[int] = field(default_factory=list)
     retries: int = 0
+    named_ranks: set[int] = field(default_factory=set)
 
     def forget_through(self, step: int) -> None:
         """Drop the restarts and strikes that have left the window."""
         self.at_steps = [at for at in self.at_steps if at > step]
         self.strikes = [at for at in self.strikes if at > step]
+        if not self.strikes:
+            self.named_ranks.clear()
 
     def note_useful_work(self) -> None:
         """End the backoff. A cell that works again after it was given up also gets its restarts back."""
@@ -85,6 +89,13 @@ class Restarts:
 
 def _is_gpu_fault(text: str) -> bool:
     return _GPU_FAULT.search(text) is not None
+
+
+def _ranks_named(cause: DeathCause | None) -> set[int]:
+    """Return the rank that has reported a GPU fault, if any. One that merely crashed first may be a peer's victim."""
+    if cause is None or not _is_gpu_fault(cause.detail):
+        return set()
+    return set(map(int, re.findall(r"^rank (\d+): ", cause.detail)))
 
 
 def _points_to_hardware(cause: DeathCause, *, was_working: bool) -> bool:

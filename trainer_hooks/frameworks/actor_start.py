@@ -7,7 +7,7 @@ import math
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,6 +16,7 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
+from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.cells.spares import ActorRequest, WarmSpares
 
 
@@ -27,6 +28,7 @@ class _Start:
     check: Callable[[], None] = lambda: None
     spares: WarmSpares | None = None
     size: int = 1
+    slots: Sequence[Slot] = ()
 
 
 _thread = threading.local()
@@ -38,7 +40,11 @@ def _current_start() -> _Start:
 
 @contextlib.contextmanager
 def starting(
-    actors: list[ActorHandle], check: Callable[[], None], spares: WarmSpares | None = None, size: int = 1
+    actors: list[ActorHandle],
+    check: Callable[[], None],
+    spares: WarmSpares | None = None,
+    size: int = 1,
+    slots: Sequence[Slot] = (),
 ) -> Iterator[None]:
     """Supervise the start of a cell in this thread.
 
@@ -47,8 +53,9 @@ def starting(
         check: Called before, during and after the start. It raises to abandon the start.
         spares: Provides the actors. By default, Ray starts them.
         size: The number of ranks in the cell.
+        slots: The place of each rank. They may be in several placement groups, whereas the frameworks know only one.
     """
-    _thread.start = _Start(actors, check, spares, size)
+    _thread.start = _Start(actors, check, spares, size, slots)
     try:
         check()
         yield
@@ -85,6 +92,9 @@ class RayWithThreads:
 def _create_rank(request: ActorRequest) -> ActorHandle:
     start = _current_start()
     spares = start.spares or WarmSpares(enabled=False)
+    if start.slots:
+        place = start.slots[len(start.actors)].strategy
+        request = replace(request, options={**request.options, "scheduling_strategy": place})
     (actor,) = spares.create([request], start.size)
     start.actors.append(actor)
     return actor

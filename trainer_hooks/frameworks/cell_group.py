@@ -141,8 +141,16 @@ class FrameworkCells:
             return Hardware()
         if self.run.slots is None:  # The critic runs on the actor's GPUs.
             slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self.run.slots = SlotTable(slots, self.size, self.run.history.excluded_gpus)
+            self.run.slots = SlotTable(slots, self.size, self.run.history.excluded_gpus, self._block_size())
         return SharedHardware(self.run.slots, self._places)
+
+    def _block_size(self) -> int:
+        """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
+        if not getattr(self.args, "colocate", False):
+            return 1
+        if getattr(self.args, "sglang_config", None):  # Its servers differ in size.
+            return self.size
+        return int(self.args.rollout_num_gpus_per_engine)
 
     def _lost_place(self, index: int) -> bool:
         """Return whether the GPUs on which a cell was started have since been lost or excluded."""
@@ -156,6 +164,7 @@ class FrameworkCells:
         args = self._options_of_cell(index, is_replacement)
         self.run.may_start[self.role].wait()
         places = self._place(index)
+        slots = self._places.get(index, ())
         ranks = StartingRanks()
 
         def check() -> None:
@@ -164,10 +173,10 @@ class FrameworkCells:
                 raise RuntimeError("its node was lost")
 
         try:
-            with starting(ranks.actors, check, self._spares, self.size):
+            with starting(ranks.actors, check, self._spares, self.size, slots):
                 first_rollouts = self.start_actors(index, args, places, ranks.actors)
         except BaseException:
-            ranks.kill([slot.node for slot in self._places.get(index, ())], self.timeouts.start_s)
+            ranks.kill([slot.node for slot in slots], self.timeouts.start_s)
             raise
         if not is_replacement:
             self._first_rollouts[index] = first_rollouts

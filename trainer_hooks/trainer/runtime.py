@@ -64,7 +64,7 @@ def _place_cells(
     hardware = {}
     for role, places in place_cells(cells, gpus=gpus).items():
         slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in places for rank in cell]
-        hardware[role] = SlotTable(slots, cells[role].ranks)
+        hardware[role] = SlotTable(slots, cells[role].ranks, block_size=1)
     declared = dict(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
     environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
 

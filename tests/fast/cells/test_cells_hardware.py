@@ -9,7 +9,10 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from trainer_hooks.cells import hardware
+from trainer_hooks.cells._exclusions import Exclusions
 from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.spares import ActorRequest
+from trainer_hooks.frameworks import actor_start
 
 
 @pytest.mark.slow
@@ -70,6 +73,75 @@ def test_gpus_that_the_critic_excludes_are_excluded_for_the_actor(monkeypatch):
     assert actor.describe(0, []) == "GPU 3 of node-a"
     assert actor.exclude(0) and actor.available(0) and critic.available(0)
     assert table.describe(0, []) == "GPU 0 of node-b"
+
+
+@pytest.fixture
+def four_nodes(monkeypatch):
+    """One cell of eight ranks on the nodes a to d. A spare is placed on node z as soon as it is requested."""
+    placed = [dict(enumerate("aabbccdd"))]
+
+    def group_of(bundles, *_):
+        placed.append(dict.fromkeys(range(len(bundles)), "z"))
+        return SimpleNamespace(id=len(placed) - 1, bundle_specs=bundles)
+
+    monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "abcdz"})
+    monkeypatch.setattr(SlotTable, "_probe", lambda self, slot: slot.bundle)
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray.util, "placement_group", group_of)
+    monkeypatch.setattr(ray.util, "remove_placement_group", lambda group: None)
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda group: {"bundles_to_node_id": placed[group.id]})
+    first = SimpleNamespace(id=0, bundle_specs=[{"GPU": 1}] * 8)
+    return [Slot(first, rank, gpu=rank % 2) for rank in range(8)]
+
+
+def nodes_of(table):
+    table.refresh(force=True)
+    return "".join(slot.node for slot in table.of_cell(0))
+
+
+@pytest.mark.parametrize(
+    ("ranks", "known", "block_size", "nodes"),
+    [
+        ([3], [], 1, "aazzccdd"),
+        ([0, 7], [], 2, "zzbbcczz"),
+        ([], [("c", 1)], 1, "aabbzzdd"),
+        ([3], [], 4, "zzzzccdd"),
+        ([], [], 1, "zzzzzzzz"),
+        ([3], [], None, "zzzzzzzz"),
+    ],
+)
+def test_a_cell_leaves_only_the_nodes_that_the_evidence_names(four_nodes, ranks, known, block_size, nodes):
+    table = SlotTable(four_nodes, 8, known, block_size)
+    exclusions = Exclusions(table)
+    exclusions.request_spare(0, ranks)
+    assert exclusions.arrivals() == []
+    assert nodes_of(table) == nodes and exclusions.arrivals() == [0]
+
+
+def test_a_cell_that_does_not_work_after_leaving_a_node_leaves_all(four_nodes):
+    table = SlotTable(four_nodes, 8, block_size=1)
+    exclusions = Exclusions(table)
+    exclusions.request_spare(0, [3])
+    assert nodes_of(table) == "aazzccdd" and exclusions.arrivals() == [0] and not exclusions.unproven
+    exclusions.request_spare(0, [0])
+    assert nodes_of(table) == "zzzzzzzz" and exclusions.arrivals() == [0] and exclusions.unproven == {0}
+
+
+def test_an_operator_can_put_a_cell_back_on_the_node_that_it_has_left(four_nodes):
+    table = SlotTable(four_nodes, 8, block_size=1)
+    assert table.exclude_nodes(0, [3])
+    assert [slot.node for slot in table.readmit(0)] == ["b", "b"]
+    assert nodes_of(table) == "aabbccdd"
+
+
+def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():
+    slots = [Slot("first", 5), Slot("spare", 0)]
+    spares = SimpleNamespace(create=lambda requests, size: [one.options["scheduling_strategy"] for one in requests])
+    places = []
+    with actor_start.starting(places, lambda: None, spares, 2, slots):
+        for _ in slots:
+            actor_start._create_rank(ActorRequest(object, {}, {"scheduling_strategy": "the framework's"}))
+    assert [(one.placement_group, one.placement_group_bundle_index) for one in places] == [("first", 5), ("spare", 0)]
 
 
 def test_a_helper_actor_that_dies_with_a_lost_node_is_started_again(monkeypatch):

@@ -8,11 +8,12 @@ import itertools
 import re
 
 import pytest
+from ray.exceptions import RayTaskError
 from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.world import simulate
 
-from trainer_hooks.cells import fleet, health
+from trainer_hooks.cells import calls, fleet, health
 from trainer_hooks.cells._remote_exits import RemoteExits
 from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.membership import Membership
@@ -49,6 +50,11 @@ def save_with_a_deadline(cells, begin, directories, prefer=None):
     return cells.on_one(lambda actor: calls_of(cells.live[0])[actor], cells.timeouts.save_stall_s)
 
 
+def death_behind(error):
+    """Take any actor's death for that of the rank that reports it."""
+    return health.death_of(error.cause if isinstance(error, RayTaskError) else error)
+
+
 #: By name: the safeguard that is replaced, the faults that need it, and the violation that follows without it.
 REVERTED = {
     "blame only cells that hang": ((health, "_CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
@@ -75,6 +81,11 @@ REVERTED = {
         "was complete and is destroyed",
     ),
     "await remote ranks": ((RemoteExits, "wait", lambda *_: None), {"slow_exit"}, "the previous one still holds"),
+    "spare a rank that reports a server's death": (
+        (calls, "death_of", death_behind),
+        {"server_killed"},
+        "healthy cell . is killed: exit",
+    ),
     "replace a cell after a CUDA error": (
         (TrainGroup, "_kill_on_gpu_faults", lambda *_: None),
         {"cuda_error"},

@@ -76,6 +76,7 @@ class Plan:
             debug_train_only=False,
             load_debug_rollout_data=None,
             rollout_external=False,
+            rollout_num_gpus_per_engine=1,
             rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
             data_source_path="slime.rollout.data_source.RolloutDataSource",
             num_rollout=10**6,

@@ -5,6 +5,7 @@ import itertools
 from collections import Counter, defaultdict
 
 import ray
+from ray.exceptions import ActorDiedError, RayTaskError
 
 from simulation import cluster, kernel
 from simulation.storage import TRACKER, InjectedError
@@ -242,7 +243,9 @@ class Rank(CellRank):
             self.work(1.0)
             self.in_cell("refit")
             if not all(server.alive for server in servers):
-                raise ConnectionError("a server died in the broadcast")
+                # The broadcast fails, or the call to the server's actor. Ray then passes that actor's death on.
+                cause = kernel.current.rng.choice((ConnectionError("a server died"), ActorDiedError()))
+                raise RayTaskError("push", "", cause, "rank", 1, "").as_instanceof_cause()
             for server in servers:
                 server.version = version
                 server.weights = self.weights
@@ -288,12 +291,12 @@ class Cells(UpdatingCells):
         self._meetings = defaultdict(Meeting)
 
     def start_actors(self, index, args, places, made):
-        group, bundles, _ = places
+        slots = self._places[index]
         state = CellState(index, self._meetings)
-        if any(bundle not in group.places for bundle in bundles):
+        if any(slot.bundle not in slot.group.places for slot in slots):
             raise RuntimeError("its node was lost")
-        for rank, bundle in enumerate(bundles):
-            worker = cluster.Worker(self._world.cluster, *group.places[bundle])
+        for rank, slot in enumerate(slots):
+            worker = cluster.Worker(self._world.cluster, *slot.group.places[slot.bundle])
             worker.actor = Rank(self._world, worker, state, rank)
             state.workers.append(worker)
             state.harmed |= worker.dead

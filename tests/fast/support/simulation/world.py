@@ -220,7 +220,7 @@ class World:
     def _is_at_full_size(self):
         cells = self.group.cells
         for index in set(cells.cells).difference(cell.index for cell in cells.members):
-            if index not in cells._unproven_spare or not self._is_on_faulty_gpu(index):  # It gets no second spare.
+            if index not in cells._exclusions.unproven or not self._is_on_faulty_gpu(index):  # It gets no second spare.
                 return False
         if self.servers is None:
             return True
@@ -296,6 +296,9 @@ class World:
             repeated = self._harms[event["cell"]] > self.plan.options["max_cell_restarts"]
             stuck = any(worker.exit_s > 100 for worker in workers)
             self.violate_if(not (repeated or stuck), f"sound GPUs are excluded: {event['cause']}")
+        if event.kind == "gpus_excluded" and event["cause"].startswith("non finite"):
+            nodes = {node.id: node for node in self.cluster.machines}
+            self.violate_if(any(gpu not in nodes[node].faulty for node, gpu in places), "a sound GPU is blamed for NaN")
 
     def check_gpu_is_free(self, worker):
         others = [one for one in worker.node.workers.values() if one.gpu == worker.gpu and one is not worker]

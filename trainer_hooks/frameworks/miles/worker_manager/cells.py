@@ -61,6 +61,9 @@ class WorkerCells(ObjectStoreCells):
         self._gpus = ReportedHardware(cast(SlotTable, self.run.slots), self._places)
         return self._gpus
 
+    def _block_size(self) -> int:
+        return self.size  # The worker manager starts a cell in one placement group.
+
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         manager = RayWorkerManager.get_handle()
         cell = compute_cell_id(pool_id=self._pool, cell_index=index)
