@@ -16,6 +16,7 @@ from megatron_rollout.serve.memory import _layouts, weight_bytes
 _MOST_FOR_WEIGHTS = 0.8
 #: From this tensor-parallel size on, NCCL's latency outweighs the lead of the kernels.
 _LATENCY_BOUND_TP = 4
+_NO_BETTER_LAYOUT = "more memory per GPU, since no better layout fits"
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,7 @@ class Server:
     """A server's options.
 
     Attributes:
+        tp: The TP size of one of the `architecture.attention_dp` groups that this server has.
         attention_dp: The groups into which SGLang would divide the GPUs for attention.
         budget: The bytes per GPU for weights and KV cache.
     """
@@ -40,7 +42,8 @@ class Server:
 def slowdowns(server: Server) -> tuple[list[str], list[str]]:
     """Return the reasons, and the changes that remove or lessen them."""
     reasons, remedies = [], []
-    theirs = max(1, server.tp // server.attention_dp)
+    ranks = server.tp * server.architecture.attention_dp
+    theirs = max(1, ranks // server.attention_dp)
     if server.tp > server.gpus_per_node >= theirs:
         reasons.append(f"TP {server.tp} spans nodes")
     if (factor := _kv_copies(server.architecture, server.tp) / _kv_copies(server.architecture, theirs)) > 1:
@@ -52,6 +55,9 @@ def slowdowns(server: Server) -> tuple[list[str], list[str]]:
         least_gpus = max(theirs, without_copies)
         remedies.append(_smaller_layout(server, min(least_gpus, server.gpus_per_node)))
     is_sound = not reasons
+    if server.architecture.attention_dp > 1 and ranks > server.gpus_per_node:
+        reasons.append("each token is sent to all nodes for its experts")
+        remedies.append(_fewer_nodes(server))
     if _is_int4(server.checkpoint):
         reasons.append("INT4 weights run in bfloat16")
         remedies.append("an FP8 checkpoint")
@@ -75,7 +81,17 @@ def _smaller_layout(server: Server, least_gpus: int) -> str:
             return f"--rollout-num-gpus-per-engine {tp * pp}" + f" --rollout-pipeline-model-parallel-size {pp}" * (
                 pp > 1
             )
-    return "more memory per GPU, since no better layout fits"
+    return _NO_BETTER_LAYOUT
+
+
+def _fewer_nodes(server: Server) -> str:
+    """Suggest the fewest attention DP groups of the same size that fill whole nodes and hold the weights."""
+    for groups in range(1, server.architecture.attention_dp):
+        architecture, gpus = server.architecture.with_attention_dp(groups), groups * server.tp
+        divides = gpus % server.gpus_per_node == 0 and server.architecture.attention_dp % groups == 0
+        if divides and weight_bytes(architecture, server.tp, 1) <= _MOST_FOR_WEIGHTS * server.budget:
+            return f"--rollout-num-gpus-per-engine {gpus} --sglang-dp-size {groups}"
+    return _NO_BETTER_LAYOUT
 
 
 def _is_int4(checkpoint: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import difflib
+import functools
 import logging
 import os
 import sys
@@ -24,6 +25,7 @@ from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve import _attention_dp
 from megatron_rollout.serve._slowdowns import Server, slowdowns
 from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
@@ -213,11 +215,21 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         problems += model_problems(args.model_path, args.tp_size, args.pp_size, args.context_length)
     if problems:
         raise ConfigError(problems)
-    asked = args.tp_size, args.pp_size
-    args.tp_size, args.pp_size = found = layout(read_architecture(args.model_path), *asked)
-    if asked != found:
-        logger.warning("TP %d x PP %d does not divide this model: the server has TP %d x PP %d", *asked, *found)
+    _settle_layout(args, read_architecture(args.model_path))
     return args
+
+
+def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None:
+    """Set `attention_dp` to the groups that the model allows, and TP and PP to the layout without groups."""
+    asked = tp, pp = args.tp_size, args.pp_size
+    args.attention_dp = groups = args.dp_size
+    reason = _attention_dp.obstacle(architecture, tp=tp, pp=pp, groups=groups, deterministic=args.deterministic)
+    if groups != 1 and reason:
+        _attention_dp.warn_ignored(groups, reason)
+        args.attention_dp = 1
+    args.tp_size, args.pp_size = found = layout(architecture, tp, pp)
+    if asked != found and args.attention_dp == 1:
+        logger.warning("TP %d x PP %d does not divide this model: the server has TP %d x PP %d", *asked, *found)
 
 
 def option_problems(options: Mapping[str, Any]) -> list[str]:
@@ -289,16 +301,31 @@ def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None
 def make_spec(args: argparse.Namespace) -> RolloutSpec:
     """Build the configuration of the ranks. Raise ConfigError for inconsistent sizes."""
     from megatron_rollout import device  # Imported late, so that option errors do not wait for torch.
-    from megatron_rollout.engine.speculation.support import without_unusable_drafts
     from megatron_rollout.model.fp8_layout import with_fp8
 
     architecture = read_architecture(args.model_path)
     architecture = with_fp8(architecture, args.model_path, EngineConfig(fp8_weights=args.rollout_fp8_weights))
+    spec = _attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
+    if device.on_gpu():
+        architecture = architecture.with_attention_dp(spec.attention_dp)
+        print(describe(architecture, spec.engine, spec.attention_tp, spec.pp), file=sys.stderr)
+        budget = (args.mem_fraction_static or _SGLANG_FRACTION) * device.total_memory()
+        _warn_if_slower(args, spec, with_draft_layer(architecture, spec.engine), budget)
+    return spec
+
+
+def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> RolloutSpec:
+    """Build the configuration for so many attention DP groups, each of TP x PP ranks."""
+    from megatron_rollout import device
+    from megatron_rollout.engine.speculation.support import without_unusable_drafts
+
+    tp, pp = (args.tp_size, args.pp_size) if groups == 1 else (args.tp_size * args.pp_size // groups, 1)
+    architecture = architecture.with_attention_dp(groups)
     drafting = EngineConfig.for_device("cuda", deterministic=args.deterministic, **speculation_settings(args))
-    drafting = without_unusable_drafts(RolloutSpec(args.model_path, drafting, tp=args.tp_size, pp=args.pp_size)).engine
+    drafting = without_unusable_drafts(RolloutSpec(args.model_path, drafting, tp=tp, pp=pp)).engine
     loaded, kv_cache_gb = with_draft_layer(architecture, drafting), args.rollout_kv_cache_gb
     if args.mem_fraction_static and not kv_cache_gb and device.on_gpu():
-        kv_cache_gb = _kv_cache_gb(args, loaded, device.total_memory())
+        kv_cache_gb = _kv_cache_gb(args, loaded, tp, pp, device.total_memory())
     engine = EngineConfig.for_device(
         "cuda" if device.on_gpu() else "cpu",
         max_sequence_length=args.context_length or architecture.max_positions,
@@ -308,7 +335,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         fp8_weights=args.rollout_fp8_weights,
         deterministic=args.deterministic,
         return_routed_experts=args.enable_return_routed_experts,
-        max_requests=args.max_running_requests,
+        max_requests=_attention_dp.requests_per_group(args.max_running_requests, groups),
         buffer_size_gb=kv_cache_gb,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
@@ -316,22 +343,19 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
         one_shot_all_reduce=args.enable_torch_symm_mem and not args.deterministic,
     )
     if args.max_running_requests is None and device.on_gpu():
-        engine = replace(
-            engine, max_requests=default_max_requests(architecture, engine, tp=args.tp_size, pp=args.pp_size)
-        )
-    engine = engine.with_chunk_size(args.chunked_prefill_size)
-    engine = replace(engine, max_requests=_max_requests(engine, architecture, args.tp_size, args.pp_size))
+        engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
+    engine = engine.with_chunk_size(_attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
+    engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
         source = f"a GPU of {total / 1e9:.0f} GB"
-        room_for_cache(loaded, args.tp_size, args.pp_size, budget=total, source=source, needed=cache)
-        print(describe(architecture, engine, args.tp_size, args.pp_size), file=sys.stderr)
-        _warn_if_slower(args, loaded, (args.mem_fraction_static or _SGLANG_FRACTION) * total)
+        room_for_cache(loaded, tp, pp, budget=total, source=source, needed=cache)
     return RolloutSpec(
         hf_checkpoint=args.model_path,
         engine=engine,
-        tp=args.tp_size,
-        pp=args.pp_size,
+        tp=tp * groups,
+        pp=pp,
+        attention_dp=groups,
         load_weights=args.load_format != "dummy",
         releasable_weights=args.enable_memory_saver,
         discard_weights=args.discard_weights_on_sleep,
@@ -340,14 +364,14 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     )
 
 
-def _warn_if_slower(args: argparse.Namespace, architecture: Architecture, budget: float) -> None:
+def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: Architecture, budget: float) -> None:
     server = Server(
         args.model_path,
         architecture,
-        args.tp_size,
-        args.pp_size,
-        gpus_per_node=args.tp_size * args.pp_size // args.nnodes,
-        attention_dp=args.dp_size,
+        spec.attention_tp,
+        spec.pp,
+        gpus_per_node=spec.tp * spec.pp // args.nnodes,
+        attention_dp=max(1, args.dp_size),
         budget=budget,
         one_shot_all_reduce=args.enable_torch_symm_mem,
     )
@@ -373,12 +397,10 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
     return requests
 
 
-def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, total: int) -> float:
+def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, tp: int, pp: int, total: int) -> float:
     """Return the GiB that --mem-fraction-static leaves for one rank's KV cache on a GPU with `total` bytes."""
     source = f"--mem-fraction-static {args.mem_fraction_static:g} of {total / 1e9:.0f} GB"
-    return room_for_cache(
-        architecture, args.tp_size, args.pp_size, budget=args.mem_fraction_static * total, source=source
-    )
+    return room_for_cache(architecture, tp, pp, budget=args.mem_fraction_static * total, source=source)
 
 
 def make_settings(args: argparse.Namespace) -> FrontendSettings:

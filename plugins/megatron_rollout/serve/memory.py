@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
-from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.architecture import Architecture, MoEConfig
 
 if TYPE_CHECKING:
     from megatron_rollout.model.weights import Mapping
@@ -20,16 +20,24 @@ _FP8_BYTES = 1 + 4 / 128**2  # Each block has a float32 scale.
 _LAYOUTS = sorted(((tp, pp) for tp in (8, 4, 2, 1) for pp in (1, 2, 4, 8, 16)), key=math.prod)
 
 
+@dataclass(frozen=True)
+class _ExpertsWithHead(MoEConfig):
+    """MoE layers of which the last is an MTP head's, whose experts each attention DP group holds in full."""
+
+
 def with_draft_layer(a: Architecture, engine: EngineConfig) -> Architecture:
     """Return the model whose weights are about those that the engine loads. An MTP head counts as one more layer."""
     if engine.speculative_algorithm != "mtp":
         return a
-    experts = a.experts and replace(a.experts, layers=a.experts.layers | {a.num_layers})
+    experts = a.experts and _ExpertsWithHead(**vars(a.experts) | {"layers": a.experts.layers | {a.num_layers}})
     return replace(a, num_layers=a.num_layers + 1, experts=experts)
 
 
 def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
-    """Return about how many bytes the weights take on a rank of the fullest pipeline stage."""
+    """Return about how many bytes the weights take on a rank of the fullest pipeline stage.
+
+    With attention DP, `tp` is the size of one group, here and in the functions below.
+    """
     from megatron_rollout.model.fp8_layout import fp8_parameters  # These are imported late, because they load torch.
     from megatron_rollout.model.weights import _layer, _outside
 
@@ -42,7 +50,9 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
 
     def layer_bytes(number: int) -> float:
         in_fp8 = fp8_parameters(a, tp, number)
-        sizes = {name: elements(mapping) for name, mapping in _layer(a, number).items()}
+        is_head = isinstance(a.experts, _ExpertsWithHead) and number == a.num_layers - 1
+        groups = 1 if is_head else a.attention_dp
+        sizes = {name: elements(one) / (groups if one.whole else 1) for name, one in _layer(a, number).items()}
         return sum(size * (_FP8_BYTES if name in in_fp8 else _BFLOAT16_BYTES) for name, size in sizes.items())
 
     embedding, norm, head = (_BFLOAT16_BYTES * elements(mapping) for mapping in _outside(a, False).values())
@@ -77,7 +87,7 @@ def room_for_cache(
         f"less than the KV cache of {needed / 2**30:g} GB (--rollout-kv-cache-gb)" if needed else "none for a KV cache"
     )
     remedy = "allow more memory or use a smaller cache"
-    for ranks, stages in _layouts(architecture):
+    for ranks, stages in _layouts(architecture) if architecture.attention_dp == 1 else ():
         cache = needed or architecture.max_positions * kv_bytes_per_token(architecture, tp=ranks, pp=stages)
         if weight_bytes(architecture, ranks, stages) + cache < budget:
             remedy = f"--tp-size {ranks} --pp-size {stages} would fit"
@@ -89,9 +99,10 @@ def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int)
     """Return a line for the log that says what each GPU holds and how many samples fit."""
     tokens = cache_size(architecture, engine, tp=tp, pp=pp).blocks * engine.block_size_tokens
     weights = weight_bytes(with_draft_layer(architecture, engine), tp, pp)
+    groups = architecture.attention_dp
     return (
         f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
         f"and {engine.buffer_size_gb:.1f} GiB "
         f"of cache. That is {tokens:,} tokens, or {tokens // engine.max_sequence_length} samples of the full context of "
         f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
-    )
+    ) + (f" This holds for each of the {groups} attention DP groups." if groups > 1 else "")

@@ -15,9 +15,8 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
-from megatron_rollout.engine.cache_size import cache_size
 from megatron_rollout.model._hub import model_name
-from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve._attention_dp import group_tokens
 from megatron_rollout.serve.args import make_settings, make_spec
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, run_rank
 from megatron_rollout.types import RolloutSpec
@@ -103,11 +102,11 @@ def _summary(spec: RolloutSpec) -> str:
     engine = spec.engine
     ranks = spec.tp * spec.pp
     hardware = f"{ranks} GPU{'s' * (ranks > 1)}" if gpu_count() else "the CPU"
-    blocks = cache_size(read_architecture(spec.hf_checkpoint), engine, tp=spec.tp, pp=spec.pp).blocks
-    tokens = blocks * engine.block_size_tokens
+    tokens = group_tokens(spec)
+    groups = f" in each of {spec.attention_dp} attention DP groups" if spec.attention_dp > 1 else ""
     text = (
         f"{model_name(spec.hf_checkpoint)} on {hardware} in {engine.dtype}, with a context of "
-        f"{engine.max_sequence_length:,} tokens and a KV cache of {tokens:,}."
+        f"{engine.max_sequence_length:,} tokens and a KV cache of {tokens:,}{groups}."
     )
     if tokens < engine.max_sequence_length:
         text += " Longer requests than that need a larger --rollout-kv-cache-gb."

@@ -24,8 +24,23 @@ QWEN = COMMON | dict(
     model_type="qwen3_moe", num_hidden_layers=48, hidden_size=2048, intermediate_size=6144, num_attention_heads=32,
     num_key_value_heads=4, head_dim=128, num_experts=128, num_experts_per_tok=8, moe_intermediate_size=768,
 )  # fmt: skip
+DENSE = {key: value for key, value in QWEN.items() if "expert" not in key and "moe" not in key} | dict(
+    model_type="qwen3"
+)
 INT4 = dict(quantization_config=dict(format="pack-quantized"))
 NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
+
+
+@pytest.fixture
+def spec_on_h200(tmp_path, monkeypatch):
+    monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
+    monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 139 * 2**30)
+
+    def make(config, flags):
+        (tmp_path / "config.json").write_text(json.dumps(config))
+        return make_spec(parse(["--model-path", str(tmp_path), "--mem-fraction-static", "0.8", *flags.split()]))
+
+    return make
 
 
 @pytest.mark.parametrize(
@@ -35,9 +50,10 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
         (QWEN, "--tp 8 --enable-torch-symm-mem", []),
         (QWEN, "--tp 2 --dp 2 --enable-dp-attention", []),
         (QWEN, "--tp 8", ["small all-reduces use NCCL", "try --sglang-enable-torch-symm-mem."]),
+        (QWEN, "--tp 8 --dp 8 --enable-dp-attention", []),
         (
             QWEN,
-            "--tp 8 --dp 8 --enable-dp-attention",
+            "--tp 8 --dp 8 --enable-dp-attention --deterministic",
             ["1/2 of the tokens", "try --rollout-num-gpus-per-engine 4."],
         ),
         (QWEN, "--tp 2 --pp 2", ["2 pipeline stages", "try --rollout-num-gpus-per-engine 2."]),
@@ -45,6 +61,11 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
         (
             DEEPSEEK,
             f"--tp 64 --dp 8 --enable-dp-attention {NODES} 8",
+            ["sent to all nodes", "try --rollout-num-gpus-per-engine 16 --sglang-dp-size 2,"],
+        ),
+        (
+            DEEPSEEK,
+            f"--tp 64 --dp 8 --enable-dp-attention --deterministic {NODES} 8",
             [
                 "TP 64 spans nodes",
                 "1/8 of",
@@ -54,14 +75,48 @@ NODES = "--dist-init-addr 127.0.0.1:1 --nnodes"
         (DEEPSEEK, f"--tp 8 --pp 2 {NODES} 2", ["no better layout fits"]),
     ],
 )
-def test_a_slow_layout_is_named_with_a_better_one(tmp_path, monkeypatch, caplog, config, flags, said):
-    (tmp_path / "config.json").write_text(json.dumps(config))
-    monkeypatch.setattr("megatron_rollout.device.on_gpu", lambda: True)
-    monkeypatch.setattr("megatron_rollout.device.total_memory", lambda: 139 * 2**30)
-    make_spec(parse(["--model-path", str(tmp_path), "--mem-fraction-static", "0.8", *flags.split()]))
+def test_a_slow_layout_is_named_with_a_better_one(spec_on_h200, caplog, config, flags, said):
+    spec_on_h200(config, flags)
     assert ("slower than SGLang" in caplog.text) == bool(said)
     for words in said:
         assert words in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("config", "flags", "sizes"),
+    [
+        (DEEPSEEK, "--tp 64 --dp 8", (8, 1024, 2048)),
+        (QWEN, "--tp 8 --dp 2", (4, 1024, 4096)),
+        (QWEN, "--tp 8 --dp 4 --max-running-requests 512 --chunked-prefill-size 4096", (2, 128, 1024)),
+        (DEEPSEEK | dict(num_attention_heads=20), "--tp 32 --dp 8", (4, 1024, 2048)),  # TP 32 would not divide it.
+    ],
+)
+def test_attention_dp_divides_the_ranks_and_the_limits(spec_on_h200, caplog, config, flags, sizes):
+    spec = spec_on_h200(config, f"--enable-dp-attention {flags}")
+    assert (spec.tp, spec.pp) == (int(flags.split()[1]), 1)
+    assert (spec.attention_tp, spec.engine.max_requests, spec.engine.max_tokens) == sizes
+    assert "no effect" not in caplog.text and "does not divide" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("config", "flags", "groups", "reason"),
+    [
+        (DENSE, "--tp 4", 4, "no experts"),
+        (QWEN, "--tp 4", 3, "must divide --tp-size 4"),
+        (QWEN, "--tp 4", 0, "must divide"),
+        (QWEN, "--tp 1", 2, "must divide"),
+        (QWEN, "--tp 4 --pp 2", 2, "pipeline stages"),
+        (QWEN, "--tp 4 --rollout-pipeline-model-parallel-size 2", 2, "pipeline stages"),
+        (QWEN, "--tp 4 --deterministic", 2, "deterministic"),
+        (QWEN, "--tp 6", 3, "the 128 experts"),
+        (DEEPSEEK | dict(num_attention_heads=20), "--tp 16", 2, "each group would have TP 8"),
+        (DEEPSEEK, "--tp 16 --mem-fraction-static 0.7", 16, "none for a KV cache"),
+        (QWEN, "--tp 4 --rollout-kv-cache-gb 1", 4, "tokens of the context of 32,768"),
+    ],
+)
+def test_a_server_that_cannot_use_attention_dp_starts_without(spec_on_h200, caplog, config, flags, groups, reason):
+    assert spec_on_h200(config, f"{flags} --enable-dp-attention --dp {groups}") == spec_on_h200(config, flags)
+    assert f"--dp-size {groups} has no effect" in caplog.text and reason in caplog.text
 
 
 def _held(rank, world, checkpoint, layout):

@@ -1,11 +1,12 @@
 """Estimate the rollout memory of example scripts, and render docs/scripts_FRAMEWORK.md."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.cache_size import kv_bytes_per_token
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve._attention_dp import obstacle
 from megatron_rollout.serve._slowdowns import Server, slowdowns
 from megatron_rollout.serve.args import _SGLANG_FRACTION, layout
 from megatron_rollout.serve.memory import weight_bytes
@@ -26,12 +27,21 @@ class Memory:
     response_length: int
     #: Why it will be slower than with SGLang, and what to use instead, on the larger GPU.
     slowdowns: tuple[list[str], list[str]]
+    groups: int = 1
+    context: int = 0
+    #: With attention DP, the same server without it.
+    plain: "Memory | None" = None
 
     def kv_tokens(self, total):
-        """Return the capacity of the KV cache on GPUs of `total` bytes, or 0 if it cannot hold one response."""
+        """Return the capacity of one group's KV cache on GPUs of `total` bytes, or 0 if it cannot hold one response."""
         cache = self.fraction * total - self.weights if self.fraction else EngineConfig.buffer_size_gb * 2**30
         tokens = int(cache * self.kv_share / self.kv_per_token)
         return tokens if tokens >= self.response_length and self.weights + cache <= total else 0
+
+    def on(self, total):
+        """Return the layout that the server takes on GPUs of `total` bytes: it gives up groups that are too small."""
+        too_small = self.plain and self.kv_tokens(total) < min(self.context, self.plain.kv_tokens(total))
+        return self.plain if too_small else self
 
 
 @dataclass(frozen=True)
@@ -51,15 +61,25 @@ def estimate_memory(args):
         return None
     model, gpus = read_architecture(args.hf_checkpoint), args.rollout_num_gpus_per_engine
     stages = getattr(args, "sglang_pp_size", None) or 1
-    tp, pp = layout(model, max(1, gpus // stages), stages)
+    asked = max(1, gpus // stages)
     model = with_fp8(model, args.hf_checkpoint, EngineConfig(fp8_weights="keep"))  # This is the default on both GPUs.
+    groups = getattr(args, "sglang_dp_size", 1) if getattr(args, "sglang_enable_dp_attention", False) else 1
+    plain = _memory(args, model, *layout(model, asked, stages), groups)
+    deterministic = getattr(args, "sglang_enable_deterministic_inference", False)
+    if groups == 1 or obstacle(model, tp=asked, pp=stages, groups=groups, deterministic=deterministic):
+        return plain
+    grouped = _memory(args, model.with_attention_dp(groups), asked // groups, 1, groups)
+    context = getattr(args, "sglang_context_length", None) or model.max_positions
+    return replace(grouped, groups=groups, context=context, plain=plain)
+
+
+def _memory(args, model, tp, pp, attention_dp):
     fraction = getattr(args, "sglang_mem_fraction_static", None)
-    attention_dp = getattr(args, "sglang_dp_size", 1) if getattr(args, "sglang_enable_dp_attention", False) else 1
     budget = (fraction or _SGLANG_FRACTION) * max(GPUS.values())
     one_shot = getattr(args, "sglang_enable_torch_symm_mem", False)
     server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget, one_shot)
     return Memory(
-        gpus=gpus,
+        gpus=args.rollout_num_gpus_per_engine,
         weights=weight_bytes(model, tp, pp),
         kv_per_token=kv_bytes_per_token(model, tp=tp, pp=pp),
         kv_share=0.5
@@ -75,7 +95,7 @@ def render(examples, framework, commit):
     accepted = [one for one in examples if not one.problems and not one.failure]
     serving = [one.memory for one in accepted if one.memory]
     fitting = " and ".join(
-        f"**{sum(bool(m.kv_tokens(size)) for m in serving)}** on {gpu}" for gpu, size in GPUS.items()
+        f"**{sum(bool(m.on(size).kv_tokens(size)) for m in serving)}** on {gpu}" for gpu, size in GPUS.items()
     )
     text = f"""\
 # {framework} example scripts with Megatron rollouts
@@ -90,7 +110,8 @@ launcher and the framework's parser, with a `config.json` reconstructed from tho
 
 Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
 KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
-batch size. Activations, the trainer's memory and per-group settings in `--sglang-config` are not included.
+batch size. With [attention DP](layouts.md#attention-dp), it is the number of groups × the capacity of each. Activations,
+the trainer's memory and per-group settings in `--sglang-config` are not included.
 
 [INT4 checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
@@ -98,12 +119,13 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 """
     header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
     text += _table(header, [[one.script, one.model_type, *_memory_columns(one.memory)] for one in accepted])
-    if slower := [(one.script, *one.memory.slowdowns) for one in accepted if one.memory and one.memory.slowdowns[0]]:
+    on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
+    if slower := [(script, *memory.slowdowns) for script, memory in on_largest.items() if memory.slowdowns[0]]:
         text += f"""
 ## Probably slower than with SGLang
 
 The server warns at its start about these **{len(slower)}** scripts. The reasons follow from the
-[design](engine.md#servers-of-several-gpus) and are not measured. The suggested layouts fit an H200.
+[design](layouts.md) and are not measured. The suggested layouts fit an H200.
 
 """
         rows = [[script, "; ".join(why), "; ".join(map(_quoted, instead))] for script, why, instead in slower]
@@ -123,8 +145,16 @@ def _quoted(remedy):
 def _memory_columns(memory):
     if memory is None:
         return ["no rollouts", "", *[""] * len(GPUS)]
-    fits = [f"yes ({n // 1000:,}k tokens)" if n else "**no**" for n in map(memory.kv_tokens, GPUS.values())]
-    return [str(memory.gpus), f"{memory.weights / 1e9:.1f} GB", *fits]
+    fits = [_capacity(memory, total) for total in GPUS.values()]
+    return [str(memory.gpus), f"{memory.on(max(GPUS.values())).weights / 1e9:.1f} GB", *fits]
+
+
+def _capacity(asked, total):
+    memory = asked.on(total)
+    if not (tokens := memory.kv_tokens(total)):
+        return "**no**"
+    groups = f"{memory.groups} × " * (memory.groups > 1)
+    return f"yes ({groups}{tokens // 1000:,}k tokens{', without attention DP' * (memory is not asked)})"
 
 
 def _table(header, rows):
