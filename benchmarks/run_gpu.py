@@ -101,6 +101,7 @@ STEPS = (
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
+    Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("sglang-4b", _beside_sglang("qwen3-4b"), 540, ""),
     Step(
         "generation",
