@@ -107,7 +107,9 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPa
     add(
         "--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours
     )
-    noise = "With gumbel, more MTP drafts are accepted, but a seed gives other tokens (default: uniform)"
+    drafts = "Speculative decoding that needs no draft model: make n-gram drafts and Gumbel noise the defaults"
+    add("--rollout-drafts", None, drafts, needs=ours)
+    noise = "With gumbel, more drafts are accepted, but a seed gives other tokens (default: uniform)"
     add("--rollout-sampling-noise", ("uniform", "gumbel"), noise, needs=ours)
     kernels = ("auto", "flash", "triton", "torch")
     add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)

@@ -311,6 +311,7 @@ def critic_spec(args: argparse.Namespace) -> TrainSpec:
 
 def rollout_config(args: argparse.Namespace) -> RolloutConfig:
     """Build the configuration of the rollout cells. Raise ConfigError for invalid options."""
+    drafts = getattr(args, "rollout_drafts", False)
     engine = EngineConfig.for_device(
         "cuda" if on_gpu() else "cpu",
         max_sequence_length=args.rollout_max_context_len,
@@ -325,9 +326,9 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         return_routed_experts=args.use_rollout_routing_replay,
         max_requests=args.rollout_max_requests,
         buffer_size_gb=args.rollout_kv_cache_gb,
-        speculative_algorithm=args.speculative_algorithm,
+        speculative_algorithm=args.speculative_algorithm or ("ngram" if drafts else None),
         speculative_num_steps=args.speculative_num_steps,
-        sampling_noise=args.rollout_sampling_noise,
+        sampling_noise=args.rollout_sampling_noise or ("gumbel" if drafts else None),
     ).with_chunk_size(args.chunked_prefill_size)
     layout = LayoutConfig(
         tensor_model_parallel_size=args.rollout_tensor_model_parallel_size,

@@ -19,6 +19,11 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags that `speculation_settings` reads."""
     add = parser.add_argument
     add(
+        "--rollout-drafts",
+        action="store_true",
+        help="speculative decoding that needs no draft model: make NGRAM and gumbel the defaults of the options below",
+    )
+    add(
         "--speculative-algorithm",
         help="EAGLE or NEXTN drafts with the checkpoint's MTP head, NGRAM with suffix matches",
     )
@@ -41,14 +46,18 @@ def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     add(
         "--rollout-sampling-noise",
         choices=("uniform", "gumbel"),
-        help="with gumbel, more MTP drafts are accepted, but a seed gives other tokens (default: uniform)",
+        help="with gumbel, more drafts are accepted, but a seed gives other tokens (default: uniform)",
     )
 
 
 def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of `EngineConfig` that the flags set."""
     settings = {"sampling_noise": args.rollout_sampling_noise}
-    if not (name := args.speculative_algorithm):
+    name = args.speculative_algorithm
+    if getattr(args, "rollout_drafts", False):
+        settings["sampling_noise"] = args.rollout_sampling_noise or "gumbel"
+        name = name or "NGRAM"
+    if not name:
         return settings
     if name.upper() not in _ALGORITHMS:
         logger.warning(_NO_EFFECT, "algorithm", name, f"they have {', '.join(_ALGORITHMS)}")

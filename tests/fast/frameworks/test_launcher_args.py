@@ -82,6 +82,19 @@ def test_a_server_is_started_with_sglangs_options_and_ours(checkpoints):
     assert spec.engine.return_routed_experts and not spec.load_weights
 
 
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("", (None, "uniform")),
+        ("--rollout-drafts", ("ngram", "gumbel")),
+        ("--rollout-drafts --rollout-sampling-noise uniform", ("ngram", "uniform")),
+    ],
+)
+def test_one_flag_turns_on_drafts(checkpoints, given, expected):
+    engine = make_spec(started(checkpoints["qwen3"], *given.split(), sglang="")).engine
+    assert (engine.speculative_algorithm, engine.sampling_noise) == expected
+
+
 def test_unsupported_server_options_are_rejected_together(checkpoints, caplog):
     sglang = "--quantization fp8 --dp-size 2 --context-length 9999 --cuda-graph-max-bs 8"
     sglang += " --mem-fraction-static 80 --chat-template chatml"

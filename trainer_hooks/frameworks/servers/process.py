@@ -58,6 +58,7 @@ def server_command(args: Namespace) -> list[str]:
     for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
         if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
             command += [option, str(value)]
+    command += ["--rollout-drafts"] * getattr(args, "rollout_drafts", False)
     if noise := getattr(args, "rollout_sampling_noise", None):
         command += ["--rollout-sampling-noise", noise]
     if (fp8 := getattr(args, "rollout_fp8_weights", "auto")) != "auto":
