@@ -262,10 +262,10 @@ class ModelRunner:
 
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
         """Set the step's draws, and return its tokens on the device, [scored tokens]."""
+        return self._draw(step, self._logits(hidden, step.batch)) if step.batch.sampling else self._newest[:0]
+
+    def _draw(self, step: Launched, logits: Tensor) -> Tensor:
         batch = step.batch
-        if not batch.sampling:
-            return self._newest[:0]
-        logits = self._logits(hidden, batch)
         rows = batch.slots[: batch.sampling].tolist()
         tokens, step.draws = self.sampler.sample(logits, rows, masks=self.constraints.masks(step))
         self._newest[self.forward.inputs["slots"][: batch.sampling]] = tokens = tokens.int()
