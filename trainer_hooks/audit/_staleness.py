@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
+from collections.abc import Sequence
 
 from trainer_hooks.audit.rules import Problems, Rules
 from trainer_hooks.log import Event
+
+logger = logging.getLogger(__name__)
 
 
 def is_allowed(version: str, oldest: int, newest: int | None) -> bool:
@@ -13,6 +17,22 @@ def is_allowed(version: str, oldest: int, newest: int | None) -> bool:
     if not version.isdecimal():
         return newest is None
     return oldest <= int(version) and (newest is None or int(version) <= newest)
+
+
+def find_stale(versions: Sequence[set[str]], oldest: int, newest: int | None) -> tuple[list[int], dict[str, object]]:
+    """Judge each sample's versions. Return the rows that the caller must mask, and the fields of `weight_versions`."""
+    rows = []
+    trained: Counter[str] = Counter()
+    masked: Counter[str] = Counter()
+    for row, own in enumerate(versions):
+        if stale := {version for version in own if not is_allowed(version, oldest, newest)}:
+            rows.append(row)
+            masked.update(stale)
+        else:
+            trained.update(own)
+    if masked:
+        logger.error("These weight versions are stale, so their samples are not trained: %s", dict(masked))
+    return rows, {"oldest": oldest, "newest": newest, "trained": dict(trained), "masked": dict(masked)}
 
 
 class StalenessRules(Rules):

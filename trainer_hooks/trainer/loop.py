@@ -17,6 +17,7 @@ from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
+    _mask_stale,
     as_step,
     compact,
     convert_samples_to_train_data,
@@ -123,6 +124,9 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         if samples is None:
             samples = batch
             generate(job, runtime.generation, rollout_id, samples)
+            runtime.log.append(
+                "weight_versions", rollout_id=rollout_id, **_mask_stale(args, samples, runtime.group.version)
+            )
             checkpoints.keep(rollout_id, samples)
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)

@@ -18,6 +18,7 @@ from megatron_rollout.generation import Generation
 from megatron_rollout.sharding import normalisation, plan_steps
 from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
+from trainer_hooks.audit._staleness import find_stale
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
 from trainer_hooks.trainer.step.advantages import freeze_columns, grpo_rewards
@@ -80,6 +81,17 @@ def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequenc
     for sample, output in zip(waiting, outputs, strict=True):
         if output.routed_experts is not None:
             sample.rollout_routed_experts = b64encode(output.routed_experts).decode()
+
+
+def _mask_stale(args: argparse.Namespace, samples: Sequence[Sample], version: int) -> dict[str, object]:
+    """Mask the loss of samples from other weights than `version`. Return the fields of the `weight_versions` event."""
+    versions = [{str(own) for _, own in sample.weight_versions} for sample in samples]
+    if args.rollout_external_engine_addrs and not any(str(version) in own for own in versions):
+        return find_stale(versions, 0, None)[1]  # These servers do not label their replies with our versions.
+    rows, found = find_stale(versions, version, version)
+    for row in rows:
+        samples[row].loss_mask = [0] * samples[row].response_length
+    return found
 
 
 def evaluate(job: Job, generation: Generation, samples: Sequence[Sample]) -> dict[str, float]:

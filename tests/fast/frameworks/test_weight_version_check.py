@@ -8,6 +8,7 @@ import pytest
 from trainer_hooks.audit import audit
 from trainer_hooks.frameworks.servers._staleness import VersionCheck
 from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.trainer.rollout import _mask_stale
 
 PLAIN = dict(
     rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
@@ -79,3 +80,21 @@ def test_the_audit_covers_staleness(tmp_path, change, problem):
     log.close()
     problems = audit(read_events(log.path), unfinished=True).problems
     assert [problem in found for found in problems] == ([True] if problem else [])
+
+
+@pytest.mark.parametrize(
+    ("external", "versions", "masks"),
+    [
+        (None, [[3], [2], [2, 3], []], [1, 0, 0, 1]),
+        (None, [[0], [0]], [0, 0]),
+        (["server"], [[3], [0]], [1, 0]),
+        (["server"], [[0], [0]], [1, 1]),
+    ],
+)
+def test_the_built_in_trainer_trains_only_on_its_current_version(external, versions, masks):
+    samples = [
+        SimpleNamespace(weight_versions=list(enumerate(own)), response_length=1, loss_mask=[1]) for own in versions
+    ]
+    fields = _mask_stale(Namespace(rollout_external_engine_addrs=external), samples, 3)
+    assert [sample.loss_mask[0] for sample in samples] == masks
+    assert sum(fields["masked"].values()) == masks.count(0)

@@ -7,16 +7,12 @@ user's code may keep samples for any time, or get them elsewhere. There only the
 
 from __future__ import annotations
 
-import logging
 from argparse import Namespace
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from trainer_hooks.audit._staleness import is_allowed
+from trainer_hooks.audit._staleness import find_stale, is_allowed
 from trainer_hooks.frameworks._server_protocols import GeneratedSample
-
-logger = logging.getLogger(__name__)
 
 _OWN_ROLLOUTS = (
     "slime.rollout.sglang_rollout.generate_rollout",
@@ -68,8 +64,9 @@ class VersionCheck:
             last: Their version when it ended.
             has_restarted: Whether a server has been restarted. Before that, none of ours can have its initial weights.
         """
-        versions = [(sample, set(map(str, self._versions_of(sample)))) for sample in _flattened(samples)]
-        seen = set().union(*(own for _, own in versions))
+        flat = list(_flattened(samples))
+        versions = [set(map(str, self._versions_of(sample))) for sample in flat]
+        seen = set().union(*versions)
         # Servers that do not label their replies with our versions cannot be judged by them.
         self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)
         self._allows_initial |= "0" in seen and not has_restarted
@@ -80,18 +77,11 @@ class VersionCheck:
             newest = max([last, *(int(version) for version in seen if version.isdecimal())])
         else:
             oldest = 0 if self._allows_initial else 1
-        trained: Counter[str] = Counter()
-        masked: Counter[str] = Counter()
-        for sample, own in versions:
-            if stale := {version for version in own if not is_allowed(version, oldest, newest)}:
-                sample.remove_sample = True
-                sample.loss_mask = [0] * sample.response_length
-                masked.update(stale)
-            else:
-                trained.update(own)
-        if masked:
-            logger.error("These weight versions are stale, so their samples are not trained: %s", dict(masked))
-        return {"oldest": oldest, "newest": newest, "trained": dict(trained), "masked": dict(masked)}
+        rows, fields = find_stale(versions, oldest, newest)
+        for row in rows:
+            flat[row].remove_sample = True
+            flat[row].loss_mask = [0] * flat[row].response_length
+        return fields
 
 
 def _flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
