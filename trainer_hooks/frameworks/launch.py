@@ -36,7 +36,7 @@ from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trai
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.restart import fatal_loss, grow, restart
-from trainer_hooks.frameworks.resume import prepare_resume
+from trainer_hooks.frameworks.resume import _keep_wandb_run, prepare_resume
 
 logger = logging.getLogger(__name__)
 
@@ -186,7 +186,9 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     _cell_runs.append(copy.copy(args))
-    if prepare_resume(args) and _is_command(framework) and not framework.keeps_gpus():
+    resumes = prepare_resume(args)
+    _keep_wandb_run(args, resumes)
+    if resumes and _is_command(framework) and not framework.keeps_gpus():
         fit_to_cluster(args)
     with _explained(framework):
         importlib.import_module(str(framework.cells)).use_trainer_cells(args)

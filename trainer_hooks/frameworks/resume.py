@@ -6,13 +6,15 @@ import contextlib
 import copy
 import itertools
 import logging
+import os
+import uuid
 from argparse import Namespace
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.directories import set_aside
+from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks._checkpoints import TRACKER, finish_times, is_complete, is_torn, track, tracked
 from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse, iter_events
@@ -213,8 +215,27 @@ def prepare_resume(args: Namespace) -> bool:
     position = args.save if is_own and args.save else args.load
     load_own_checkpoint(args, "actor")
     logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
+    if (interval := getattr(args, "ref_update_interval", None)) and rollout + 1 >= interval:
+        logger.warning(
+            "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
+            "one that --ref-update-interval has moved.",
+            ((rollout + 1) // interval + 1) * interval - 1,
+        )
     args.load = position
     return True
+
+
+def _keep_wandb_run(args: Namespace, resumes: bool) -> None:
+    """Make the framework's `wandb.init` continue the W&B run of the earlier drivers. A user's own run ID stays."""
+    if not getattr(args, "use_wandb", False) or getattr(args, "wandb_run_id", None) or "WANDB_RUN_ID" in os.environ:
+        return
+    path = Path(args.output_dir, "wandb_run_id")
+    with contextlib.suppress(OSError):  # The framework then opens a new W&B run.
+        if not (resumes and path.exists()):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, uuid.uuid4().hex[:12])
+        os.environ["WANDB_RUN_ID"] = path.read_text().strip()
+        os.environ.setdefault("WANDB_RESUME", "allow")
 
 
 def load_own_checkpoint(args: Namespace, role: str) -> None:

@@ -292,3 +292,28 @@ time.sleep(120)
         assert process_stat(writer) is not None
         rank.kill()
     wait_for(lambda: process_stat(writer) is None, 120)
+
+
+def test_a_resumed_run_keeps_its_wandb_run_and_one_that_starts_over_does_not(args, monkeypatch):
+    def run_id(resumes, **variables):
+        monkeypatch.setattr(os, "environ", variables)
+        resume._keep_wandb_run(args, resumes)
+        return variables.get("WANDB_RUN_ID")
+
+    assert run_id(False) is None
+    args.use_wandb = True
+    first = run_id(False)
+    assert first and run_id(True) == first and os.environ["WANDB_RESUME"] == "allow"
+    assert run_id(True, WANDB_RUN_ID="own") == "own"
+    assert run_id(False) != first
+
+
+@pytest.mark.parametrize(
+    ("interval", "warning"), [(2, "until after rollout 5"), (3, "until after rollout 5"), (5, None)]
+)
+def test_a_resume_says_that_a_moved_reference_is_reset(args, caplog, interval, warning):
+    args.ref_update_interval = interval
+    drive(args, range(4))
+    save(args, 3)
+    assert prepare_resume(args)
+    assert warning in caplog.text if warning else "reference" not in caplog.text
