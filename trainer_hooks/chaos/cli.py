@@ -1,7 +1,7 @@
 """Inject faults into real training runs and verify the recovery from their event logs.
 
 By default, this runs at most 40 trials that cover all pairs of injection point, fault type, cell, cell count and
-policy. With --host slime, it also runs the cluster failures.
+policy. With --host slime, it also runs the cluster failures, or with --random draws layouts and pairs of faults.
 
 A trial passes if its faults were detected, its steps were committed, the audit is clean, and the result matches a
 fault-free baseline: bitwise weights with the policy `wait`, the first gradient within 1e-5 with `continue`, and
@@ -17,7 +17,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from statistics import mean, median
 from typing import Any
@@ -26,6 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from trainer_hooks.audit import audit
+from trainer_hooks.chaos._random import RandomChaos, forking, random_trials
 from trainer_hooks.chaos.cluster import ClusterChaos, cluster_sessions, cluster_trials
 from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, framework_trials
 from trainer_hooks.chaos.trials import (
@@ -136,12 +137,17 @@ _SESSION_S, _ROLLOUT_S = 1200.0, 15.0
 
 
 def chosen(options: argparse.Namespace) -> list[Trial]:
-    """Return the requested trials, except those that --resume records as passed."""
+    """Return the requested trials, except those that --resume records as passed. A random trial has only one attempt."""
+    count = getattr(options, "random", None)
     quick, everything = quick_trials(), all_trials()
     if options.host:
         quick, everything = framework_trials(quick, policy="continue"), [*framework_trials(everything), *SERVER_TRIALS]
     cluster = cluster_trials() if options.host else []
-    if getattr(options, "cluster", False):
+    if count is not None:
+        if not options.host or count < 1:
+            raise SystemExit(f"error: --random {count} needs --host slime and at least one trial")
+        trials = random_trials(count, options.seed)
+    elif getattr(options, "cluster", False):
         if not cluster:
             raise SystemExit("error: --cluster needs --host slime")
         trials = cluster
@@ -156,7 +162,7 @@ def chosen(options: argparse.Namespace) -> list[Trial]:
     done = set()
     if options.resume and options.resume.exists():
         lines = [json.loads(line) for line in options.resume.read_text().splitlines()]
-        done = {line["trial"] for line in lines if line["held"]}
+        done = {line["trial"] for line in lines if line["held"] or count}
     return [t for t in trials if t.name not in done]
 
 
@@ -192,6 +198,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     which.add_argument("--cluster", action="store_true", help="Run only the cluster failures (needs --host slime)")
     which.add_argument("--full", action="store_true", help="Run every trial")
     which.add_argument("--soak", type=int, metavar="ROLLOUTS", help="Kill cells repeatedly during one long run")
+    which.add_argument(
+        "--random", type=int, metavar="N", help="Run the random trials of N seeds from --seed on (needs --host slime)"
+    )
     which.add_argument("--only", nargs="+", default=[], metavar="NAME", help="Run these trials")
     parser.add_argument("--host", choices=["slime"], help="Test this framework instead of the built-in trainer")
     parser.add_argument("--host-root", metavar="DIRECTORY", help="slime's checkout (default: $SLIME_ROOT)")
@@ -213,24 +222,30 @@ def main(argv: Sequence[str] | None = None) -> int:
     verdicts: list[Verdict] = []
     began = time.monotonic()
     output: Any = nullcontext(options.keep) if options.keep else tempfile.TemporaryDirectory(prefix="chaos-")
-    with output as directory:
+    with output as directory, ExitStack() as stack:
         deadline_s = options.session_deadline or (options.soak * _ROLLOUT_S if options.soak else _SESSION_S)
         runs = Path(directory).resolve(), options.seed, options.extra, deadline_s
         slime = Slime.find(options.host_root, options.host_python) if options.host else None
-        chaos = BuiltIn(*runs) if slime is None else ClusterChaos(slime, *runs)
+        chaos: BuiltIn | SlimeChaos = BuiltIn(*runs) if slime is None else ClusterChaos(slime, *runs)
+        groups = sessions(trial for trial in trials if trial.breaks) + cluster_sessions(trials)
+        if slime is not None and options.random and trials:
+            chaos = RandomChaos(stack.enter_context(forking(slime)), *runs)
+            groups = [(trial.setup, [trial]) for trial in trials]
         if options.soak:
             return long_run(chaos, options.soak, console)
-        for setup, group in sessions(trial for trial in trials if trial.breaks) + cluster_sessions(trials):
+        for setup, group in groups:
             if options.budget is not None and time.monotonic() - began > options.budget * 60:
                 console.print(f"the budget of {options.budget:g} minutes is used up; skipping {setup} and later runs")
                 break
-            console.print(f"{setup}: {len(group)} trials", highlight=False)
+            console.print(group[0].name if options.random else f"{setup}: {len(group)} trials", highlight=False)
+            started = time.monotonic()
             found = chaos.session(setup, group)
             verdicts += found
             if options.resume:
                 with open(options.resume, "a") as file:
                     for v in found:
                         row = {"trial": v.trial.name, "held": v.held, "why": v.why, "seconds": v.seconds}
-                        file.write(json.dumps({**row, "seed": options.seed}) + "\n")
+                        row |= {"seed": options.seed, "run_seconds": round(time.monotonic() - started)}
+                        file.write(json.dumps(row) + "\n")
     show(verdicts, options.seed, console)
     return 0 if verdicts and all(v.held for v in verdicts) else int(bool(trials))

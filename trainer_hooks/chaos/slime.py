@@ -70,10 +70,16 @@ class Slime:
 
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
         """Start the testbed's program `runner` with these options."""
+        return TrainerRun(output, options, self._program(job, runner), self._variables())
+
+    def _program(self, job: Path, runner: str) -> list[str]:
+        return [self.python, "-m", f"trainer_hooks.chaos.testbed.{runner}", str(job), str(self.root)]
+
+    def _variables(self) -> dict[str, str]:
         paths, root = [Path(__file__).with_name("testbed") / "site"], Path(__file__).parents[2]
         if (root / "plugins/megatron_rollout").is_dir():  # Without a checkout, slime's environment has its own copy.
             paths += [root / "plugins", root]
-        environment = {
+        return {
             "PYTHONPATH": os.pathsep.join(map(str, paths)),
             "GLOO_SOCKET_IFNAME": "lo",
             "SLIME_HOST_IP": "127.0.0.1",
@@ -81,8 +87,6 @@ class Slime:
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }
-        program = [self.python, "-m", f"trainer_hooks.chaos.testbed.{runner}", str(job), str(self.root)]
-        return TrainerRun(output, options, program, environment)
 
 
 class SlimeChaos(Chaos):

@@ -9,6 +9,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+import torch.distributed as dist
+
+from megatron_rollout.fault_injection import arm_fault
 from trainer_hooks.chaos.testbed import replayed
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
@@ -26,7 +29,14 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
 
 
 def before_step(args: Any, *_: Any) -> None:
-    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does."""
+    """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does.
+
+    If the file `stop-at` names an injection point, the last rank of cell 0 stops there once.
+    """
+    stop_at = Path(args.output_dir, "stop-at")
+    if args.trainer_cell.index == 0 and dist.get_rank() == dist.get_world_size() - 1 and stop_at.exists():
+        arm_fault(stop_at.read_text(), "SIGSTOP")
+        stop_at.unlink()
     if args.trainer_cell.index != 1:
         return
     if Path(args.output_dir, "slow").exists():

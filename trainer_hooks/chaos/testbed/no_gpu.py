@@ -132,6 +132,30 @@ def start_without_memory_saver(module: Any) -> None:
         _stand_in(module, "add_default_ray_env_vars", lambda variables: add_defaults(variables | {"LD_PRELOAD": ""}))
 
 
+@wrapt.when_imported("slime.ray.placement_group")
+def _sort_gpus_by_node(module: Any) -> None:
+    """With $TESTBED_GPUS_BY_NODE, sort GPUs by the age of their nodes. slime sorts by address, which they share here."""
+    import ray
+
+    create = module._create_placement_group
+
+    def create_sorted(count: int) -> Any:
+        group, bundles, gpus = create(count)
+        if "TESTBED_GPUS_BY_NODE" not in os.environ:
+            return group, bundles, gpus
+        nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
+        places = sorted(zip(bundles, gpus, strict=True), key=lambda one: (_node_order(nodes[one[0]]), int(one[1])))
+        return group, [bundle for bundle, _ in places], [gpu for _, gpu in places]
+
+    _stand_in(module, "_create_placement_group", create_sorted)
+
+
+def _node_order(node: str) -> int:
+    import ray
+
+    return int(next(one for one in ray.nodes() if one["NodeID"] == node)["Labels"]["testbed-order"])
+
+
 @wrapt.when_imported("slime.ray.rollout")
 def wait_for_the_router(module: Any) -> None:
     """Wait until slime's router listens. slime allows it 3 s, which is too short on a busy machine."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import signal
 import tempfile
@@ -21,6 +22,7 @@ class Nodes:
     def __init__(self, gpus: int, directory: str) -> None:
         self.cluster = Cluster()
         self._gpus, self._directory = gpus, directory
+        self._order = itertools.count()
 
     @property
     def environment(self) -> dict[str, str]:
@@ -49,6 +51,7 @@ class Nodes:
                 num_gpus=self._gpus,
                 object_store_memory=100 << 20,
                 temp_dir=self._directory,
+                labels={"testbed-order": str(next(self._order))},
                 **options,
             )
         signal.signal(signal.SIGTERM, on_sigterm)  # Ray's handler drains the node for 30 s before anything ends.

@@ -4,6 +4,11 @@ import gc
 import importlib.util
 import os
 
+if "TESTBED_FORKS" in os.environ:
+    from trainer_hooks.chaos.testbed._forks import hand_over
+
+    hand_over()
+
 if threshold := os.environ.get("TESTBED_GC_THRESHOLD"):  # Fewer collections shorten the frameworks' imports.
     gc.set_threshold(int(threshold))
 
