@@ -36,6 +36,7 @@ class FrontendSettings:
         scale_prompt_logprobs: Whether the sampling temperature scales prompt logprobs.
         score_centering: Whether `/generate` answers with the binary logprobs that slime's score centering expects.
         served_model_name: The model's name in responses. The default is that of its directory.
+        await_weights: Whether generation calls get a 503 until the first weight update.
     """
 
     host: str = "127.0.0.1"
@@ -49,6 +50,7 @@ class FrontendSettings:
     scale_prompt_logprobs: bool = False
     score_centering: bool = False
     served_model_name: str | None = None
+    await_weights: bool = False
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

@@ -162,6 +162,7 @@ class Frontend:
         self._decoding = ThreadPoolExecutor(1, "detokenizer")
         self.samples_in_flight = 0
         self._streamed_samples = 0
+        self._awaits_weights = settings.await_weights
         if settings.request_timeout_s is not None:
             self.request_timeout_s = settings.request_timeout_s
         # These totals are exported by /metrics.
@@ -174,6 +175,12 @@ class Frontend:
         status = self.client.status()
         if status.reason:
             raise RequestError(503, f"{status.state}: {status.reason}")
+
+    def _check_first_weights(self) -> None:
+        """Raise RequestError 503 while the checkpoint's weights must not be served. Health checks ignore this."""
+        if self._awaits_weights and not self.client.status().weight_version:
+            raise RequestError(503, "waiting for weights: this server has had no update yet (--await-weights)")
+        self._awaits_weights = False
 
     def check_adapter(self, wanted: Any) -> None:
         """Raise RequestError 400 unless `lora_path` names the adapter that is loaded now, for every prompt.
@@ -209,7 +216,10 @@ class Frontend:
         done, _ = await asyncio.wait([result], timeout=limit)  # A timeout does not cancel `result`.
         if not done:
             raise RequestError(504, f"{name}: the engine did not answer within {limit:g} s")
-        return result.result()
+        answer = result.result()
+        if name == "resume":  # This ends every update, also one that brings only an adapter or has no version.
+            self._awaits_weights = False
+        return answer
 
     async def prompt_ids(self, prompt: tokenization.Prompt, where: str, add_special_tokens: bool = False) -> list[int]:
         """Tokenize a prompt if necessary. Raises RequestError 400 if it does not fit the context or the vocabulary."""

@@ -166,6 +166,7 @@ def parser() -> argparse.ArgumentParser:
     add("--dist-init-addr", "--nccl-init-addr", help="HOST:PORT for the rendezvous of the nodes")
     add("--gated-launch-port", type=int, help="use no GPU memory until this port receives POST /gate/activate")
     add("--end-with-parent", action="store_true", help="exit when the parent process exits")
+    add("--await-weights", action="store_true", help="answer generation calls with 503 until the first weight update")
     add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
     add("--dtype", choices=("auto", "bfloat16"), help="weight dtype: bfloat16 on GPUs, float32 on the CPU")
     add("--kv-cache-dtype", choices=("auto", "bfloat16", "bf16"), help="KV cache dtype; only bfloat16 on GPUs")
@@ -415,6 +416,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,
         served_model_name=args.served_model_name,
+        await_weights=getattr(args, "await_weights", False),
         separate_reasoning=args.reasoning_parser is not None,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )

@@ -445,3 +445,24 @@ def test_256_concurrent_calls_receive_all_their_tokens():
     with served(engine) as handle:
         assert all(asyncio.run(ask_all(handle.url)))
         assert engine.aborted == [] and engine.status().running_requests == 0
+
+
+@pytest.mark.parametrize("first_update", ["has a version", "ends with continue_generation"])
+def test_a_server_that_awaits_weights_is_healthy_and_generates_nothing_before_them(first_update):
+    engine = FakeEngine(TOKENIZER)
+    engine.weight_version = 0
+    calls = {
+        "/generate": {"text": "x", "sampling_params": {"max_new_tokens": 2}},
+        "/v1/completions": {"prompt": "x", "max_tokens": 2},
+        "/v1/chat/completions": {"messages": [{"role": "user", "content": "x"}], "max_tokens": 2},
+    }
+    with served(engine, settings={"await_weights": True}) as handle, httpx.Client(base_url=handle.url) as client:
+        refusals = [client.post(path, json=body) for path, body in calls.items()]
+        assert {(one.status_code, one.headers["retry-after"]) for one in refusals} == {(503, "1")}
+        assert engine.submitted == []
+        assert client.get("/health").status_code == client.get("/health_generate").status_code == 200
+        if first_update == "has a version":
+            engine.weight_version = 4
+        else:
+            client.post("/continue_generation", json={}).raise_for_status()
+        assert [client.post(path, json=body).status_code for path, body in calls.items()] == [200] * 3

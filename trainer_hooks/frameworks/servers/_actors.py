@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import socket
 import threading
@@ -175,8 +176,11 @@ class ActorServer:
             gpus[index] = slot.gpu
         entries: list[object] = [False] * len(group.all_engines)
         entries[self._span] = [self._layout.vacant_entry() for _ in range(group.nodes_per_engine)]
+        args = copy.copy(group.args)
+        args.server_awaits_weights = not getattr(args, "debug_skip_weight_update", False)
+        placement = slots[0].group, bundles, gpus
         # Without a router address, the server does not register while it has the initial weights.
-        return dataclasses.replace(group, all_engines=entries, pg=(slots[0].group, bundles, gpus), router_ip="")
+        return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
 
     def probe(self, with_version: bool) -> Future[Probe]:
         def run() -> Probe:
