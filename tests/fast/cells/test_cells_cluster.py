@@ -345,6 +345,37 @@ def test_a_cell_that_keeps_dying_beside_a_working_one_is_excluded(tmp_path):
         wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
 
 
+def test_a_gpu_fault_is_evidence_only_against_the_rank_that_reports_it(tmp_path):
+    hardware = FakeHardware()
+    named = []
+    hardware.exclude_nodes = lambda cell, ranks: named.append((cell, list(ranks)))
+    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0)
+    with group_of(2, tmp_path / "log", ranks=3, hardware=hardware, restarts=restarts) as (group, _):
+        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXCEPTION, "rank 2: RuntimeError: CUDA error: ECC"))
+        whole(group)
+        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXCEPTION, "rank 0: a peer has closed the connection"))
+        assert named == [(1, [2])]
+
+
+def test_a_replacement_waits_until_the_old_rank_on_another_node_has_exited(tmp_path):
+    exited = threading.Event()
+    looks = []
+
+    def wait(timeout_s):
+        looks.append(timeout_s)
+        if not exited.is_set():
+            raise TimeoutError("it still holds its GPU")
+
+    with group_of(2, tmp_path / "log") as (group, _):
+        old = group.cells[1]
+        old.remote = SimpleNamespace(wait=wait)
+        group.mark_dead(old, DeathCause(DeathKind.NO_HEARTBEAT))
+        wait_for(lambda: len(looks) > 3 or group.cells[1] is not old)
+        assert group.cells[1] is old
+        exited.set()
+        wait_for(lambda: group.cells[1].alive)
+
+
 def test_a_death_that_cannot_be_logged_is_still_handled(tmp_path, monkeypatch):
     with group_of(2, tmp_path / "log") as (group, log):
         with monkeypatch.context() as full_disk, pytest.raises(RuntimeError, match="No space"):

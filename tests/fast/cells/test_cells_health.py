@@ -13,6 +13,7 @@ import ray
 import torch
 from cells_threads import Threads
 
+from trainer_hooks.cells import health
 from trainer_hooks.cells.health import Beat, CellTimeouts, DeathCause, DeathKind, Heartbeat, Pulse, death_of
 from trainer_hooks.cells.rank import CellRank
 
@@ -57,6 +58,12 @@ def test_progress_idleness_and_a_change_of_phase_reset_the_progress_deadline() -
     # Time spent waiting does not count toward the progress timeout.
     assert deaths(pulse, 30, (4, "waiting", "backward")) == []
     assert deaths(pulse, 9, (4, "working", "backward")) == []
+
+
+def test_a_cell_does_not_hang_while_one_of_its_stages_waits_for_another_cell() -> None:
+    pulse = Pulse(CellTimeouts(heartbeat_s=1.0, progress_s=3.0))
+    beat = health._of_cell([(7, "working", "train"), (7, "waiting", health._CROSS_CELL)])
+    assert [pulse.judge(beat, 1.0) for _ in range(10)] == [None] * 10
 
 
 def test_a_phase_can_have_its_own_deadline() -> None:

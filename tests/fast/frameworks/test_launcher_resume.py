@@ -317,3 +317,13 @@ def test_a_resume_says_that_a_moved_reference_is_reset(args, caplog, interval, w
     save(args, 3)
     assert prepare_resume(args)
     assert warning in caplog.text if warning else "reference" not in caplog.text
+
+
+def test_exclusions_outlive_a_restart_until_an_operator_lifts_them(args):
+    with EventLog(drive(args, [0])) as log:
+        cell = dict(side="trainer", cell=0, incarnation=1)
+        log.append("gpus_excluded", **cell, gpus="", cause="", places=[("a", 0), ("b", 1)])
+        log.append("cell_resumed", **cell, places=[("a", 0)])
+    run = host_run.Run(args.output_dir, 1, False, ())
+    with run.log:
+        assert run.history.excluded_gpus == {("b", 1)}

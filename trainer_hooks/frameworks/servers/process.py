@@ -66,6 +66,7 @@ def server_command(args: Namespace) -> list[str]:
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
+    command += ["--await-weights"] * getattr(args, "server_awaits_weights", False)  # The supervisor sets this.
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 

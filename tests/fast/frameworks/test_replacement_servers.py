@@ -1,0 +1,41 @@
+"""Only the servers that the supervisor starts wait for their first weights."""
+
+import argparse
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+
+from megatron_rollout.serve.args import make_settings, parser
+from trainer_hooks.cells.hardware import Slot
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers._actors import ActorServer, GroupLayout
+from trainer_hooks.frameworks.servers.process import server_command
+
+
+@dataclass
+class Group:
+    args: object
+    pg: tuple
+    all_engines: list
+    router_ip: str = "router"
+    gpu_offset: int = 0
+    nodes_per_engine: int = 1
+
+
+def awaits_weights(args):
+    command = server_command(args)
+    flags = command[command.index("megatron_rollout.serve") + 1 :]
+    return make_settings(parser().parse_args(["--model-path", "model", *flags])).await_weights
+
+
+@pytest.mark.parametrize("gets_updates", [True, False])
+def test_a_replacement_awaits_weights_unless_the_run_sends_none(gets_updates):
+    parsed = argparse.ArgumentParser()
+    add_launcher_arguments(parsed)
+    args = parsed.parse_args([])
+    args.debug_skip_weight_update = not gets_updates
+    group = Group(args, (None, [0], [0]), [None])
+    server = ActorServer(SimpleNamespace(layout=GroupLayout()), group, slice(0, 1), [], joined=False)
+    assert awaits_weights(server._group_on([Slot("group", 0, gpu=0)]).args) == gets_updates
+    assert not awaits_weights(group.args)
