@@ -1,0 +1,92 @@
+"""Random trials: what seeds draw, how a log is judged, how a campaign resumes, and the processes that are forked."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from argparse import Namespace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from dist_utils import wait_for
+
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.chaos import _random, _schedules
+from trainer_hooks.chaos._schedules import Mishap, Schedule, draw
+from trainer_hooks.chaos.cli import chosen
+from trainer_hooks.chaos.slime import Slime
+from trainer_hooks.chaos.testbed import _forks
+from trainer_hooks.log import Event
+
+
+def test_seeds_cover_every_layout_point_and_fault():
+    schedules = [draw(seed) for seed in range(300)]
+    assert schedules == [draw(seed) for seed in range(300)]
+    assert len({(one.parallelism, one.server_tp, one.dynamic_batches, one.colocated) for one in schedules}) == 24
+    assert {one.point for one in schedules} == set(_schedules._PHASES)
+    assert {one.faults[1].kind for one in schedules} == set(_schedules._SECOND)
+    assert all(one.faults[0] != one.faults[1] for one in schedules)
+
+
+def test_a_campaign_gives_a_failed_seed_no_second_attempt(tmp_path):
+    options = Namespace(host="slime", random=3, seed=5, resume=tmp_path / "trials.jsonl")
+    first, second, third = chosen(options)
+    rows = [{"trial": first.name, "held": True}, {"trial": second.name, "held": False}]
+    options.resume.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    assert chosen(options) == [third] and third.seed == 7
+
+
+SCHEDULE = Schedule("dp", 1, False, False, "forward", (Mishap("rank-killed", 3), Mishap("server-killed", 0)), 0.0)
+SOUND = [
+    ("run_started", {}),
+    ("cell_dead", {"side": "trainer", "cell": 1}),
+    ("cell_dead", {"side": "rollout", "cell": 0}),
+    *(("weight_versions", {"rollout_id": rollout, "trained": {"1": 16}}) for rollout in range(4)),
+    ("attempt", {"cells": [0, 1]}),
+    *(("refit", {"ok": True, "version": 5, "rollout_cell": server}) for server in range(2)),
+]
+
+
+@pytest.mark.parametrize(
+    ("entries", "problem"),
+    [
+        (SOUND, ""),
+        ([*SOUND, ("run_started", {})], "restarted from a checkpoint"),
+        ([*SOUND, ("cell_dead", {"side": "trainer", "cell": 0})], "[0, 1] died instead of [1]"),
+        ([*SOUND, ("gpus_excluded", {})], "sound GPUs"),
+        ([*SOUND, ("attempt", {"cells": [0]})], "1 trainer cells"),
+        (SOUND[:-1], "1 servers"),
+        (SOUND[:2] + SOUND[3:], "no server's death"),
+        (SOUND[:3] + SOUND[4:], "were not checked"),
+    ],
+)
+def test_a_trial_fails_on_any_harm_beyond_its_faults(entries, problem, monkeypatch):
+    monkeypatch.setattr(_random, "audit", lambda events: SimpleNamespace(problems=[]))
+    found = _random.problem_of(SCHEDULE, [Event(0, 0.0, kind, fields) for kind, fields in entries])
+    assert problem in found and bool(found) == bool(problem)
+
+
+def test_a_forked_process_has_its_proxys_input_status_and_lifetime(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("f")
+    variables = os.environ | Slime(Path(), sys.executable)._variables() | {_forks.VARIABLE: str(directory)}
+
+    def start(*words):
+        return subprocess.Popen([sys.executable, *words], env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    with start("-m", _forks.__name__, "decimal") as server:
+        try:
+            assert server.stdout.readline() == b"ready\n"
+            with start(
+                "-c", "import sys; print('decimal' in sys.modules, input(), sys.argv[1]); sys.exit(3)", "b"
+            ) as one:
+                assert one.communicate(b"a\n", 60)[0] == b"True a b\n" and one.returncode == 3
+            for kills_the_fork in (True, False):
+                with start("-c", "import os, time; print(os.getpid()); time.sleep(600)") as proxy:
+                    fork = int(proxy.stdout.readline())
+                    os.kill(fork if kills_the_fork else proxy.pid, signal.SIGKILL)
+                    assert proxy.wait(60) == -signal.SIGKILL
+                wait_for(lambda pid=fork: process_stat(pid) is None)
+        finally:
+            server.kill()
