@@ -170,8 +170,12 @@ def parser() -> argparse.ArgumentParser:
     add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
     add("--dtype", choices=("auto", "bfloat16"), help="weight dtype: bfloat16 on GPUs, float32 on the CPU")
     add("--kv-cache-dtype", choices=("auto", "bfloat16", "bf16"), help="KV cache dtype; only bfloat16 on GPUs")
-    add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="must be 1; start more servers instead")
-    add("--enable-dp-attention", action="store_true", help="accept and ignore --dp-size")
+    add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="groups for --enable-dp-attention")
+    add(
+        "--enable-dp-attention",
+        action="store_true",
+        help="divide the TP ranks of an MoE model into --dp-size groups, each with its own requests and KV cache",
+    )
     add(
         "--ep-size",
         "--ep",

@@ -101,7 +101,8 @@ def kinds_of(passes):
     for of_ranks in zip(*passes, strict=True):
         tokens, sizes, graphs = map(set, zip(*of_ranks, strict=True))
         assert len(sizes) == len(graphs) == 1, "NCCL needs the same sizes and the same graph on all ranks"
-        kinds.add(("eager" if None in graphs else "graph", "idle" if 0 in tokens else "unequal" * (len(tokens) > 1)))
+        groups = ["idle"] * (0 in tokens) + ["unequal"] * (len(tokens - {0}) > 1)
+        kinds.update(("eager" if None in graphs else "graph", kind) for kind in groups)
     return kinds
 
 
