@@ -22,6 +22,7 @@ _ENGINE_CHOICES = {
     "kv_cache_management_mode": KV_MODES,
     "cuda_graph_impl": ("local", "none"),
     "dtype": ("float32", "bfloat16"),
+    "kv_cache_dtype": ("auto", "fp8_e4m3"),
     "attention_backend": ("auto", "flash", "triton", "torch"),
     "logprobs_mode": ("processed_logprobs", "raw_logprobs"),
     "speculative_algorithm": (None, "mtp", "ngram"),
@@ -149,7 +150,7 @@ class EngineConfig:
             `deterministic` is set.
         cuda_graph_impl: "local" captures CUDA graphs on a GPU, and "none" does not.
         num_cuda_graphs: The most graphs for decode steps, and for mixed steps. Fewer start sooner and pad more.
-        dtype: The type of weights, activations and KV cache.
+        dtype: The type of weights and activations.
         fp8_weights: For an FP8 checkpoint, "keep" stores and multiplies its weights in FP8, and "dequantize" converts
             them to `dtype`. "auto" keeps them on Hopper GPUs in bfloat16, unless `true_on_policy` is set.
         attention_backend: "triton" uses Triton kernels, "flash" adds FlashAttention 4 for large prefills, and "torch" is
@@ -168,6 +169,8 @@ class EngineConfig:
         one_shot_all_reduce: Try torch's one-shot all-reduce at the start, and use it for the message sizes at which it is
             right and faster than NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
+        kv_cache_dtype: "auto" keeps keys and values in `dtype`. "fp8_e4m3" takes about half the memory of bfloat16, and
+            changes the samples.
     """
 
     max_sequence_length: int = 4096
@@ -194,6 +197,7 @@ class EngineConfig:
     one_shot_all_reduce: bool = False
     _: KW_ONLY
     use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
+    kv_cache_dtype: str = "auto"
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -205,6 +209,11 @@ class EngineConfig:
     def prefix_caching(self) -> bool:
         """Whether the prefix cache is on."""
         return not self.deterministic if self.enable_prefix_caching is None else self.enable_prefix_caching
+
+    @property
+    def cache_dtype(self) -> str:
+        """The type of the keys and values in the KV cache."""
+        return self.dtype if self.kv_cache_dtype == "auto" else self.kv_cache_dtype
 
     @property
     def draft_tokens(self) -> int:
@@ -257,6 +266,8 @@ class EngineConfig:
             yield f"true_on_policy needs the attention backend triton (or auto), got {attention}"
         if self.true_on_policy and self.fp8_weights == "keep":
             yield "true_on_policy needs the trainer's exact weights; set fp8_weights to auto or dequantize, not keep"
+        if self.true_on_policy and self.kv_cache_dtype != "auto":
+            yield f"true_on_policy needs the trainer's exact keys; set kv_cache_dtype to auto, not {self.kv_cache_dtype}"
         if self.true_on_policy and block % INVARIANT_TILE:
             yield f"true_on_policy needs a block_size_tokens divisible by {INVARIANT_TILE}, got {block}"
         if self.one_shot_all_reduce and (self.deterministic or self.true_on_policy):

@@ -27,6 +27,7 @@ def plan_decode(
     workers: int,
     queries: int,
     width: int = 1,
+    first_keys: np.ndarray | None = None,
 ) -> dict[str, np.ndarray]:
     """Divide the keys of a decode step evenly among the workers.
 
@@ -41,6 +42,8 @@ def plan_decode(
         workers: The number of shares.
         queries: The most tokens that can read a segment together.
         width: The consecutive tokens of each request, which is more than one when drafts are verified.
+        first_keys: [requests], with a sliding window, a lower bound on the first key that each request sees. Requests
+            then share no prefix.
 
     Returns:
         `decode_items` [items, 6]: table offset, first key, end of the keys, first entry in `members`, number of members,
@@ -50,6 +53,8 @@ def plan_decode(
     """
     count = len(lengths) * width
     tokens = np.arange(count)
+    if first_keys is not None:
+        shared = np.zeros_like(shared)
     grouped, group_starts = _prefix_groups(table, shared, tokens // width, queries)
     members = np.concatenate((tokens, grouped))
     bounds = np.concatenate((np.flatnonzero(tokens % width % queries == 0), count + group_starts, [len(members)]))
@@ -58,6 +63,8 @@ def plan_decode(
     prefix = (shared * (shared >= _MIN_SHARED))[rows] * block_size
     segments = np.zeros((len(rows), 6), np.int64)
     segments.T[:5] = rows * table.shape[1], prefix * own, np.where(own, lengths[rows], prefix), firsts, sizes
+    if first_keys is not None:
+        segments[:, 1] = first_keys[rows].clip(min=0) // block_size * block_size
 
     blocks = -((segments[:, 1] - segments[:, 2]) // block_size)
     ends = (blocks + _STARTUP).cumsum()
@@ -102,15 +109,22 @@ class DecodePlanner:
         self._bounds = np.zeros(0, np.int64)
         self._plan: dict[str, np.ndarray] = {}
 
-    def plan(self, lengths: np.ndarray, table: np.ndarray, shared: np.ndarray, width: int) -> dict[str, np.ndarray]:
+    def plan(
+        self,
+        lengths: np.ndarray,
+        table: np.ndarray,
+        shared: np.ndarray,
+        width: int,
+        first_keys: np.ndarray | None = None,
+    ) -> dict[str, np.ndarray]:
         """Return a plan for these arguments of `plan_decode`. The caller must not change it."""
-        if not self._slack:  # Exact lengths change in every step.
-            return plan_decode(lengths, table, shared, width=width, **self._sizes)
+        if not self._slack or first_keys is not None:  # Exact lengths and windows change in every step.
+            return plan_decode(lengths, table, shared, width=width, first_keys=first_keys, **self._sizes)
         prefixes = np.where(shared >= _MIN_SHARED, table[np.arange(len(shared)), shared - 1], -1)
         layout = width, table.shape[1], shared.tobytes(), prefixes.tobytes()
         if layout != self._layout or not np.all((lengths <= self._bounds) & (self._bounds <= lengths + self._slack)):
             self._layout, self._bounds = layout, lengths + self._slack
-            self._plan = plan_decode(self._bounds, table, shared, width=width, **self._sizes)
+            self._plan = plan_decode(self._bounds, table, shared, width=width, first_keys=None, **self._sizes)
         return self._plan
 
 

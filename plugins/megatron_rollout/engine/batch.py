@@ -37,6 +37,7 @@ class Batch:
         lag: How many drafts of the previous step may have been accepted without the host knowing it yet. For decoding
             requests, `cached`, `positions` and `places` assume that none was, and the runner corrects them on the device.
         next_token: The token that follows an incomplete prefill.
+        page_of: [KV blocks], each block's page in the cache of the windowed layers, if they have their own.
     """
 
     decoding: int
@@ -57,6 +58,7 @@ class Batch:
     next_token: int = 0
     ids: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
     block_counts: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
+    page_of: np.ndarray | None = None
 
     def __post_init__(self) -> None:
         if not len(self.ids):  # Without ids, the whole table is uploaded.

@@ -1,4 +1,4 @@
-"""How one rank's cache memory is divided among KV blocks and Gated DeltaNet states. This module needs no torch."""
+"""How one rank's cache memory is divided among KV blocks, window pages and Gated DeltaNet states. It needs no torch."""
 
 from __future__ import annotations
 
@@ -7,32 +7,83 @@ from dataclasses import dataclass
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.model.architecture import Architecture
 
-_ITEM_BYTES = {"float32": 4, "bfloat16": 2}
+_ITEM_BYTES = {"float32": 4, "bfloat16": 2, "fp8_e4m3": 1}
+#: An FP8 cache has two float32 scales per token and KV head.
+_SCALE_BYTES = 8
+#: The mean length of the running samples at which KV blocks and window pages run out together.
+_TYPICAL_LENGTH = 8192
 #: The share of the cache that holds recurrent states for the prefix cache.
 _SNAPSHOT_SHARE = 1 / 8
 
 
 @dataclass(frozen=True)
 class CacheSize:
-    """The usable KV blocks, and the recurrent states that the prefix cache may keep. All ranks of a cell agree on both."""
+    """The usable parts of the cache. All ranks of a cell agree on them.
+
+    Attributes:
+        blocks: The KV blocks.
+        snapshots: The recurrent states that the prefix cache may keep.
+        window_pages: The pages of the windowed layers, or 0 if those layers have a part of every KV block.
+        window: The longest sliding window, if there are window pages.
+    """
 
     blocks: int
     snapshots: int
+    window_pages: int = 0
+    window: int = 0
+
+    def full_samples(self, config: EngineConfig) -> int:
+        """Return how many samples of the full context fit."""
+        samples = self.blocks * config.block_size_tokens // config.max_sequence_length
+        return min(samples, self.window_pages // _pages_per_request(self.window, config)) if self.window else samples
+
+
+def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
+    """Return the KV cache of one token in an attention layer. With MLA, every TP rank has the latent."""
+    own = a.attention(layer)
+    heads, width = own.num_kv_heads * own.kv_copies // tp, 2 * own.head_dim
+    if a.latent:
+        heads, width = 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
+    return heads * (width * _ITEM_BYTES[dtype] + _SCALE_BYTES * (dtype == "fp8_e4m3"))
+
+
+def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: bool) -> list[tuple[int, int]]:
+    """Return for each pipeline stage the KV cache of one token in its layers without a window, and with one."""
+    a = architecture.over(tp)
+    recurrent = a.delta.layers if a.delta else frozenset()
+    stages = []
+    for stage in a.stages(pp):
+        sizes = [0, 0]
+        for layer in {*stage, *[a.num_layers] * mtp} - recurrent:
+            sizes[a.attention(layer).window is not None] += _layer_bytes(a, layer, tp, dtype)
+        stages.append((sizes[0], sizes[1]))
+    return stages
+
+
+def _longest_window(architecture: Architecture) -> int:
+    return max((one.window or 0 for one in architecture.attention_layers), default=0)
+
+
+def _pages_per_request(window: int, config: EngineConfig) -> int:
+    """Return the most window pages that a decoding request holds."""
+    block = config.block_size_tokens
+    return -(-window // block) + 1 + -(-config.lookahead // block)
 
 
 def kv_bytes_per_token(
     architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
 ) -> int:
-    """Return the KV cache of one token on a rank of the fullest pipeline stage. With MLA, every TP rank has the latent."""
-    a = architecture.over(tp)
-    recurrent = a.delta.layers if a.delta else frozenset()
-    layers = max(len(set(stage) - recurrent) for stage in a.stages(pp))
-    width = (
-        a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
-        if a.latent
-        else 2 * a.num_kv_heads * a.kv_copies // tp * a.head_dim
-    )
-    return max(1, layers + mtp) * width * _ITEM_BYTES[dtype]
+    """Return the KV cache of one token on a rank of the fullest pipeline stage, while it is inside all windows."""
+    return kv_bytes_per_sample(architecture, 1, tp=tp, pp=pp, dtype=dtype, mtp=mtp)
+
+
+def kv_bytes_per_sample(
+    architecture: Architecture, length: int, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16", mtp: bool = False
+) -> int:
+    """Return the KV cache that a sample of `length` tokens needs on a rank of the fullest pipeline stage."""
+    inside = min(length, _longest_window(architecture))
+    most = max(length * full + inside * windowed for full, windowed in _stage_bytes(architecture, tp, pp, dtype, mtp))
+    return most or length * _layer_bytes(architecture.over(tp), 0, tp, dtype)  # The model may have no attention at all.
 
 
 def state_bytes(architecture: Architecture, *, tp: int = 1, pp: int = 1, dtype: str = "bfloat16") -> int:
@@ -68,14 +119,42 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
             layers * config.max_verified_tokens * delta.key_heads // tp * sum(delta.rows) * _ITEM_BYTES[config.dtype]
         )
     mtp = config.speculative_algorithm == "mtp"
-    block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype, mtp=mtp)
-    return CacheSize(blocks=max(1, left // block - 1), snapshots=snapshots)  # One block is reserved for padding tokens.
+    block = config.block_size_tokens * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.cache_dtype, mtp=mtp)
+    whole = max(1, left // block - 1)  # One block is reserved for padding tokens.
+    if window := _longest_window(architecture):
+        stages = _stage_bytes(architecture, tp, pp, config.cache_dtype, mtp)
+        full, windowed = (config.block_size_tokens * max(sizes) for sizes in zip(*stages, strict=True))
+        blocks, pages = _blocks_and_pages(left - full - windowed, full, windowed, window, config)
+        if blocks > max(whole, pages):  # Otherwise the context or the memory is too small for windows to save anything.
+            return CacheSize(blocks, snapshots, pages, window)
+    return CacheSize(whole, snapshots)
+
+
+def _blocks_and_pages(
+    total: int, block_bytes: int, page_bytes: int, window: int, config: EngineConfig
+) -> tuple[int, int]:
+    """Divide `total` bytes between the KV blocks of the layers without a window and the pages of those with one."""
+    size, per_request = config.block_size_tokens, _pages_per_request(window, config)
+    context = -(-(config.max_sequence_length + config.lookahead) // size)
+    # A request that runs alone must be able to prefill a whole step.
+    least = min(context, per_request + -(-(config.max_tokens or 0) // size) + 1)
+    if context <= per_request or total < least * (block_bytes + page_bytes):
+        return 0, 0
+    typical = min(context, max(_TYPICAL_LENGTH // size, 2 * per_request))
+    requests = (total - least * page_bytes) / (typical * block_bytes + per_request * page_bytes)
+    pages = least + int(
+        per_request * min(requests, 2 * config.max_requests)
+    )  # The prefix cache uses what is left over.
+    pages = max(least, min(pages, (total - context * block_bytes) // page_bytes))  # One full context must fit.
+    if not block_bytes:  # All layers have windows, so a block is only a number.
+        return pages + min(config.max_requests, pages // per_request) * context, pages
+    return (total - pages * page_bytes) // block_bytes, pages
 
 
 def default_max_requests(architecture: Architecture, config: EngineConfig, *, tp: int = 1, pp: int = 1) -> int:
     """Return how many requests a GPU engine runs at once by default: those that fit with 512 tokens each, at most 1,024."""
     total = config.buffer_size_gb * 2**30
-    kv = min(512, config.max_sequence_length) * kv_bytes_per_token(architecture, tp=tp, pp=pp, dtype=config.dtype)
+    kv = kv_bytes_per_sample(architecture, min(512, config.max_sequence_length), tp=tp, pp=pp, dtype=config.cache_dtype)
     state = state_bytes(architecture, tp=tp, pp=pp, dtype=config.dtype)
     # Recurrent states get at most a third of the memory.
     requests = int(min(1024, config.max_tokens or 1024, total / (kv + 3 * state)))

@@ -6,6 +6,7 @@ Activations are [tokens, 1, hidden], as in megatron-core.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,11 +20,14 @@ from megatron_rollout.device import device
 from megatron_rollout.engine import paged_attention
 from megatron_rollout.engine._block_table import TableMirror
 from megatron_rollout.engine._cpu_attention import InPlaceAttention
+from megatron_rollout.engine._fp8_cache import quantize, read_places
+from megatron_rollout.engine._window_table import WindowTable
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
-from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.architecture import Architecture, AttentionConfig
+from megatron_rollout.model.layers.attention import varlen_attention
 from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
@@ -59,6 +63,10 @@ class Forward:
     Attributes:
         inputs: The batch on the device.
         routing: The experts of each token of the step, [tokens, layers, k], if they are recorded.
+        kind: The attention of the layer that is running.
+        scale, sinks, cache_scales: That layer's factor on the scores, its sinks, and the scales of its FP8 cache.
+        plain: Whether that layer has no window, sinks, soft cap or FP8 cache.
+        paging: That layer's `table` and `places`.
     """
 
     name = "torch"
@@ -67,7 +75,12 @@ class Forward:
     #: Whether decode attention reads each request's length, rather than each token's number of visible keys.
     decodes_by_length = True
     batch: Batch
-    _in_place: InPlaceAttention | None = None
+    kind: AttentionConfig
+    scale: float
+    sinks: Tensor | None
+    cache_scales: tuple[Tensor, Tensor] | None
+    plain: bool
+    paging: Mapping[str, Tensor]
 
     def __init__(
         self,
@@ -80,7 +93,8 @@ class Forward:
         max_tokens: int,
     ) -> None:
         self.model, self.architecture, self.cache, self.config = model, architecture, cache, config
-        self.scale = architecture.attention_scale * architecture.head_dim**-0.5
+        self._kinds = {number: architecture.attention(number) for number in cache.attention}
+        self._in_place: dict[AttentionConfig, InPlaceAttention] = {}
         self.table_width = min(blocks, -(-(config.max_sequence_length + config.lookahead) // config.block_size_tokens))
         self._reads_in_place = device().type == "cpu" and model.config.params_dtype == torch.float32
         self._padding_place = blocks * config.block_size_tokens
@@ -89,8 +103,13 @@ class Forward:
         self.rope = angles.cos().to(model.config.params_dtype), angles.sin().to(model.config.params_dtype)
         self._table = torch.zeros(config.max_requests, self.table_width, dtype=torch.int32, device=device())
         self._mirror = TableMirror(*self._table.shape)
-        self.inputs = StepInputs(self._capacities(max_tokens) | {"table_changes": 2 * self._table.numel()})
+        changes = (3 if cache.window_pages else 2) * self._table.numel()
+        self.inputs = StepInputs(self._capacities(max_tokens) | {"table_changes": changes})
         self.inputs["table"] = self._table.view(-1)
+        self._windows = None
+        if cache.window_pages:
+            sizes = dict(blocks=blocks + 1, pages=cache.window_pages, block_size=config.block_size_tokens)
+            self._windows = WindowTable(self.inputs["table"], self.inputs["places"], **sizes)
         if config.draft_tokens:
             self._locations = self.inputs.stacked("positions", "places", "visible")
         self.routing: Tensor | None = None
@@ -131,17 +150,21 @@ class Forward:
     def load(self, batch: Batch, size: int) -> None:
         """Upload a batch, padded to `size` tokens."""
         self.batch = batch
-        self._in_place = None
+        self._in_place.clear()
         changes = self._mirror.changes(batch)
+        if self._windows:
+            changes = self._windows.with_pages(changes, batch.page_of)
         self.inputs.upload(self._arrays(batch, size) | {"table_changes": changes})
         if changes.size:
-            index, blocks = self.inputs["table_changes"][: changes.size].view(2, -1)
+            index, blocks, *pages = self.inputs["table_changes"][: changes.size].view(changes.shape)
             self.inputs["table"].index_put_((index,), blocks)
+            if self._windows:
+                self._windows.apply(index, blocks, *pages)
 
     def relocate(self, locations: Tensor) -> None:
         """Set the decode tokens' RoPE positions, KV cache places and numbers of visible keys, [3, requests, width]."""
         _, requests, width = locations.shape
-        self._in_place = None
+        self._in_place.clear()
         self._locations[:, : requests * width].view_as(locations).copy_(locations)
         if self.decodes_by_length:
             self.inputs["lengths"][:requests] = locations[2, :, -1]
@@ -159,10 +182,21 @@ class Forward:
         finally:
             self.rope, self.inputs["positions"] = rope, positions
 
+    def _enter(self, layer: Any) -> tuple[Tensor, Tensor]:
+        """Make an attention layer the running one, and return its keys and values."""
+        number = layer.layer_number - 1
+        self.kind = kind = self._kinds[number]
+        self.scale = kind.scale
+        self.sinks = layer.self_attention.core_attention.sinks if kind.sinks else None
+        self.cache_scales = self.cache.scales.get(number)
+        self.plain = not (kind.window or kind.sinks or kind.soft_cap or self.cache_scales)
+        self.paging = self._windows.inputs if self._windows and kind.window else self.inputs
+        return self.cache.attention[number]
+
     def cache_keys(self, layer: Any, residual: Tensor) -> None:
         """Write the step's keys and values of an attention layer into the KV cache, and skip the rest of the layer."""
         x, module = layer.input_layernorm(residual), layer.self_attention
-        cache = self.cache.attention[layer.layer_number - 1]
+        cache = self._enter(layer)
         if (latent := self.architecture.latent) is None:
             self._project_and_cache(module, x, cache)
         else:
@@ -180,6 +214,9 @@ class Forward:
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
         """Run this pipeline stage, overwriting its input. The last stage includes the final norm."""
         decoder, update = self.model.decoder, None
+        if self._windows:
+            shards = self.model.config.tensor_model_parallel_size if self.model.config.sequence_parallel else 1
+            self._windows.locate(len(residual) * shards)
         for layer in decoder.layers:
             number, mixer = layer.layer_number - 1, layer.self_attention
             norm = layer.input_layernorm
@@ -191,7 +228,7 @@ class Forward:
                 update, _ = mixer.out_proj(mixed[:, None])
             else:
                 attention = self._latent_attention if self.architecture.latent else self._attention
-                update, _ = mixer.linear_proj(attention(mixer, x, self.cache.attention[number]).flatten(1)[:, None])
+                update, _ = mixer.linear_proj(attention(mixer, x, self._enter(layer)).flatten(1)[:, None])
             x = self._add_norm(update, residual, layer.pre_mlp_layernorm)
             if isinstance(layer.mlp, SparseMLP):
                 routing = None if self.routing is None else self.routing[:, number]
@@ -232,13 +269,18 @@ class Forward:
         return self._append(q, k, v, cache), gate[0] if gate else None
 
     def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
-        self._store(cache[0], self._rotate(k))
-        self._store(cache[1], v)
+        self._store(cache, (self._rotate(k), v))
         return self._rotate(q)
 
-    def _store(self, cache: Tensor, x: Tensor) -> None:
-        places = self.inputs["places"][: len(x)]
-        cache[places // cache.shape[1], places % cache.shape[1]] = x
+    def _store(self, targets: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
+        """Cache the step's keys and values, or its latents and RoPE keys."""
+        places, size = self.paging["places"][: len(parts[0])], self.config.block_size_tokens
+        at = places // size, places % size
+        for index, (target, part) in enumerate(zip(targets, parts, strict=True)):
+            if self.cache_scales is None:
+                target[at] = part
+            else:
+                target[at], self.cache_scales[index][at] = quantize(part)
 
     def _rotate(self, x: Tensor) -> Tensor:
         cos, sin = (table[self.inputs["positions"][: len(x)], None] for table in self.rope)
@@ -246,13 +288,17 @@ class Forward:
         return torch.cat((first * cos - second * sin, second * cos + first * sin, rest), -1)
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        if not self.plain:
+            return self._attend_gathered(q, keys, values)
         batch, n, d = self.batch, self.batch.decoding, self.batch.decode_tokens
         table, lengths = self._table[: len(batch.slots)], self.inputs["lengths"]
         out = torch.zeros_like(q)
         if n and self._reads_in_place:
-            if self._in_place is None:
-                self._in_place = InPlaceAttention(table.numpy(), lengths[:n].numpy(), batch.width, q.shape[1], keys)
-            out[:d] = self._in_place(q[:d], keys, values, self.scale)
+            if self.kind not in self._in_place:
+                self._in_place[self.kind] = InPlaceAttention(
+                    table.numpy(), lengths[:n].numpy(), batch.width, q.shape[1], keys
+                )
+            out[:d] = self._in_place[self.kind](q[:d], keys, values, self.scale)
         else:
             queries = q[:d].unflatten(0, (n, batch.width))
             out[:d] = paged_attention.kvcache(
@@ -264,6 +310,23 @@ class Forward:
             out[d:] = paged_attention.varlen(
                 q[d:], keys, values, bounds, key_bounds, 0, 0, block_table=table[n:], softmax_scale=self.scale
             )
+        return out
+
+    def _attend_gathered(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+        """Copy the keys and values that each request sees out of the cache, and attend to them as in training."""
+        kind, counts, size = self.kind, self.batch.counts, self.config.block_size_tokens
+        ends = self.inputs["lengths"][: len(counts)].cpu().numpy()
+        seen = np.minimum(ends, counts + kind.window - 1) if kind.window else ends
+        positions = np.arange(seen.sum()) + (ends - seen.cumsum()).repeat(seen)
+        entries = (np.arange(len(counts)) * self.table_width).repeat(seen) + positions // size
+        entry, offset = torch.from_numpy(np.array((entries, positions % size))).to(q.device)
+        rank = self.architecture.latent.kv_lora_rank if self.architecture.latent else 0
+        k, v = read_places(
+            (keys, values), self.cache_scales, self.paging["table"][entry] * size + offset, q.dtype, rank
+        )
+        out, tokens = torch.zeros_like(q), len(self.batch.tokens)  # The last rows may be padding.
+        options = self.scale, kind.window, kind.soft_cap, self.sinks
+        out[:tokens] = varlen_attention(q[:tokens], k, v, counts.tolist(), seen.tolist(), *options)
         return out
 
     def _latent_attention(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
@@ -302,7 +365,7 @@ class Forward:
 
     def _append_latent(self, q_rope: Tensor, down: Tensor, q: Tensor, cache: Tensor, norm: Any) -> None:
         latent, k_rope = down[:, None].tensor_split([len(norm.weight)], -1)
-        self._store(cache, torch.cat((norm(latent), self._rotate(deinterleave(k_rope))), -1))
+        self._store(cache.tensor_split([len(norm.weight)], -1), (norm(latent), self._rotate(deinterleave(k_rope))))
         q[..., len(norm.weight) :] = self._rotate(deinterleave(q_rope))
 
     def _advance_states(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:

@@ -12,7 +12,8 @@ from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
 from megatron_rollout.device import on_gpu
-from megatron_rollout.engine.attention_plan import PLAN_SLACK, DecodePlanner, plan_chunked, plan_prefill
+from megatron_rollout.engine._attention_kind import AttentionKind
+from megatron_rollout.engine.attention_plan import plan_chunked
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.forward import Forward
@@ -22,6 +23,7 @@ from megatron_rollout.kernels.fused import add_rms_norm, swiglu
 from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
 from megatron_rollout.kernels.kv_append import append_kv, append_latent
 from megatron_rollout.kernels.planned_attention import PlannedAttention
+from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.layers.attention import GatedAttention
 
 
@@ -37,7 +39,11 @@ class _KernelForward(Forward):
 
     def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
         qkv = q.unflatten(1, (k.shape[1], -1)), k, v
-        return append_kv(qkv, cache, self.rope, self.inputs["positions"], self.inputs["places"])
+        return self._append_kv(qkv, cache)
+
+    def _append_kv(self, qkv: tuple[Tensor, Tensor, Tensor], cache: tuple[Tensor, Tensor], *norms: Any) -> Tensor:
+        positions, places = self.inputs["positions"], self.paging["places"]
+        return append_kv(qkv, cache, self.rope, positions, places, *norms, scales=self.cache_scales)
 
 
 class FusedForward(_KernelForward):
@@ -54,48 +60,35 @@ class FusedForward(_KernelForward):
         return wanted and self.config.attention_backend == "flash" and has_chunked_kernels()
 
     @functools.cached_property
-    def attention(self) -> PlannedAttention | None:
-        """The attention kernels, or None in a pipeline stage that has only Gated DeltaNet layers."""
-        a = self.architecture
-        heads = a.num_heads // self.model.config.tensor_model_parallel_size
-        for keys, _ in self.cache.attention.values():
-            return PlannedAttention(heads, keys, a.latent.kv_lora_rank if a.latent else a.head_dim, self.scale)
-        return None
-
-    @functools.cached_property
-    def _planner(self) -> DecodePlanner:
-        kernel, config = self.attention, self.config
-        assert kernel is not None
-        # Only the kernel for drafts accepts upper bounds. A reused plan makes the rounding depend on earlier steps.
-        slack = PLAN_SLACK if config.draft_tokens and not config.deterministic else 0
-        return DecodePlanner(slack, block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
+    def _attention_kinds(self) -> dict[AttentionConfig, AttentionKind]:
+        """The kernels for each kind of attention. A pipeline stage with only Gated DeltaNet layers has none."""
+        a, config = self.architecture, self.model.config
+        kinds = {}
+        for kind, number in {kind: number for number, kind in self._kinds.items()}.items():
+            kernel = PlannedAttention(
+                a.num_heads // config.tensor_model_parallel_size,
+                self.cache.attention[number][0],
+                a.latent.kv_lora_rank if a.latent else kind.head_dim,
+                kind.scale,
+                window=kind.window,
+                soft_cap=kind.soft_cap,
+                dtype=config.params_dtype,
+            )
+            kinds[kind] = AttentionKind(kernel, self.config, self.table_width, number)
+        return kinds
 
     def _capacities(self, tokens: int) -> dict[str, int]:
-        sizes, requests = super()._capacities(tokens), self.config.max_requests
-        if self.attention:
-            workers, items = self.attention.workers, tokens // self.attention.prefill_queries + requests
-            decoded = self.config.max_decode_tokens
-            sizes.update(decode_items=6 * (2 * decoded + workers), work=workers + 1, members=2 * decoded)
-            sizes.update(merges=6 * decoded, prefill_items=4 * items, prefill_count=1)
+        sizes = super()._capacities(tokens)
+        for kind in self._attention_kinds.values():
+            sizes |= kind.capacities(tokens)
         if self._has_chunked_kernels:
             sizes["after_chunks"] = sizes["state_requests"]
         return sizes
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        arrays, n = super()._arrays(batch, size), batch.decoding
-        if kernel := self.attention:
-            table = batch.table[:, : self.table_width]  # The plan's offsets need the width of the device's table.
-            arrays |= self._planner.plan(arrays["lengths"][:n] + batch.lag, table, batch.shared, batch.width)
-            arrays["merges"] = padded(arrays["merges"], min(size, self.config.max_decode_tokens))
-            if batch.has_prefill:
-                arrays |= plan_prefill(
-                    batch.cached[n:],
-                    batch.counts[n:],
-                    first=n,
-                    first_token=batch.decode_tokens,
-                    width=self.table_width,
-                    queries=kernel.prefill_queries,
-                )
+        arrays = super()._arrays(batch, size)
+        for kind in self._attention_kinds.values():
+            arrays |= kind.arrays(batch, arrays["lengths"], size)
         self._chunked = ()
         if size > MAX_PREFILL_GRAPH and batch.has_prefill and self._has_chunked_kernels:
             self._chunked, arrays["after_chunks"] = plan_chunked(arrays["state_requests"])
@@ -123,20 +116,25 @@ class FusedForward(_KernelForward):
             norm = module.q_layernorm
             norms = (norm.weight, module.k_layernorm.weight), norm.eps, norm.centred
         qkv = q, heads[:, :, -2], heads[:, :, -1]
-        return append_kv(qkv, cache, self.rope, self.inputs["positions"], self.inputs["places"], *norms), gate
+        return self._append_kv(qkv, cache, *norms), gate
 
     def _append_latent(self, q_rope: Tensor, down: Tensor, q: Tensor, cache: Tensor, norm: Any) -> None:
         positions, places = self.inputs["positions"], self.inputs["places"]
-        append_latent(q_rope, down, q, cache, self.rope, positions, places, norm.weight, norm.eps)
+        append_latent(q_rope, down, q, cache, self.rope, positions, places, norm.weight, norm.eps, self.cache_scales)
 
     def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
-        assert self.attention is not None
+        kernel, plan = self._planned()
         rows = min(len(q), self.config.max_decode_tokens)
-        out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], self.attention.width)
-        self.attention.decode(q, keys, values, out, self.inputs, rows)
+        out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], kernel.width)
+        kernel.decode(q, keys, values, out, plan, rows, self.sinks, self.cache_scales)
         if self.batch.has_prefill:
-            self.attention.prefill(q, keys, values, out, self.inputs)
+            kernel.prefill(q, keys, values, out, plan, self.sinks, self.cache_scales)
         return out
+
+    def _planned(self) -> tuple[PlannedAttention, dict[str, Tensor]]:
+        """Return the running layer's kernels and their work lists."""
+        kind = self._attention_kinds[self.kind]
+        return kind.kernel, kind.plan(self.inputs, self.paging["table"])
 
     def _gated_delta(self, module: Any, x: Tensor, history: Tensor, states: Tensor) -> Tensor:
         return gated_delta(module, x, history, states, self.inputs, self._rows(len(x)), self._chunked)
@@ -151,6 +149,7 @@ class FlashForward(FusedForward):
     name = "flash+decode"
     #: For more prompts in a step, FlashAttention would compile another kernel while requests wait.
     _MOST_PROMPTS = 256
+    _WIDEST_HEAD = 256
 
     def _capacities(self, tokens: int) -> dict[str, int]:
         return super()._capacities(tokens) | {"prefill_bounds": self.config.max_requests + 1}
@@ -167,7 +166,8 @@ class FlashForward(FusedForward):
         batch, n, rows = self.batch, self.batch.decoding, len(self.batch.slots)
         if not batch.has_prefill or len(q) <= MAX_PREFILL_GRAPH or rows - n > self._MOST_PROMPTS:
             return super()._attend(q, keys, values)
-        assert self.attention is not None
+        if not self.plain or keys.shape[-1] > self._WIDEST_HEAD:
+            return super()._attend(q, keys, values)
         out, _ = flash_attn_varlen_func(
             q[batch.decode_tokens :],
             keys,
@@ -181,7 +181,8 @@ class FlashForward(FusedForward):
         )
         if n:
             out = torch.cat((q[: batch.decode_tokens], out))
-            self.attention.decode(q, keys, values, out, self.inputs, batch.decode_tokens)
+            kernel, plan = self._planned()
+            kernel.decode(q, keys, values, out, plan, batch.decode_tokens)
         out[len(batch.tokens) :] = 0
         return out
 

@@ -59,6 +59,8 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
         )
     if not runs_triton():
         raise ValueError("attention backend 'triton' needs CUDA; use 'auto'")
+    if config.kv_cache_dtype == "fp8_e4m3" and on_gpu() and torch.cuda.get_device_capability() < (8, 9):
+        raise ValueError("kv_cache_dtype 'fp8_e4m3' needs a GPU of compute capability 8.9 or later; use 'auto'")
     from megatron.core.transformer.attention import HAVE_FA4
 
     from megatron_rollout.engine.forward_fused import FlashForward, FusedForward, InvariantForward
@@ -171,6 +173,7 @@ class ModelRunner:
             tp=groups.tp.size(),
             dtype=self._dtype,
             unverified=config.max_verified_tokens,
+            fp8=config.kv_cache_dtype == "fp8_e4m3",
         )
         kind = choose_forward(config, architecture)
         self.forward = kind(model, architecture, self.cache, config, blocks=size.blocks, max_tokens=self._max_tokens)

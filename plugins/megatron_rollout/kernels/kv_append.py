@@ -30,8 +30,17 @@ def _norm_and_rotate(ROW, real, NORM, dims, partners, cos, signed_sin, eps, D: t
 
 
 @triton.jit
+def _quantize(x, SCALE):
+    """Store the scale of one token's vector `x`, and return what remains of it for FP8. See `engine._fp8_cache`."""
+    x = x.to(tl.float32)
+    scale = tl.maximum(tl.max(tl.abs(x)), 1e-20) / 448.0
+    tl.store(SCALE, scale)
+    return x / scale
+
+
+@triton.jit
 def _append(
-    Q, K, V, OUT, KEYS, VALUES, Q_NORM, K_NORM, COS, SIN, POSITIONS, PLACES, eps,
+    Q, K, V, OUT, KEYS, VALUES, K_SCALES, V_SCALES, Q_NORM, K_NORM, COS, SIN, POSITIONS, PLACES, eps,
     q_token, q_group, q_head, k_token, k_head, v_token, v_head, c_block, c_place, c_head,
     GROUP: tl.constexpr, GROUP_PAD: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, HALF: tl.constexpr,
     BLOCK: tl.constexpr, CENTERED: tl.constexpr,
@@ -50,6 +59,9 @@ def _append(
     k = _norm_and_rotate(key, dims < D, K_NORM, dims, partners, cos, sin, eps, D, CENTERED)
     tl.store(OUT + ((token * tl.num_programs(1) + kv_head) * GROUP + heads) * D + dims, q, mask=real)
     at = place // BLOCK * c_block + place % BLOCK * c_place + kv_head * c_head + dims
+    if K_SCALES is not None:
+        row = (place // BLOCK * c_block + place % BLOCK * c_place + kv_head * c_head) // D
+        k, v = _quantize(k, K_SCALES + row), _quantize(tl.where(dims < D, v, 0.0), V_SCALES + row)
     tl.store(KEYS + at, k, mask=dims < D)
     tl.store(VALUES + at, v, mask=dims < D)
 
@@ -63,6 +75,8 @@ def append_kv(
     norms: tuple[Tensor | None, Tensor | None] = (None, None),
     eps: float = 0.0,
     centered: bool = False,
+    *,
+    scales: tuple[Tensor, Tensor] | None = None,
 ) -> Tensor:
     """Cache the keys and values of a step, and return its finished queries, [tokens, heads, width].
 
@@ -73,13 +87,14 @@ def append_kv(
         positions: Each token's position in its sequence.
         places: Each token's place in the cache, block * block size + offset.
         norms: The weights of the query's and the key's RMSNorm, which `eps` and `centered` describe.
+        scales: The scales of an FP8 cache, [blocks, block size, KV heads], laid out like its vectors.
     """
     q, k, v = qkv
     tokens, kv_heads, group, width = q.shape
     out = q.new_empty(tokens, kv_heads * group, width)
     group_pad, width_pad = triton.next_power_of_2(group), triton.next_power_of_2(width)
     _append[(tokens, kv_heads)](
-        q, k, v, out, *cache, *norms, *rope, positions, places, eps,
+        q, k, v, out, *cache, *(scales or (None, None)), *norms, *rope, positions, places, eps,
         *q.stride()[:3], *k.stride()[:2], *v.stride()[:2], *cache[0].stride()[:3],
         GROUP=group, GROUP_PAD=group_pad, D=width, D_PAD=width_pad, HALF=rope[0].shape[1], BLOCK=cache[0].shape[1],
         CENTERED=int(centered), num_warps=min(8, max(1, group_pad * width_pad // 512)), enable_fp_fusion=False,
@@ -89,7 +104,7 @@ def append_kv(
 
 @triton.jit
 def _append_latent(
-    Q_ROPE, DOWN, OUT, CACHE, NORM, COS, SIN, POSITIONS, PLACES, eps, q_token, q_head,
+    Q_ROPE, DOWN, OUT, CACHE, SCALES, ROPE_SCALES, NORM, COS, SIN, POSITIONS, PLACES, eps, q_token, q_head,
     HEADS: tl.constexpr, HEADS_PAD: tl.constexpr, RANK: tl.constexpr, RANK_PAD: tl.constexpr, ROPE: tl.constexpr,
     ROPE_PAD: tl.constexpr,
 ):  # fmt: skip
@@ -105,6 +120,9 @@ def _append_latent(
     q = _norm_and_rotate(Q_ROPE + token * q_token + heads * q_head, real, None, dims, dims ^ 1, cos, sin, eps, ROPE, 0)
     k = _norm_and_rotate(source + RANK, dims < ROPE, None, dims, dims ^ 1, cos, sin, eps, ROPE, 0)
     latent = x * tl.rsqrt(tl.sum(x * x, 0) / RANK + eps) * weight
+    if SCALES is not None:
+        place = tl.load(PLACES + token)
+        latent, k = _quantize(latent.to(DOWN.dtype.element_ty), SCALES + place), _quantize(k, ROPE_SCALES + place)
     tl.store(target + columns, latent.to(CACHE.dtype.element_ty), mask=columns < RANK)
     tl.store(target + RANK + dims, k, mask=dims < ROPE)
     tl.store(OUT + (token * HEADS + heads) * (RANK + ROPE) + RANK + dims, q, mask=real)
@@ -120,6 +138,7 @@ def append_latent(
     places: Tensor,
     norm: Tensor,
     eps: float,
+    scales: tuple[Tensor, Tensor] | None = None,
 ) -> None:
     """For MLA, cache each token's normalized latent and RoPE key, and rotate `q_rope` into the end of `queries`.
 
@@ -128,7 +147,7 @@ def append_latent(
     """
     (tokens, heads, width), rank, pad = q_rope.shape, len(norm), triton.next_power_of_2
     _append_latent[(tokens,)](
-        q_rope, down, queries, cache, norm, *rope, positions, places, eps, *q_rope.stride()[:2],
-        HEADS=heads, HEADS_PAD=pad(heads), RANK=rank, RANK_PAD=pad(rank), ROPE=width, ROPE_PAD=pad(width),
-        enable_fp_fusion=False,
+        q_rope, down, queries, cache, *(scales or (None, None)), norm, *rope, positions, places, eps,
+        *q_rope.stride()[:2], HEADS=heads, HEADS_PAD=pad(heads), RANK=rank, RANK_PAD=pad(rank), ROPE=width,
+        ROPE_PAD=pad(width), enable_fp_fusion=False,
     )  # fmt: skip

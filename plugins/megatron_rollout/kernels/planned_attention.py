@@ -5,6 +5,9 @@ is a range of keys together with all the requests that share it, and a second ke
 Both kernels put all query heads of a KV head into the rows of one matrix product, so a key is read once.
 
 For MLA the cache holds the latent followed by the RoPE key, and the latent is also the value.
+
+Sliding windows, sinks, soft caps and FP8 caches are chosen at compile time, so other layers do not pay for them. A sink
+is the state from which the online softmax starts.
 """
 
 from __future__ import annotations
@@ -33,30 +36,55 @@ def _load_rows(ROW, real, WIDTH: tl.constexpr, PAD: tl.constexpr, MASKED: tl.con
 
 
 @triton.jit
+def _sink_logits(SINKS, head, real):
+    return tl.load(SINKS + head, mask=real, other=0.0).to(tl.float32) * 1.4426950408889634  # The softmax has base 2.
+
+
+@triton.jit
 def _attend(
     acc, total, largest, q, q_rope, last_visible, K, V, BLOCKS, start, stop, scale,
+    before_window, K_SCALES, V_SCALES, head_offset, CAP: tl.constexpr,
     K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr,
     ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr, TILE: tl.constexpr, MASKED: tl.constexpr,
 ):  # fmt: skip
-    """Continue the online softmax over the keys from `start`, a multiple of TILE, to `stop`."""
+    """Continue the online softmax over the keys from `start`, a multiple of TILE, to `stop`.
+
+    If MASKED, a row sees the keys after `before_window`, which may be None, up to `last_visible`.
+    """
     places = tl.arange(0, TILE)
     for first in range(start, stop, TILE):
         tile = tl.load(BLOCKS + first // BLOCK).to(tl.int64) * K_BLOCK + first % BLOCK * K_PLACE
         real = first + places < stop
         k = _load_rows(K + tile + places * K_PLACE, real, D, D_PAD, MASKED)
+        if K_SCALES is not None:  # The scales are laid out like the keys. With MLA they belong to latent and RoPE key.
+            rows = tl.multiple_of((tile + head_offset) // (D + ROPE), TILE) + places
+            k_scales = tl.load(K_SCALES + rows, mask=real, other=0.0)[None]
+            v_scales = tl.load(V_SCALES + rows, mask=real, other=0.0)[None]
+            k = k.to(q.dtype)
         scores = tl.dot(q, tl.trans(k), input_precision="ieee")
+        if K_SCALES is not None:
+            scores *= k_scales
         if ROPE > 0:
             k_rope = _load_rows(K + tile + D + places * K_PLACE, real, ROPE, ROPE_PAD, MASKED)
-            scores = tl.dot(q_rope, tl.trans(k_rope), scores, input_precision="ieee")
+            if K_SCALES is not None:
+                scores += tl.dot(q_rope, tl.trans(k_rope.to(q.dtype)), input_precision="ieee") * v_scales
+                v_scales = k_scales
+            else:
+                scores = tl.dot(q_rope, tl.trans(k_rope), scores, input_precision="ieee")
             v = k
         else:
-            v = _load_rows(V + tile + places * K_PLACE, real, D, D_PAD, MASKED)
+            v = _load_rows(V + tile + places * K_PLACE, real, D, D_PAD, MASKED).to(q.dtype)
+        if CAP is not None:  # This is tanh(scores * CAP), and `scale` is the cap itself.
+            scores = 2 * tl.sigmoid(scores * (2 * CAP)) - 1
         if MASKED:
             scores = tl.where((first + places)[None] <= last_visible, scores, -float("inf"))
+            if before_window is not None:
+                scores = tl.where((first + places)[None] > before_window, scores, -float("inf"))
         new = tl.maximum(largest, tl.max(scores, 1) * scale)
         weights = tl.exp2(scores * scale - new[:, None])
         decay = tl.exp2(largest - new)
-        acc = tl.dot(weights.to(v.dtype), v, acc * decay[:, None], input_precision="ieee")
+        scaled = weights if K_SCALES is None else weights * v_scales
+        acc = tl.dot(scaled.to(v.dtype), v, acc * decay[:, None], input_precision="ieee")
         total = total * decay + tl.sum(weights, 1)
         largest = new
     return acc, total, largest
@@ -65,6 +93,7 @@ def _attend(
 @triton.jit
 def _decode(
     Q, K, V, OUT, PARTS, LSE, TABLE, WORK, ITEMS, MEMBERS, MERGES, VISIBLE, scale,
+    SINKS, K_SCALES, V_SCALES, WINDOW: tl.constexpr, CAP: tl.constexpr,
     K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
     D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
     TILE: tl.constexpr, ROWS: tl.constexpr,
@@ -89,9 +118,14 @@ def _decode(
         row = Q + (token * HEADS + head) * (D + ROPE)
         q = _load_rows(row, real, D, D_PAD, True)
         q_rope = _load_rows(row + D, real, ROPE, ROPE_PAD, True)
+        total, largest = tl.zeros([ROWS], tl.float32), tl.full([ROWS], -1e30, tl.float32)
+        if SINKS is not None:  # If there are several parts, `_merge` adds the sink.
+            total, largest = total + only_part, tl.where(only_part, _sink_logits(SINKS, head, real), largest)
         acc, total, largest = _attend(
-            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -1e30, tl.float32),
+            tl.zeros([ROWS, D_PAD], tl.float32), total, largest,
             q, q_rope, last_visible, K + kv_head * K_HEAD, V + kv_head * K_HEAD, blocks, start, stop, scale,
+            None if WINDOW is None else tl.load(VISIBLE + token, mask=real, other=0)[:, None] - 1 - WINDOW,
+            K_SCALES, V_SCALES, kv_head * K_HEAD, CAP,
             K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
         )  # fmt: skip
         total = tl.where(total == 0, 1.0, total)
@@ -105,7 +139,7 @@ def _decode(
 
 @triton.jit
 def _merge(
-    PARTS, LSE, OUT, MERGES,
+    PARTS, LSE, OUT, MERGES, SINKS,
     HEADS: tl.constexpr, D: tl.constexpr, D_PAD: tl.constexpr, SPLITS: tl.constexpr, AT_ONCE: tl.constexpr,
 ):  # fmt: skip
     token = tl.program_id(0)
@@ -118,6 +152,8 @@ def _merge(
         return
     largest = tl.full([AT_ONCE], -1e30, tl.float32)
     total = tl.zeros([AT_ONCE], tl.float32)
+    if SINKS is not None:
+        total, largest = total + 1, _sink_logits(SINKS, head, head < HEADS)
     acc = tl.zeros([AT_ONCE, D_PAD], tl.float32)
     for first in range(0, count, SPLITS):
         split = first + tl.arange(0, SPLITS)
@@ -144,6 +180,7 @@ def _merge(
 @triton.jit
 def _prefill(
     Q, K, V, OUT, TABLE, COUNT, ITEMS, scale,
+    SINKS, K_SCALES, V_SCALES, WINDOW: tl.constexpr, CAP: tl.constexpr,
     K_BLOCK: tl.constexpr, K_PLACE: tl.constexpr, K_HEAD: tl.constexpr, HEADS: tl.constexpr, GROUP: tl.constexpr,
     D: tl.constexpr, D_PAD: tl.constexpr, ROPE: tl.constexpr, ROPE_PAD: tl.constexpr, BLOCK: tl.constexpr,
     TILE: tl.constexpr, ROWS: tl.constexpr,
@@ -161,14 +198,29 @@ def _prefill(
         q = _load_rows(Q + row * (D + ROPE), real, D, D_PAD, True)
         q_rope = _load_rows(Q + row * (D + ROPE) + D, real, ROPE, ROPE_PAD, True)
         diagonal = position // TILE * TILE  # Keys before this position need no causal mask.
+        acc, total = tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32)
+        # With a window, a row may see no key of its first tile.
+        largest = tl.full([ROWS], -float("inf") if WINDOW is None else -1e30, tl.float32)
+        if SINKS is not None:
+            total, largest = total + 1, _sink_logits(SINKS, head, real)
+        inside = 0  # From this key on, all are inside every row's window.
+        if WINDOW is not None:
+            inside = tl.minimum(tl.cdiv(tl.maximum(position + count - WINDOW, 0), TILE) * TILE, diagonal)
+            acc, total, largest = _attend(
+                acc, total, largest, q, q_rope, position, keys, values, blocks,
+                tl.maximum(position + 1 - WINDOW, 0) // TILE * TILE, inside, scale,
+                (position + member - WINDOW)[:, None], K_SCALES, V_SCALES, kv_head * K_HEAD, CAP,
+                K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
+            )  # fmt: skip
         acc, total, largest = _attend(
-            tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], -float("inf"), tl.float32),
-            q, q_rope, 0, keys, values, blocks, 0, diagonal, scale,
+            acc, total, largest, q, q_rope, 0, keys, values, blocks, inside, diagonal, scale,
+            None, K_SCALES, V_SCALES, kv_head * K_HEAD, CAP,
             K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, False,
         )  # fmt: skip
         acc, total, largest = _attend(
             acc, total, largest, q, q_rope, (position + member)[:, None], keys, values, blocks, diagonal, position + count,
-            scale, K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
+            scale, None if WINDOW is None else (position + member - WINDOW)[:, None],
+            K_SCALES, V_SCALES, kv_head * K_HEAD, CAP, K_BLOCK, K_PLACE, D, D_PAD, ROPE, ROPE_PAD, BLOCK, TILE, True,
         )  # fmt: skip
         out = (acc * (1 / total)[:, None]).to(OUT.dtype.element_ty)
         tl.store(OUT + row[:, None] * D + dims, out, mask=real[:, None] & (dims < D))
@@ -214,18 +266,31 @@ class PlannedAttention:
         keys: A layer's key cache, [blocks, block size, KV heads, width + rope_width].
         width: The size of a value. It is smaller than that of a key only for MLA.
         scale: The factor on the attention scores.
+        window, soft_cap: See `AttentionConfig`.
+        dtype: The type of the queries, if the cache is in FP8.
 
     Raises:
         ValueError: The block size is no multiple of 16.
     """
 
-    def __init__(self, heads: int, keys: Tensor, width: int, scale: float) -> None:
+    def __init__(
+        self,
+        heads: int,
+        keys: Tensor,
+        width: int,
+        scale: float,
+        *,
+        window: int | None = None,
+        soft_cap: float | None = None,
+        dtype: torch.dtype | None = None,
+    ) -> None:
         _, self.block_size, kv_heads, key_width = keys.shape
         if self.block_size % 16:
             raise ValueError(
                 f"block_size_tokens is {self.block_size}, but Triton attention needs a multiple of 16; use 64"
             )
-        self.heads, self.width, self.scale = heads, width, scale * math.log2(math.e)
+        self.heads, self.width, self.scale = heads, width, (soft_cap or scale) * math.log2(math.e)
+        self.window = window
         self.group = heads // kv_heads
         if kv_heads == 1:  # MLA has up to 128 query heads on its single KV head, so several programs share them.
             self.group = max(size for size in range(1, 17) if heads % size == 0)
@@ -234,11 +299,11 @@ class PlannedAttention:
             gpu = torch.cuda.get_device_properties(keys.device)
             self._sms, shared_memory = gpu.multi_processor_count, gpu.shared_memory_per_multiprocessor
             major = gpu.major
-        self.decode_tiling, self.prefill_tiling = _tilings(width, keys.dtype, shared_memory, major)
+        self.decode_tiling, self.prefill_tiling = _tilings(width, dtype or keys.dtype, shared_memory, major)
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
             GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),
-            BLOCK=self.block_size,
+            BLOCK=self.block_size, WINDOW=window, CAP=scale / soft_cap if soft_cap else None,
         )  # fmt: skip
 
     @functools.cached_property
@@ -264,29 +329,50 @@ class PlannedAttention:
             self._shape, maxnreg=registers, ROWS=rows, TILE=keys, num_warps=tiling.warps, num_stages=tiling.stages
         )
 
-    def decode(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor], rows: int) -> None:
+    def decode(
+        self,
+        q: Tensor,
+        keys: Tensor,
+        values: Tensor,
+        out: Tensor,
+        plan: dict[str, Tensor],
+        rows: int,
+        sinks: Tensor | None = None,
+        scales: tuple[Tensor, Tensor] | None = None,
+    ) -> None:
         """Write the attention of the decoding tokens into `out`, and zeros into the rest of its first `rows` rows.
 
         `q` is [tokens, heads, key width] and `out` is [tokens, heads, width], both contiguous. `plan` holds the block
-        table and the arrays of `plan_decode`. With speculative decoding, its `visible` has each token's number of keys.
+        table and the arrays of `plan_decode`. With drafts or a window, its `visible` has each token's number of keys.
+        `sinks` is [heads], and `scales` are those of an FP8 cache.
         """
         most = 2 * rows + self.workers * min(rows, self.decode_queries)
         parts = torch.empty((most, self.heads, self.width), dtype=torch.float32, device=q.device)
         lse = torch.empty((most, self.heads), dtype=torch.float32, device=q.device)
         _decode[(self.heads // self.group, self.workers)](
             q, keys, values, out, parts, lse, plan["table"], plan["work"], plan["decode_items"], plan["members"],
-            plan["merges"], plan.get("visible"), self.scale, **self._options(self.decode_tiling),
+            plan["merges"], plan.get("visible"), self.scale, sinks, *(scales or (None, None)),
+            **self._options(self.decode_tiling),
         )  # fmt: skip
         splits = 2 if rows >= 2 * self.workers else 8 if 4 * rows >= self.workers else 32
         at_once = max(1, 2048 // (splits * _padded(self.width)))
         _merge[(rows, triton.cdiv(self.heads, at_once))](
-            parts, lse, out, plan["merges"],
+            parts, lse, out, plan["merges"], sinks,
             HEADS=self.heads, D=self.width, D_PAD=_padded(self.width), SPLITS=splits, AT_ONCE=at_once,
         )  # fmt: skip
 
-    def prefill(self, q: Tensor, keys: Tensor, values: Tensor, out: Tensor, plan: dict[str, Tensor]) -> None:
+    def prefill(
+        self,
+        q: Tensor,
+        keys: Tensor,
+        values: Tensor,
+        out: Tensor,
+        plan: dict[str, Tensor],
+        sinks: Tensor | None = None,
+        scales: tuple[Tensor, Tensor] | None = None,
+    ) -> None:
         """Write the causal attention of the prefilled tokens into `out`. `plan` holds the arrays of `plan_prefill`."""
         _prefill[(self.heads // self.group, min(len(q) // self.prefill_queries + 16, 65535))](
             q, keys, values, out, plan["table"], plan["prefill_count"], plan["prefill_items"], self.scale,
-            **self._options(self.prefill_tiling),
+            sinks, *(scales or (None, None)), **self._options(self.prefill_tiling),
         )  # fmt: skip
