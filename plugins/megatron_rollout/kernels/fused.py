@@ -11,6 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from megatron_rollout.kernels._activations import activate
 from megatron_rollout.kernels.fp8 import attach_quantized, store_quantized
 
 
@@ -44,22 +45,25 @@ def add_rms_norm(x: Tensor, residual: Tensor, weight: Tensor, eps: float, center
 
 
 @triton.jit
-def _swiglu(X, OUT, FP8, SCALES, N: tl.constexpr, COLUMNS: tl.constexpr):
+def _swiglu(
+    X, OUT, FP8, SCALES, KIND: tl.constexpr, ALPHA: tl.constexpr, LIMIT: tl.constexpr,
+    N: tl.constexpr, COLUMNS: tl.constexpr,
+):  # fmt: skip
     row = tl.program_id(0).to(tl.int64)
     column = tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS)
     gate = tl.load(X + row * 2 * N + column, mask=column < N, other=0.0).to(tl.float32)
     up = tl.load(X + row * 2 * N + N + column, mask=column < N, other=0.0).to(tl.float32)
-    out = (gate * tl.sigmoid(gate) * up).to(OUT.dtype.element_ty)
+    out = activate(gate, up, KIND, ALPHA, LIMIT).to(OUT.dtype.element_ty)
     tl.store(OUT + row * N + column, out, mask=column < N)
     if FP8 is not None:
         store_quantized(out, FP8, SCALES, tl.program_id(1) * COLUMNS, N)
 
 
-def swiglu(x: Tensor, fp8: bool = False) -> Tensor:
-    """Return silu(gate) * up, where the last dimension of `x` holds the gate followed by the up projection."""
+def swiglu(x: Tensor, fp8: bool = False, activation: tuple[str, float, float] = ("silu", 1.0, 0.0)) -> Tensor:
+    """Apply an `Activation`, by default silu(gate) * up. The last dimension of `x` holds the gate, then up."""
     width = x.shape[-1] // 2
     out = x.new_empty(*x.shape[:-1], width)
     _swiglu[(out.numel() // width, triton.cdiv(width, 1024))](
-        x.contiguous(), out, *attach_quantized(out, fp8), N=width, COLUMNS=1024
+        x.contiguous(), out, *attach_quantized(out, fp8), *activation, N=width, COLUMNS=1024
     )
     return out

@@ -13,6 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
+from megatron_rollout.kernels._activations import activate
 from megatron_rollout.kernels.fp8 import new_accumulator, quantize, scaled_dot
 from megatron_rollout.kernels.fp8_tilings import expert_tiling
 
@@ -73,15 +74,16 @@ def _fp8_products(
 
 @triton.jit(do_not_specialize=["x_rows"])
 def _multiply(
-    X, X_SCALE, x_rows, WEIGHT, W_SCALE, OUT, PAIR, ENDS, TILES, LOW, LORA_B,
+    X, X_SCALE, x_rows, WEIGHT, W_SCALE, OUT, PAIR, ENDS, TILES, LOW, LORA_B, BIAS,
     GATHER: tl.constexpr, SCATTER: tl.constexpr, RANK: tl.constexpr,
     LENGTH: tl.constexpr, WIDTH: tl.constexpr, CHOSEN: tl.constexpr, PAD: tl.constexpr, GATED: tl.constexpr,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, INNER: tl.constexpr, STAGES: tl.constexpr,
+    ACTIVATION: tl.constexpr, ALPHA: tl.constexpr, LIMIT: tl.constexpr,
 ):  # fmt: skip
     """Multiply one tile of an expert's rows, each of LENGTH, by COLUMNS of the WIDTH rows of its weight.
 
-    Rows are sorted by expert, except that GATHER reads them by token and SCATTER writes them by pair. GATED computes
-    silu(x W_gate) · (x W_up). With a RANK, the LoRA term LOW · LORA_B is added in the accumulator. With scales, X
+    Rows are sorted by expert, except that GATHER reads them by token and SCATTER writes them by pair. GATED applies
+    ACTIVATION to x W_gate and x W_up. With a RANK, the LoRA term LOW · LORA_B is added in the accumulator. With scales, X
     and WEIGHT are in FP8 and INNER is 128.
     """
     tile = tl.program_id(1)
@@ -131,8 +133,13 @@ def _multiply(
             out = tl.dot(shrunk, tl.load(b + offset), out)
             if GATED:
                 up = tl.dot(shrunk, tl.load(b + offset + WIDTH * RANK), up)
+    if BIAS is not None:
+        bias = BIAS + expert * (matrix // LENGTH) + tl.where(inside, column, 0)[None]
+        out += tl.load(bias).to(tl.float32)
+        if GATED:
+            up += tl.load(bias + WIDTH).to(tl.float32)
     if GATED:
-        out = out * tl.sigmoid(out) * up
+        out = activate(out, up, ACTIVATION, ALPHA, LIMIT)
     at = OUT + target.to(tl.int64)[:, None] * WIDTH + column[None]
     tl.store(at, out.to(OUT.dtype.element_ty), mask=real[:, None] & inside[None])
 
@@ -169,8 +176,10 @@ def experts(
     *,
     scales: Sequence[Tensor | None] = (None, None),
     ranks: int = 1,
+    biases: Sequence[Tensor | None] = (None, None),
+    activation: tuple[str, float, float] = ("silu", 1.0, 0.0),
 ) -> Tensor:
-    """Return the sum of score · fc2(silu(gate x) · up x) over each token's experts on this rank, as [T, H].
+    """Return the sum of score · fc2(activation(gate x, up x)) over each token's experts on this rank, as [T, H].
 
     Args:
         tokens: [T, H].
@@ -180,6 +189,8 @@ def experts(
         lora1, lora2: The LoRA matrices A [experts, rank, in] and B [experts, out, rank]. 16 must divide the rank.
         scales: For `fc1` and `fc2` in FP8, the scales of their 128 x 128 blocks.
         ranks: The number of ranks that the experts are sharded across.
+        biases: Those of `fc1` and `fc2`, [experts, 2 F] and [experts, H].
+        activation: The fields of an `Activation`.
     """
     (count, chosen_each), (here, hidden, size) = chosen.shape, fc2.shape
     pairs = chosen.numel()
@@ -199,28 +210,35 @@ def experts(
     out = torch.empty_like(tokens)
 
     def multiply(
-        x: Tensor, weight: Tensor, scale: Tensor | None, to: Tensor, low: Tensor | None = None, b: Tensor | None = None
+        x: Tensor,
+        weight: Tensor,
+        scale: Tensor | None,
+        to: Tensor,
+        bias: Tensor | None = None,
+        low: Tensor | None = None,
+        b: Tensor | None = None,
     ) -> None:
         width = to.shape[1]
         values, x_scale = (x, None) if scale is None else quantize(x)
         # A 16-bit product beside FP8 ones takes half as many channels at once, to fit the same shared memory.
         options = launch | {"INNER": 64} if fp8 and scale is None else launch
         _multiply[(triton.cdiv(width, launch["COLUMNS"]), most)](
-            values, x_scale, len(x), weight, scale, to, pair, ends, tiles, low, b, STAGES=launch["num_stages"],
+            values, x_scale, len(x), weight, scale, to, pair, ends, tiles, low, b, bias,
+            STAGES=launch["num_stages"], ACTIVATION=activation[0], ALPHA=activation[1], LIMIT=activation[2],
             GATHER=x is tokens, SCATTER=to is parts, RANK=0 if b is None else b.shape[2],
             LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=pad, GATED=to is between, **options,
         )  # fmt: skip
 
-    for x, weight, scale, to, lora in (
-        (tokens, fc1, scales[0], between, lora1),
-        (between, fc2, scales[1], parts, lora2),
+    for x, weight, scale, to, bias, lora in (
+        (tokens, fc1, scales[0], between, biases[0], lora1),
+        (between, fc2, scales[1], parts, biases[1], lora2),
     ):
         if lora is None:
-            multiply(x, weight, scale, to)
+            multiply(x, weight, scale, to, bias)
         else:
             low = x.new_empty(pairs, lora[0].shape[1])
             multiply(x, lora[0], None, low)
-            multiply(x, weight, scale, to, low, lora[1])
+            multiply(x, weight, scale, to, bias, low, lora[1])
     _add_up[(count, triton.cdiv(hidden, 512))](
         parts, scores, chosen, out, first,
         WIDTH=hidden, EXPERTS=here, COUNT=chosen_each, PAD=triton.next_power_of_2(chosen_each), COLUMNS=512,

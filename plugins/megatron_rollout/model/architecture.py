@@ -7,6 +7,7 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from megatron_rollout.compat._adapters import renamed_fields
+from megatron_rollout.model._activation import SILU, Activation
 from megatron_rollout.model.families import ExpertNames, Family
 
 
@@ -36,6 +37,7 @@ class MoEConfig:
     groups: tuple[int, int] | None
     names: ExpertNames
     attention_dp: int = 1
+    activation: Activation = SILU
 
 
 @renamed_fields(
@@ -105,6 +107,8 @@ class AttentionConfig:
         soft_cap: The scaled scores become `soft_cap * tanh(score / soft_cap)`.
         kv_source: The index of an earlier layer of the same kind, whose keys and values this one reads.
         kv_copies: The number of TP ranks that hold the same KV head (see `Architecture.over`).
+        rope: The layer's resolved RoPE parameters, in a family whose types of layers each have their own.
+        keys_are_values: Whether the keys' projection gives the values too.
     """
 
     num_kv_heads: int
@@ -115,6 +119,8 @@ class AttentionConfig:
     soft_cap: float | None = None
     kv_source: int | None = None
     kv_copies: int = 1
+    rope: tuple[tuple[str, Any], ...] = ()
+    keys_are_values: bool = False
 
 
 @dataclass(frozen=True)
@@ -130,6 +136,8 @@ class Architecture:
         rotary_scale: A further factor on the rotated dimensions' part of a score (YaRN with partial RoPE).
         attention_layers: Each layer's attention, or nothing if all have plain attention of the sizes above. Read it
             through `attention`.
+        output_bias: Whether the output projection of attention has a bias.
+        logit_cap: The logits become `logit_cap * tanh(logit / logit_cap)`.
     """
 
     num_layers: int
@@ -159,6 +167,9 @@ class Architecture:
     fp8: bool = False
     fp8_excluded: frozenset[str] = frozenset()
     attention_layers: tuple[AttentionConfig, ...] = ()
+    output_bias: bool = False
+    activation: Activation = SILU
+    logit_cap: float | None = None
 
     @property
     def attention_dp(self) -> int:

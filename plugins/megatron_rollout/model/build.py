@@ -6,7 +6,6 @@ Only this module chooses the model class. Upstream is deprecating `GPTModel` in 
 from __future__ import annotations
 
 import functools
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,16 +13,25 @@ import torch.nn.functional as F
 from megatron.core.models.gpt import GPTModel
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.attention import Attention
+from megatron.core.transformer.identity_op import IdentityOp
 from megatron.core.transformer.spec_utils import ModuleSpec
 from megatron.core.transformer.transformer_block import TransformerBlockSubmodules, get_num_layers_to_build
 from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, get_transformer_layer_offset
-from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
+from megatron_rollout.model._rope_tables import set_frequencies
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.batch_invariant import make_invariant
 from megatron_rollout.model.fp8_layout import convert_layer
+from megatron_rollout.model.layers._elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
+from megatron_rollout.model.layers._normed_attention import (
+    BiasedProjection,
+    KeysAsValues,
+    ValueNormAttention,
+    WideNormAttention,
+)
+from megatron_rollout.model.layers._parallel_mlp import ParallelMLP
 from megatron_rollout.model.layers.attention import (
     CoreAttention,
     GatedAttention,
@@ -39,7 +47,6 @@ from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.yarn import with_rotary_scale
-from megatron_rollout.patches import patch
 
 
 def transformer_config(
@@ -72,7 +79,7 @@ def transformer_config(
         layernorm_zero_centered_gamma=a.delta is not None,
         attention_output_gate=a.delta is not None,
         gated_linear_unit=True,
-        activation_func=F.silu,
+        activation_func=gelu if a.activation.kind == "gelu" else F.silu,
         add_bias_linear=False,
         hidden_dropout=0.0,
         attention_dropout=0.0,
@@ -88,7 +95,7 @@ def transformer_config(
         use_cpu_initialization=not on_gpu(),
         perform_initialization=False,  # Every weight is loaded afterwards.
         bias_dropout_fusion=False,
-        bias_activation_fusion=on_gpu(),
+        bias_activation_fusion=on_gpu() and a.activation.kind == "silu",
         masked_softmax_fusion=False,
         gradient_accumulation_fusion=False,
         persist_layer_norm=False,
@@ -135,7 +142,8 @@ def build_model(
     model = GPTModel(
         config=config,
         transformer_layer_spec=TransformerBlockSubmodules(
-            layer_specs=[decoder_layer_spec(architecture, number) for number in layers], layer_norm=RMSNorm
+            layer_specs=[decoder_layer_spec(architecture, number, config.params_dtype) for number in layers],
+            layer_norm=RMSNorm,
         ),
         vocab_size=architecture.vocab_size,
         max_sequence_length=max_sequence_length,
@@ -148,35 +156,17 @@ def build_model(
         rotary_base=architecture.rope_theta,  # type: ignore[arg-type]
         pg_collection=groups,
     )
-    if architecture.rope_scaling:
-        patch(
-            model.rotary_pos_emb,
-            "inv_freq",
-            _scaled_frequencies(architecture),
-            reason="Scale RoPE as transformers does.",
-        )
+    set_frequencies(model, architecture)
+    if architecture.family.scaled and model.pre_process:
+        scale_embeddings(model.embedding, architecture.hidden_size**0.5, config.params_dtype)
+    if architecture.logit_cap and model.post_process:
+        cap_logits(model.output_layer, architecture.logit_cap)
     for module in model.modules():
         if isinstance(module, Attention):
             module.softmax_scale = config.softmax_scale  # The inference path reads the scale from here.
     if invariant:
         make_invariant(model)
     return model.to(device())
-
-
-def _scaled_frequencies(a: Architecture) -> Tensor:
-    """Return the scaled inverse RoPE frequencies, [rotary dim / 2], as transformers computes them."""
-    from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
-
-    scaling = dict(a.rope_scaling)
-    config: Any = SimpleNamespace(
-        rope_parameters=scaling | {"rope_theta": a.rope_theta, "partial_rotary_factor": 1.0},
-        head_dim=int(a.head_dim * a.rotary_share),
-        hidden_size=a.hidden_size,
-        num_attention_heads=a.num_heads,
-        max_position_embeddings=a.max_positions,
-        standardize_rope_params=lambda: None,
-    )
-    return ROPE_INIT_FUNCTIONS[scaling["rope_type"]](config)[0]
 
 
 class _Fp8Layer(TransformerLayer):
@@ -187,7 +177,7 @@ class _Fp8Layer(TransformerLayer):
         convert_layer(self, architecture, index)
 
 
-def decoder_layer_spec(a: Architecture, number: int) -> ModuleSpec:
+def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.float32) -> ModuleSpec:
     """Return megatron-core's specification of the layer with index `number`."""
     layer = layer_spec(qk_layernorm=a.qk_norm)
     attention = layer.submodules.self_attention
@@ -198,6 +188,14 @@ def decoder_layer_spec(a: Architecture, number: int) -> ModuleSpec:
     if a.latent is not None:
         attention.module, attention.params["latent"] = LatentAttention, a.latent
         attention.submodules.linear_proj = functools.partial(ValueProjection, size=a.latent.v_head_dim)
+    if a.family.wide_qk_norm:
+        attention.module = WideNormAttention
+    if a.family.value_norm:
+        attention.module = ValueNormAttention
+    if a.attention(number).keys_are_values:
+        attention.submodules.linear_qkv = KeysAsValues
+    if a.output_bias:
+        attention.submodules.linear_proj = BiasedProjection
     if a.family.interleaved_rope:
         attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
     if a.rotary_scale != 1:
@@ -210,8 +208,17 @@ def decoder_layer_spec(a: Architecture, number: int) -> ModuleSpec:
     if a.family.norms_after:
         attention.submodules.linear_proj = NormedProjection
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection
+    if not a.family.norms.before_attention:
+        layer.submodules.input_layernorm = IdentityOp
+    if not a.family.norms.before_mlp:
+        layer.submodules.pre_mlp_layernorm = IdentityOp
+    if a.family.scaled:
+        layer.submodules.mlp_bda = ModuleSpec(module=ScaledResidual, params={"dtype": dtype})
     if a.experts is not None and number in a.experts.layers:
-        layer.submodules.mlp = functools.partial(SparseMLP, experts=a.experts, dense=layer.submodules.mlp)
+        sparse = SparseMLP
+        if a.family.parallel_mlp:
+            sparse, layer.submodules.pre_mlp_layernorm = ParallelMLP, IdentityOp
+        layer.submodules.mlp = functools.partial(sparse, experts=a.experts, dense=layer.submodules.mlp)
     if a.fp8:
         layer.module, layer.params = _Fp8Layer, {"architecture": a, "index": number}
     return layer

@@ -11,10 +11,13 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from megatron_rollout.model.quantization import (
+    _BLOCKS,
+    _EXPONENTS,
     PACKED,
     SCALES,
     Fp8Matrix,
     TensorInfo,
+    _expand_mxfp4,
     check_tensors,
     config_problems,
     dequantize,
@@ -86,6 +89,8 @@ def _stored_names(directory: Path) -> set[str]:
 class HFReader:
     """Reads slices of the weights in a checkpoint directory. `files` maps each weight to its file.
 
+    Fused experts are listed one by one, unless they have biases. Either way, the fused tensor can be read too.
+
     All files are opened at once, so later changes to the directory have no effect.
 
     Raises:
@@ -110,9 +115,9 @@ class HFReader:
         # Maps a weight's name to its fused tensor and its index in that tensor.
         self._fused: dict[str, tuple[str, tuple[int, slice]]] = {}
         self._transposed = self._find_transposed()
-        for stored in [name for name in self.files if name.endswith(_FUSED)]:
+        for stored in [name for name in self.files if name.endswith(_FUSED) and f"{name}_bias" not in self.files]:
             file = self.files.pop(stored)
-            for name, index in fused_experts(stored, self.shape(stored)).items():
+            for name, index in fused_experts(stored, self._untransposed_shape(stored)).items():
                 self.files[name], self._fused[name] = file, (stored, index)
         after = self.directory.stat()
         if (before.st_dev, before.st_ino) != (after.st_dev, after.st_ino):
@@ -147,7 +152,16 @@ class HFReader:
             raise ValueError(f"{self.directory}: {error}") from error
 
     def __contains__(self, name: str) -> bool:
-        return name in self.files
+        return name in self.files or (name.endswith(_FUSED) and name in self._stored)
+
+    def fused_in(self, name: str) -> str | None:
+        """Return the name of the fused tensor that holds an expert's weight, or None for any other weight."""
+        return self._fused[name][0] if name in self._fused else None
+
+    def whole(self, name: str) -> torch.Tensor:
+        """Return all of a weight, which may be a scalar."""
+        shape = self.shape(name)
+        return self(name, 0, 0, shape[0]) if shape else self._open[self._stored[name]].get_tensor(name)
 
     def __call__(self, name: str, dim: int, start: int, stop: int) -> torch.Tensor:
         """Return the range [start, stop) along `dim` of a weight. A quantized weight is converted to float32."""
@@ -164,6 +178,10 @@ class HFReader:
         if f"{name}{PACKED}" in self._stored:
             rows = slice(start, stop) if dim == 0 else slice(None)
             piece = unpacked(*(self._slice(f"{name}{end}")[rows].to(device) for end in (PACKED, "_scale")))
+            return piece if dim == 0 else piece[:, start:stop]
+        if f"{name}{_BLOCKS}" in self._stored:
+            rows = slice(start, stop) if dim == 0 else slice(None)
+            piece = _expand_mxfp4(*(self._slice(f"{name}{end}")[rows].to(device) for end in (_BLOCKS, _EXPONENTS)))
             return piece if dim == 0 else piece[:, start:stop]
         stored, index = self._fused.get(name, (name, None))
         tensor = self._slice(stored)
@@ -183,7 +201,13 @@ class HFReader:
             return rows, 8 * columns
         if name in self._fused:
             stored, (_, part) = self._fused[name]
-            return part.stop - part.start, self.shape(stored)[-1]
+            return part.stop - part.start, self._untransposed_shape(stored)[-1]
+        if f"{name}{_BLOCKS}" in self._stored:
+            experts, outputs, blocks, _ = self._slice(f"{name}{_BLOCKS}").get_shape()
+            return experts, 32 * blocks, outputs
+        return tuple(self._slice(name).get_shape())
+
+    def _untransposed_shape(self, name: str) -> tuple[int, ...]:
         shape = tuple(self._slice(name).get_shape())
         return (shape[0], shape[2], shape[1]) if name in self._transposed else shape
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from megatron_rollout.compat._adapters import renamed_fields
+from megatron_rollout.model._activation import Kind
 
 
 @dataclass(frozen=True)
@@ -14,6 +15,10 @@ class ExpertNames:
     Attributes:
         parts: The gate, up and down projections of one expert.
         shared, shared_gate: The shared expert and the gate on its output, or "" where there is none.
+        correction_bias: The bias on a sigmoid router's selection. `{}` stands for the router.
+        fused: Whether checkpoints hold all experts in two tensors, and transformers reads no other layout.
+        biased: Whether the router and the experts have biases. As in gpt-oss, the fused tensors are then [experts,
+            inputs, outputs], and gate and up alternate.
     """
 
     router: str = "mlp.gate"
@@ -21,6 +26,19 @@ class ExpertNames:
     parts: tuple[str, ...] = ("gate_proj", "up_proj", "down_proj")
     shared: str = ""
     shared_gate: str = ""
+    correction_bias: str = "{}.e_score_correction_bias"
+    fused: bool = False
+    biased: bool = False
+
+
+@dataclass(frozen=True)
+class _NormNames:
+    """The Hugging Face names of a layer's norms, or "" where there is none. See `Family.norms_after`."""
+
+    before_attention: str = "input_layernorm"
+    before_mlp: str = "post_attention_layernorm"
+    after_attention: str = "post_self_attn_layernorm"
+    after_mlp: str = "post_mlp_layernorm"
 
 
 @dataclass(frozen=True)
@@ -49,7 +67,7 @@ class Family:
     """What a `model_type` implies beyond the keys of its config.
 
     Attributes:
-        qkv_bias, qk_norm: A constant, or the name of the config key that decides.
+        qkv_bias, output_bias, qk_norm: A constant, or the name of the config key that decides.
         experts: The tensor names of an MoE model, or None for a dense one.
         normalized: Whether a token's routing weights sum to 1, for families without `norm_topk_prob`.
         sigmoid: Whether the router scores by sigmoid and selects experts with a correction bias.
@@ -64,6 +82,17 @@ class Family:
         partial_rotary: Whether the family reads `partial_rotary_factor`.
         config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
         mtp: The names of the MTP head, if the family's checkpoints may have one.
+        norms: The names of a layer's norms.
+        wide_qk_norm: Whether one norm spans all query heads and another all key heads.
+        value_norm: Whether values are normalized, without a weight.
+        windows: Whether the family reads `sliding_window`, and `layer_types` if it has them.
+        rope_by_type: Whether `rope_parameters` has an entry for each type of layer.
+        sinks: Whether attention has sinks.
+        score_scale: The factor on attention scores, if it is not 1 / sqrt(head_dim).
+        activation: The kind of the MLPs' activation function.
+        scaled: Whether embeddings are multiplied by sqrt(hidden_size), and each layer's output by a stored scalar.
+        parallel_mlp: Whether an MoE layer keeps its dense MLP, as in Gemma 4.
+        reads: The config keys that this family implements, and that are rejected for the others.
     """
 
     qkv_bias: bool | str = False
@@ -81,6 +110,18 @@ class Family:
     partial_rotary: bool = False
     config_type: str = ""
     mtp: MTPNames | None = None
+    norms: _NormNames = _NormNames()
+    output_bias: bool | str = False
+    wide_qk_norm: bool = False
+    value_norm: bool = False
+    windows: bool = False
+    rope_by_type: bool = False
+    sinks: bool = False
+    score_scale: float | None = None
+    activation: Kind = "silu"
+    scaled: bool = False
+    parallel_mlp: bool = False
+    reads: tuple[str, ...] = ()
 
     @property
     def text_only(self) -> bool:
@@ -96,6 +137,7 @@ _QWEN3_5 = Family(
     qk_norm=True, partial_rotary=True, delta=("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"), mtp=_QWEN_MTP
 )
 _VLM_PREFIX = "model.language_model."
+_MIXTRAL_EXPERTS = ExpertNames("block_sparse_moe.gate", "block_sparse_moe.experts", ("w1", "w3", "w2"))
 
 FAMILIES = {
     "llama": Family(),
@@ -108,8 +150,13 @@ FAMILIES = {
     ),
     "qwen2_moe": Family(qkv_bias="qkv_bias", experts=_GATED_SHARED),
     "qwen3_moe": Family(qk_norm=True, experts=ExpertNames()),
-    "mixtral": Family(
-        experts=ExpertNames("block_sparse_moe.gate", "block_sparse_moe.experts", ("w1", "w3", "w2")), normalized=True
+    "mixtral": Family(experts=_MIXTRAL_EXPERTS, normalized=True),
+    "minimax_m2": Family(
+        wide_qk_norm=True,
+        partial_rotary=True,
+        experts=replace(_MIXTRAL_EXPERTS, correction_bias="block_sparse_moe.e_score_correction_bias"),
+        normalized=True,
+        sigmoid=True,
     ),
     "glm4_moe": Family(
         qkv_bias="attention_bias",

@@ -45,7 +45,8 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
     """
     config = json.loads(Path(checkpoint, "config.json").read_text())
     stated = config.get("quantization_config") or (config.get("text_config") or {}).get("quantization_config") or {}
-    if (stated.get("quant_method"), stated.get("fmt", "e4m3")) != ("fp8", "e4m3") or engine.fp8_weights == "dequantize":
+    e4m3 = stated.get("quant_method") == "fp8" and stated.get("fmt", "e4m3") in ("e4m3", "float8_e4m3fn")
+    if not e4m3 or engine.fp8_weights == "dequantize":
         return architecture
     generation = torch.cuda.get_device_capability()[0] if on_gpu() else None
     if engine.fp8_weights == "auto" and (generation != 9 or engine.dtype != "bfloat16" or engine.true_on_policy):
@@ -107,10 +108,11 @@ def fp8_parameters(architecture: Architecture, tp: int, layer: int) -> dict[str,
             mapping = weight_map.mapping(f"decoder.layers.0.{name}")
             multiple = FP8_BLOCK * (tp if mapping.dim == 1 else 1)
             if not any(
-                inputs % multiple
-                or (name in _EXPERTS and outputs % FP8_BLOCK)
+                len(shape) != 2  # Fused experts have no FP8 format.
+                or shape[1] % multiple
+                or (name in _EXPERTS and shape[0] % FP8_BLOCK)
                 or _is_excluded(tensor, architecture.fp8_excluded)
-                for tensor, (outputs, inputs) in mapping.tensors.items()
+                for tensor, shape in mapping.tensors.items()
             ):
                 found[name] = mapping
     return found

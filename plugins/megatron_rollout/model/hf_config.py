@@ -7,15 +7,25 @@ checkpoint is never run.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
+from megatron_rollout.model._activation import Activation
+from megatron_rollout.model._layer_types import (
+    PER_LAYER,
+    attention_layers,
+    hashable,
+    layer_problems,
+    main_rope,
+    rotary_share,
+)
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
 from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
-from megatron_rollout.model.rope_config import attention_scales, max_positions, rope_problems
+from megatron_rollout.model.rope_config import attention_scales, max_positions
 
 _REQUIRED = ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")
 _LATENT_SIZES = ("kv_lora_rank", "qk_nope_head_dim", "qk_rope_head_dim", "v_head_dim")
@@ -32,12 +42,15 @@ _FIXED: dict[str, tuple[Any, ...]] = {
     "hidden_act": ("silu", "swish"), "output_gate_type": ("silu", "swish"), "is_causal": (True,),
     "rope_interleave": (True,), "moe_layer_freq": (1,), "topk_method": ("noaux_tc",), "rope_ratio": (1,),
     "embedding_multiplier": (1,), "residual_multiplier": (1,), "logits_scaling": (1,), "logit_scale": (1,),
+    "hidden_activation": ("gelu_pytorch_tanh",), "use_bidirectional_attention": (False, "vision"),
+    "hidden_size_per_layer_input": (0,), "num_kv_shared_layers": (0,), "use_routing_bias": (True,),
+    "qk_norm_type": ("per_layer",), "shared_intermediate_size": (0,),
 }  # fmt: skip
-#: Keys that switch on something that we do not implement.
+#: Keys that switch on something that we do not implement, except in the families that list them in `reads`.
 _UNSUPPORTED = (
     "mlp_bias", "attention_chunk_size", "attn_logit_softcapping", "clip_qkv",
     "final_logit_softcapping", "attention_multiplier", "no_rope_layers", "index_topk", "swiglu_limit", "llama_4_scaling",
-    "per_layer_config", "rope_interleaved", "use_bidirectional_attention",
+    "per_layer_config", "rope_interleaved",
 )  # fmt: skip
 
 
@@ -93,7 +106,8 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
     if problems := list(_problems(resolved, stated, family)):
         raise ValueError("; ".join(problems))
 
-    rope, heads = resolved["rope_parameters"], resolved["num_attention_heads"]
+    rope, heads = main_rope(resolved, family), resolved["num_attention_heads"]
+    names = _expert_names(resolved, family)
     latent = _latent(resolved) if family.latent else None
     attention_scale, rotary_scale = attention_scales(rope, mla=family.latent)
     return Architecture(
@@ -104,20 +118,24 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         num_kv_heads=heads if latent else resolved["num_key_value_heads"] or heads,
         head_dim=latent.key if latent else resolved["head_dim"] or resolved["hidden_size"] // heads,
         vocab_size=resolved["vocab_size"],
-        max_positions=_context_limit(resolved, stated),
+        max_positions=_context_limit(max_positions(rope, resolved["max_position_embeddings"]), stated),
         norm_eps=resolved["rms_norm_eps"],
         rope_theta=float(rope["rope_theta"]),
-        rope_scaling=() if rope["rope_type"] == "default" else _hashable(rope),
+        rope_scaling=() if rope["rope_type"] == "default" else hashable(rope),
         tied_embeddings=bool((stated | resolved)["tie_word_embeddings"]),
         qkv_bias=_is_set(resolved, family.qkv_bias),
         qk_norm=_is_set(resolved, family.qk_norm),
-        rotary_share=latent.qk_rope_head_dim / latent.key if latent else float(rope.get("partial_rotary_factor") or 1),
+        rotary_share=latent.qk_rope_head_dim / latent.key if latent else rotary_share(rope),
         attention_scale=attention_scale,
         rotary_scale=rotary_scale,
-        experts=_experts(resolved, family, family.experts) if family.experts else None,
+        experts=_experts(resolved, family, names) if names else None,
         latent=latent,
         delta=_delta(resolved) if family.delta else None,
         family=family,
+        attention_layers=attention_layers(resolved, family),
+        output_bias=_is_set(resolved, family.output_bias),
+        activation=_activation(resolved, family),
+        logit_cap=resolved.get("final_logit_softcapping"),
         # A config class's default token ids belong to one tokenizer, which need not be this checkpoint's.
         eos_token_ids=_ids(stated.get("eos_token_id")),
         pad_token_id=stated.get("pad_token_id"),
@@ -133,7 +151,10 @@ def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of transformers' config class, with its defaults, aliases and legacy RoPE keys applied."""
+    """Return the fields of transformers' config class, with its defaults, aliases and legacy RoPE keys applied.
+
+    Where layers differ, these are the first one's. The further key "layers" has the keys `PER_LAYER` of each.
+    """
     from transformers import CONFIG_MAPPING  # Imports torch.
 
     config_class = CONFIG_MAPPING[config_type]
@@ -143,14 +164,15 @@ def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
             arguments[field.name] = float(arguments[field.name])  # JSON tools may write 1.0 as 1.
     try:
         config = config_class(**arguments)
-        return {name: getattr(config, name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
+        layers = list(config.per_layer_config)
+        found = {name: getattr(layers[0], name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
+        return found | {"layers": [{key: getattr(layer, key, None) for key in PER_LAYER} for layer in layers]}
     except Exception as error:  # Its validators raise many unrelated types.
         raise ValueError(f"transformers rejects this config: {' '.join(str(error).split())}") from error
 
 
-def _context_limit(resolved: Mapping[str, Any], stated: Mapping[str, Any]) -> int:
+def _context_limit(limit: int, stated: Mapping[str, Any]) -> int:
     """Return the context limit. Dual chunk attention (Qwen2.5-1M) equals full attention only within its first chunk."""
-    limit = max_positions(resolved["rope_parameters"], resolved["max_position_embeddings"])
     if not (chunks := stated.get("dual_chunk_attention_config")):
         return limit
     if not all(isinstance(chunks.get(key), int) for key in ("chunk_size", "local_size")):
@@ -158,10 +180,6 @@ def _context_limit(resolved: Mapping[str, Any], stated: Mapping[str, Any]) -> in
     return min(
         limit, chunks["chunk_size"] - chunks["local_size"], chunks.get("original_max_position_embeddings") or limit
     )
-
-
-def _hashable(rope: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
-    return tuple((key, tuple(value) if isinstance(value, list) else value) for key, value in sorted(rope.items()))
 
 
 def _is_set(config: Mapping[str, Any], flag: bool | str) -> bool:
@@ -183,6 +201,21 @@ def _delta(config: Mapping[str, Any]) -> GatedDeltaNetConfig:
     return GatedDeltaNetConfig(layers, **{name: config[key] for name, key in _DELTA_SIZES.items()})
 
 
+def _activation(config: Mapping[str, Any], family: Family) -> Activation:
+    if family.activation == "clamped":
+        return Activation("clamped", config["swiglu_alpha"], config["swiglu_limit"])
+    return Activation(family.activation)
+
+
+def _expert_names(config: Mapping[str, Any], family: Family) -> ExpertNames | None:
+    """Return None for a dense model. Gemma 4's dense and MoE models have the same `model_type`."""
+    return family.experts if config.get("enable_moe_block", True) else None
+
+
+def _top_k(config: Mapping[str, Any]) -> int:
+    return config.get("num_experts_per_tok") or config.get("top_k_experts") or 0
+
+
 def _moe_layers(config: Mapping[str, Any]) -> frozenset[int]:
     if types := config.get("mlp_layer_types"):
         return frozenset(i for i, kind in enumerate(types) if kind == "sparse")
@@ -193,17 +226,19 @@ def _moe_layers(config: Mapping[str, Any]) -> frozenset[int]:
 
 def _experts(config: Mapping[str, Any], family: Family, names: ExpertNames) -> MoEConfig:
     size = config.get("moe_intermediate_size") or config["intermediate_size"]
+    shared_size = config.get("shared_expert_intermediate_size") or size * config.get("n_shared_experts", 0)
     return MoEConfig(
         layers=_moe_layers(config),
         num_experts=next(config[key] for key in _NUM_EXPERTS if config.get(key)),
-        top_k=config["num_experts_per_tok"],
+        top_k=_top_k(config),
         ffn_hidden_size=size,
-        shared_size=config.get("shared_expert_intermediate_size") or size * config.get("n_shared_experts", 0),
+        shared_size=config["intermediate_size"] if family.parallel_mlp else shared_size,
         normalized=config.get("norm_topk_prob", family.normalized),
         sigmoid=family.sigmoid,
         scale=config.get("routed_scaling_factor", 1.0),
         groups=(config["n_group"], config["topk_group"]) if (config.get("n_group") or 1) > 1 else None,
         names=names,
+        activation=_activation(config, family),
     )
 
 
@@ -216,15 +251,19 @@ def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Fa
     for key, supported in (_FIXED | foreign).items():
         if config.get(key) not in (None, *supported):
             yield f"{key}={json.dumps(config[key])} is not supported for this model, only {json.dumps(supported[0])}"
-    yield from (f"{key}={json.dumps(stated[key])} is not supported" for key in _UNSUPPORTED if stated.get(key))
+    for key in _UNSUPPORTED:
+        if stated.get(key) and key not in family.reads:
+            yield f"{key}={json.dumps(stated[key])} is not supported"
+    if (cap := resolved.get("final_logit_softcapping")) is not None and not 0 < cap < math.inf:
+        yield f"final_logit_softcapping={cap} must be a positive number or null"
     if config.get("vision_config") or config.get("audio_config"):
         yield "vision_config, audio_config: multimodal models of this family are not supported"
     yield from config_problems(stated)
-    yield from rope_problems(resolved["rope_parameters"], stated)
-    yield from _attention_problems(config, resolved, family)
-    if family.experts:
+    yield from layer_problems(resolved, stated, family)
+    yield from _attention_problems(config, family)
+    if _expert_names(resolved, family):
         yield from _moe_problems(resolved, family)
-    else:
+    elif not family.experts:
         yield from (f"{key}={config[key]}: this family has no experts" for key in _NUM_EXPERTS if config.get(key))
 
 
@@ -232,8 +271,9 @@ def _family_constants(resolved: Mapping[str, Any], family: Family) -> dict[str, 
     """Return what this family computes for keys that only other families read. A config must not contradict it."""
     constants: dict[str, Any] = {
         "qkv_bias": _is_set(resolved, family.qkv_bias),
-        "use_qk_norm": _is_set(resolved, family.qk_norm) or family.latent,
+        "use_qk_norm": _is_set(resolved, family.qk_norm) or family.latent or family.wide_qk_norm,
         "attn_output_gate": bool(family.delta),
+        "attn_type_list": [1] * resolved["num_hidden_layers"],  # In MiniMax's configs, 0 is linear attention.
     }
     if family.experts:
         constants |= {
@@ -250,16 +290,9 @@ def _family_constants(resolved: Mapping[str, Any], family: Family) -> dict[str, 
     return constants
 
 
-def _attention_problems(config: Mapping[str, Any], resolved: Mapping[str, Any], family: Family) -> Iterator[str]:
+def _attention_problems(config: Mapping[str, Any], family: Family) -> Iterator[str]:
     if config.get("attention_bias") and not family.qkv_bias:
         yield "attention_bias=true is not supported for this family (it also puts a bias on the output projection)"
-    if resolved.get("sliding_window") or config.get("use_sliding_window", config.get("sliding_window")):
-        yield f"sliding_window {config.get('sliding_window')} is not supported, only full attention"
-    supported = {"full_attention", "linear_attention"} if family.delta else {"full_attention"}
-    if others := set(config.get("layer_types") or ()) - supported:
-        yield f"layer_types {sorted(others)} are not supported, only {sorted(supported)}"
-    if (share := config["rope_parameters"].get("partial_rotary_factor")) not in (None, 1) and not family.partial_rotary:
-        yield f"partial_rotary_factor={share} is not supported for this family, only 1"
     if family.delta and (delta := _delta(config)).value_heads % delta.key_heads:
         yield f"linear_num_key_heads {delta.key_heads} does not divide linear_num_value_heads {delta.value_heads}"
     if family.latent:
@@ -267,22 +300,23 @@ def _attention_problems(config: Mapping[str, Any], resolved: Mapping[str, Any], 
             yield f"MLA needs {', '.join(missing)}"
         elif (latent := _latent(config)).v_head_dim > latent.key:
             yield f"v_head_dim {latent.v_head_dim} is not supported, only up to a key's {latent.key}"
-    elif (heads := config["num_attention_heads"]) % (kv_heads := config["num_key_value_heads"] or heads):
-        yield f"num_key_value_heads {kv_heads} (stated, or the family's default) does not divide the {heads} heads"
 
 
 def _moe_problems(config: Mapping[str, Any], family: Family) -> Iterator[str]:
     """Yield the settings under which megatron-core's routing would differ from transformers'."""
     count = next((config[key] for key in _NUM_EXPERTS if config.get(key)), 0)
-    top_k, groups, top_groups = config["num_experts_per_tok"] or 0, config.get("n_group") or 1, config.get("topk_group")
+    top_k, groups, top_groups = _top_k(config), config.get("n_group") or 1, config.get("topk_group")
     least = 2 if family.sigmoid else 1  # megatron-core does not normalize a single sigmoid score.
     if not least <= top_k <= count:
-        yield f"num_experts_per_tok={top_k} must be between {least} and the number of experts, {count}"
+        key = "top_k_experts" if "top_k_experts" in config else "num_experts_per_tok"
+        yield f"{key}={top_k} must be between {least} and the number of experts, {count}"
+    if family.parallel_mlp and not config["moe_intermediate_size"]:
+        yield "moe_intermediate_size is missing"
     if groups > 1 and (not top_groups or top_k // top_groups != 2):
         yield f"num_experts_per_tok={top_k} with topk_group={top_groups} is not supported, only 2 experts per group"
     if (top_groups or 1) > groups:
         yield f"topk_group={top_groups} is more than n_group={groups}"
     if groups > 1 and (count % groups or count < 2 * groups):
         yield f"n_group={groups} must divide the {count} experts into groups of at least 2"
-    if family.sigmoid and not config["norm_topk_prob"]:
+    if family.sigmoid and not config.get("norm_topk_prob", family.normalized):
         yield "norm_topk_prob=false is not supported with sigmoid scores"

@@ -1,10 +1,13 @@
-"""FP8 and INT4 quantization: validate and convert the weights of checkpoints and weight updates.
+"""FP8, INT4 and MXFP4 quantization: validate and convert the weights of checkpoints and weight updates.
 
 FP8: the tensor NAME comes with NAME_scale_inv or NAME_scale, which holds one scale per 128 x 128 block or a single
 one.
 
 INT4, as compressed-tensors packs it: NAME_packed holds eight values of a row per int32, and NAME_scale one scale per
 group of a row's values. NAME_shape is redundant.
+
+MXFP4, as gpt-oss stores its experts: for NAME [experts, inputs, outputs], NAME_blocks [experts, outputs, inputs / 32, 16]
+holds two E2M1 values per byte, and NAME_scales the exponent of each block of 32.
 """
 
 from __future__ import annotations
@@ -20,12 +23,14 @@ import torch.nn.functional as F
 
 FP8_BLOCK = 128
 PACKED, SCALES = "_packed", ("_scale_inv", "_scale")
+_BLOCKS, _EXPONENTS = "_blocks", "_scales"
+_E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 _SUPPORTED = (
-    "supported are FP8 per tensor or in blocks of 128 x 128, and symmetric INT4 in groups by compressed-tensors "
-    "(slime's converter: --is-symmetric); otherwise use the weights in bfloat16"
+    "supported are FP8 per tensor or in blocks of 128 x 128, symmetric INT4 in groups by compressed-tensors "
+    "(slime's converter: --is-symmetric), and gpt-oss's MXFP4; otherwise use the weights in bfloat16"
 )
 #: Splits a tensor's name into the weight that it belongs to and a suffix such as "_scale".
-_COMPONENT = re.compile(r"(.*\.(?:weight|experts\.(?:gate_up|down)_proj))(_\w+|)")
+_COMPONENT = re.compile(r"(.*\.(?:weight|experts\.(?:gate_up|down)_proj(?:_bias)?))(_\w+|)")
 _FP8 = (torch.float8_e4m3fn, torch.float8_e5m2, torch.float8_e4m3fnuz, torch.float8_e5m2fnuz)
 
 #: A tensor's dtype and shape.
@@ -42,6 +47,8 @@ def config_problems(config: Mapping[str, Any]) -> Iterator[str]:
 def _is_supported(quantization: Mapping[str, Any]) -> bool:
     if quantization.get("quant_method") == "fp8":
         return list(quantization.get("weight_block_size") or ()) in ([], [FP8_BLOCK, FP8_BLOCK])
+    if quantization.get("quant_method") == "mxfp4":
+        return True
     groups = [group.get("weights") or {} for group in quantization.get("config_groups", {}).values()]
     return quantization.get("format") == "pack-quantized" and all(
         (weights.get("type"), weights.get("num_bits"), weights.get("symmetric")) == ("int", 4, True)
@@ -65,6 +72,8 @@ def check_tensors(tensors: Mapping[str, TensorInfo]) -> None:
 
 def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
     """Check the tensors of one weight, given by their suffixes."""
+    if not name.endswith(".weight") and parts.keys() & {_BLOCKS, _EXPONENTS}:
+        return _mxfp4_problem(name, parts)
     if unknown := sorted(parts.keys() - {"", PACKED, *SCALES, "_shape"}):
         return f"{name}{unknown[0]} belongs to an unsupported quantization format"
     values, scales = parts.keys() & {"", PACKED}, parts.keys() & set(SCALES)
@@ -92,11 +101,23 @@ def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
     return None if fits else f"{name}{suffix} has shape {list(scale_shape)} for a weight of {[rows, columns]}"
 
 
+def _mxfp4_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
+    if parts.keys() != {_BLOCKS, _EXPONENTS}:
+        return f"{name} cannot be read from {', '.join(name + suffix for suffix in parts)}"
+    (dtype, shape), (exponent_dtype, exponent_shape) = parts[_BLOCKS], parts[_EXPONENTS]
+    if (dtype, exponent_dtype, len(shape), list(shape)) != (torch.uint8, torch.uint8, 4, [*exponent_shape, 16]):
+        return (
+            f"{name}{_BLOCKS} is {dtype} {list(shape)} and {name}{_EXPONENTS} {exponent_dtype} {list(exponent_shape)}, "
+            "but MXFP4 has uint8 [experts, outputs, blocks, 16] and [experts, outputs, blocks]"
+        )
+    return None
+
+
 def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
     """Return (weight name, name of the tensor with its values) for each weight, leaving out scales and shapes."""
-    names = list(names)
-    others = {name.removesuffix(PACKED) + end for name in names for end in (*SCALES, "_shape")}
-    return [(name.removesuffix(PACKED), name) for name in names if name not in others]
+    weights = [(name.removesuffix(PACKED).removesuffix(_BLOCKS), name) for name in names]
+    others = {weight + end for weight, _ in weights for end in (*SCALES, _EXPONENTS, "_shape")}
+    return [(weight, name) for weight, name in weights if name not in others]
 
 
 def dequantize(weight: torch.Tensor, scale: torch.Tensor, dim: int = 0, start: int = 0) -> torch.Tensor:
@@ -166,3 +187,13 @@ def unpacked(packed: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     bits = torch.arange(0, 32, 4, dtype=torch.int32, device=packed.device)
     weight = (packed[..., None] >> bits & 15).flatten(1) - 8
     return (weight.unflatten(1, (scale.shape[1], -1)) * scale[..., None].float()).flatten(1)
+
+
+def _expand_mxfp4(blocks: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
+    """Convert MXFP4 to bfloat16 [experts, inputs, outputs], which is exact. A byte's low half is its first value."""
+    values = torch.tensor([*_E2M1, *(-value for value in _E2M1)], dtype=torch.bfloat16, device=blocks.device)
+    pairs = torch.cartesian_prod(values, values).flip(1)  # The two values of each byte.
+    out = values.new_empty(*blocks.shape[:-1], 32)
+    for expert, own, exponent in zip(out, blocks, exponents, strict=True):  # This bounds the memory of the indices.
+        expert.copy_(pairs[own.int()].flatten(-2) * exponent.view(torch.float8_e8m0fnu).bfloat16()[..., None])
+    return out.flatten(-2).mT

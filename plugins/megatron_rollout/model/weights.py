@@ -22,182 +22,14 @@ from safetensors.torch import save_file
 
 from megatron_rollout.directories import STAGING, publish, stage
 from megatron_rollout.distributed.parallel import together
-from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
+from megatron_rollout.model._tensor_names import Mapping, Shape, _layer, _outside
+from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
 from megatron_rollout.model.quantization import Fp8Matrix
 
-Shape = tuple[int, ...]
 #: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
 ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]
-
-
-@dataclass(frozen=True)
-class Mapping:
-    """The Hugging Face tensors that make up one megatron-core parameter.
-
-    Attributes:
-        tensors: {name: shape}, in the parameter's order.
-        dim: The dimension that TP shards, or None for a replicated parameter.
-        whole: Whether TP distributes whole tensors instead, as for MoE experts.
-        parts: For a fused tensor, the sizes along `dim` of the parts that are sharded separately.
-        groups: For a parameter interleaved by head group, the rows per group of each tensor or part.
-        copies: For replicated KV heads, how many consecutive ranks hold the same shard.
-    """
-
-    tensors: dict[str, Shape]
-    dim: int | None = None
-    whole: bool = False
-    parts: dict[str, tuple[int, ...]] = field(default_factory=dict)
-    groups: tuple[int, ...] = ()
-    copies: dict[str, int] = field(default_factory=dict)
-
-
-@functools.cache
-def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
-    """Return the mappings of the embedding, the final norm and the output layer."""
-    rows = (a.vocab_size, a.hidden_size)
-    embeddings = f"{a.family.prefix}embed_tokens.weight"
-    output = Mapping({embeddings if a.tied_embeddings else a.family.head: rows}, 0)
-    return {
-        "embedding.word_embeddings.weight": Mapping({embeddings: rows}, 0),
-        "decoder.final_layernorm.weight": Mapping({f"{a.family.prefix}norm.weight": (a.hidden_size,)}),
-        "output_layer.weight": Mapping({"score.weight": (1, a.hidden_size)}) if value_head else output,
-    }
-
-
-@functools.cache
-def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
-    """Return the mappings of one layer, by parameter name within it."""
-    hidden = a.hidden_size
-    at = f"{a.family.prefix}layers.{number}."
-    table = {
-        "input_layernorm.weight": Mapping({f"{at}input_layernorm.weight": (hidden,)}),
-        "pre_mlp_layernorm.weight": Mapping({f"{at}post_attention_layernorm.weight": (hidden,)}),
-    }
-    if a.latent is not None:
-        table |= _latent_attention(a, a.latent, at)
-    elif a.delta is not None and number in a.delta.layers:
-        table |= _gated_delta(a.delta, a.family.delta, hidden, f"{at}linear_attn.")
-    else:
-        table |= _attention(a, at)
-    if a.family.norms_after:
-        table |= {
-            f"{part}.norm.weight": Mapping({f"{at}{norm}.weight": (hidden,)})
-            for part, norm in (
-                ("self_attention.linear_proj", "post_self_attn_layernorm"),
-                ("mlp.linear_fc2", "post_mlp_layernorm"),
-            )
-        }
-    if a.experts is not None and number in a.experts.layers:
-        return table | _sparse(a.experts, hidden, at)
-    return table | _dense("mlp", f"{at}mlp", hidden, a.ffn_hidden_size, joint=a.family.joint_gate_up)
-
-
-def _attention(a: Architecture, at: str) -> dict[str, Mapping]:
-    hidden, size = a.hidden_size, a.head_dim
-    queries = a.num_heads * size * (1 if a.delta is None else 2)  # Gated attention stores a gate with each query.
-    heads = {"q": queries, "k": a.num_kv_heads * size, "v": a.num_kv_heads * size}
-    groups = (queries // (a.num_kv_heads * a.kv_copies), size, size)
-
-    def joint(kind: str, *columns: int) -> Mapping:
-        names = {x: f"{at}self_attn.{x}_proj.{kind}" for x in heads}
-        copies = {names[x]: a.kv_copies for x in "kv"}
-        return Mapping({names[x]: (rows, *columns) for x, rows in heads.items()}, 0, groups=groups, copies=copies)
-
-    table = {
-        "self_attention.linear_qkv.weight": joint("weight", hidden),
-        "self_attention.linear_proj.weight": Mapping({f"{at}self_attn.o_proj.weight": (hidden, a.num_heads * size)}, 1),
-    }
-    if a.qkv_bias:
-        table["self_attention.linear_qkv.bias"] = joint("bias")
-    if a.qk_norm:
-        norms = {x: Mapping({f"{at}self_attn.{x}_norm.weight": (size,)}) for x in "qk"}
-        table |= {f"self_attention.{x}_layernorm.weight": norm for x, norm in norms.items()}
-    return table
-
-
-def _latent_attention(a: Architecture, latent: MLAConfig, at: str) -> dict[str, Mapping]:
-    """Return the mappings of an MLA layer."""
-    hidden, heads = a.hidden_size, a.num_heads
-    parts: dict[str, tuple[str, Shape, int | None]] = {
-        "linear_kv_down_proj": ("kv_a_proj_with_mqa", (latent.kv_lora_rank + latent.qk_rope_head_dim, hidden), None),
-        "kv_layernorm": ("kv_a_layernorm", (latent.kv_lora_rank,), None),
-        "linear_kv_up_proj": (
-            "kv_b_proj",
-            (heads * (latent.qk_nope_head_dim + latent.v_head_dim), latent.kv_lora_rank),
-            0,
-        ),
-        "linear_proj": ("o_proj", (hidden, heads * latent.v_head_dim), 1),
-    }
-    if latent.q_lora_rank is None:
-        parts["linear_q_up_proj"] = ("q_proj", (heads * a.head_dim, hidden), 0)
-    else:
-        parts |= {
-            "linear_q_down_proj": ("q_a_proj", (latent.q_lora_rank, hidden), None),
-            "q_layernorm": ("q_a_layernorm", (latent.q_lora_rank,), None),
-            "linear_q_up_proj": ("q_b_proj", (heads * a.head_dim, latent.q_lora_rank), 0),
-        }
-    return {
-        f"self_attention.{ours}.weight": Mapping({f"{at}self_attn.{theirs}.weight": shape}, dim)
-        for ours, (theirs, shape, dim) in parts.items()
-    }
-
-
-def _gated_delta(delta: GatedDeltaNetConfig, names: tuple[str, ...], hidden: int, at: str) -> dict[str, Mapping]:
-    """Return the mappings of a Gated DeltaNet layer whose input projections are called `names`."""
-    sizes = [rows * delta.key_heads for rows in delta.rows]
-    convolved, conv = tuple(sizes[:3]), f"{at}conv1d.weight"
-    if len(names) == 2:  # The two tensors are interleaved by head.
-        inputs = Mapping(
-            {f"{at}{names[0]}.weight": (sum(sizes[:4]), hidden), f"{at}{names[1]}.weight": (sum(sizes[4:]), hidden)},
-            0,
-            groups=(sum(delta.rows[:4]), sum(delta.rows[4:])),
-        )
-    else:
-        rows = [sum(convolved), *sizes[3:]]
-        tensors: dict[str, Shape] = {
-            f"{at}{name}.weight": (size, hidden) for name, size in zip(names, rows, strict=True)
-        }
-        inputs = Mapping(tensors, 0, parts={f"{at}{names[0]}.weight": convolved}, groups=delta.rows)
-    table = {
-        "in_proj.weight": inputs,
-        "conv": Mapping({conv: (sum(convolved), 1, delta.window)}, 0, parts={conv: convolved}, groups=delta.rows[:3]),
-        "A_log": Mapping({f"{at}A_log": (delta.value_heads,)}, 0),
-        "dt_bias": Mapping({f"{at}dt_bias": (delta.value_heads,)}, 0),
-        "norm": Mapping({f"{at}norm.weight": (delta.value,)}),
-        "out_proj.weight": Mapping({f"{at}out_proj.weight": (hidden, delta.value_heads * delta.value)}, 1),
-    }
-    return {f"self_attention.{name}": mapping for name, mapping in table.items()}
-
-
-def _dense(ours: str, theirs: str, hidden: int, size: int, *, joint: bool = False) -> dict[str, Mapping]:
-    first = Mapping({f"{theirs}.{x}_proj.weight": (size, hidden) for x in ("gate", "up")}, 0)
-    if joint:
-        name = f"{theirs}.gate_up_proj.weight"
-        first = Mapping({name: (2 * size, hidden)}, 0, parts={name: (size, size)})
-    return {
-        f"{ours}.linear_fc1.weight": first,
-        f"{ours}.linear_fc2.weight": Mapping({f"{theirs}.down_proj.weight": (hidden, size)}, 1),
-    }
-
-
-def _sparse(experts: MoEConfig, hidden: int, at: str) -> dict[str, Mapping]:
-    names, size = experts.names, experts.ffn_hidden_size
-    *first, down = names.parts
-    each = [f"{at}{names.experts}.{i}" for i in range(experts.num_experts)]
-    table = {
-        "mlp.router.weight": Mapping({f"{at}{names.router}.weight": (experts.num_experts, hidden)}),
-        "mlp.fc1": Mapping({f"{e}.{part}.weight": (size, hidden) for e in each for part in first}, whole=True),
-        "mlp.fc2": Mapping({f"{e}.{down}.weight": (hidden, size) for e in each}, whole=True),
-    }
-    if experts.sigmoid:
-        table["mlp.router.bias"] = Mapping({f"{at}{names.router}.e_score_correction_bias": (experts.num_experts,)})
-    if names.shared:
-        table |= _dense("mlp.shared", f"{at}{names.shared}", hidden, experts.shared_size)
-    if names.shared_gate:
-        table["mlp.shared_gate"] = Mapping({f"{at}{names.shared_gate}.weight": (1, hidden)})
-    return table
 
 
 def layer_shapes(a: Architecture, number: int) -> dict[str, Shape]:
@@ -215,8 +47,8 @@ def hf_shapes(a: Architecture) -> dict[str, Shape]:
 class Slice:
     """A rank's part of one Hugging Face tensor of `shape`: [start, stop) along `dim`.
 
-    `view` is where it lies in the rank's parameter. For fused QKV it has an extra dimension: [query groups, rows,
-    ...]. `fp8` is that parameter if it is stored in FP8.
+    `view` is where it lies in the rank's parameter. It has the slice's order, but may have an extra dimension, such as
+    the query groups of fused QKV. `fp8` is that parameter if it is stored in FP8.
     """
 
     name: str
@@ -293,9 +125,12 @@ class WeightMap:
         mapping = self.mapping(name)
         fp8, local = local if isinstance(local, Fp8Weight) else None, local.detach()
         tensors = list(mapping.tensors.items())
+        shards, rank = self.tp, self.tp_rank
         if mapping.whole:
-            count = len(tensors) // (self.tp * self.architecture.attention_dp)
-            tensors = tensors[(self.group * self.tp + self.tp_rank) * count :][:count]
+            shards, rank = self.tp * self.architecture.attention_dp, self.group * self.tp + self.tp_rank
+        if mapping.whole and mapping.dim is None:
+            count = len(tensors) // shards
+            tensors = tensors[rank * count :][:count]
             local = local.flatten(0, 1)
         dim = mapping.dim or 0
         places = []  # (tensor, its shape, first row and size of the part)
@@ -306,12 +141,12 @@ class WeightMap:
         if mapping.groups:
             views = local.unflatten(0, (-1, sum(mapping.groups))).split(mapping.groups, 1)
         else:
-            views = local.chunk(len(places))
+            views = mapping.in_stored_order(local).chunk(len(places))
         found = []
         for (hf_name, shape, start, size), view in zip(places, views, strict=True):
-            copies = self.tp if mapping.dim is None else mapping.copies.get(hf_name, 1)
-            share = size * copies // self.tp
-            first = start + self.tp_rank // copies * share
+            copies = shards if mapping.dim is None else mapping.copies.get(hf_name, 1)
+            share = size * copies // shards
+            first = start + rank // copies * share
             found.append(Slice(hf_name, shape, dim, first, first + share, view, fp8))
         return found
 
@@ -424,7 +259,8 @@ def _layer_key(hf_name: str) -> str:
 def _copy_others(source: str | Path, known: Collection[str], path: Path) -> dict[str, str]:
     """Copy the tensors of `source` that are not in `known` to `path`, and return {tensor name: file name}."""
     read = HFReader(source)
-    others = {name: read(name, 0, 0, read.shape(name)[0]) for name in read.files if name not in known}
+    names = [name for name in read.files if name not in known and read.fused_in(name) not in known]
+    others = {name: read.whole(name) for name in names}
     save_file(others, path, metadata={"format": "pt"})
     return dict.fromkeys(others, path.name)
 

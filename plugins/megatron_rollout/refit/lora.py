@@ -37,7 +37,7 @@ _ACCEPTED_VALUES = {
 #: Ranks are padded with zeros to the smallest tile of the matrix kernels.
 _RANK_MULTIPLE = 16
 
-#: {Hugging Face name of W: (A [r, in], B [out, r])}
+#: {Hugging Face name of W: (A [r, in], B [out, r])}. For fused experts, both have the experts as a first dimension.
 Pairs = dict[str, tuple[torch.Tensor, torch.Tensor]]
 
 
@@ -71,6 +71,8 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
         weight, which = (f"{match[1]}.weight", match[2]) if match else ("", "")
         if weight in expected:
             found.setdefault(weight, {})[which] = tensor
+        elif match and len(expected.get(match[1], ())) == 3:
+            found.setdefault(match[1], {})[which] = tensor
         elif weight in shared:
             for one in shared[weight]:
                 found.setdefault(one, {})[which] = tensor.squeeze(0)  # It arrives as [1, ...].
@@ -78,17 +80,26 @@ def adapter_pairs(tensors: Iterable[Named], expected: Mapping[str, tuple[int, ..
             unknown.append(name)
     for name, both in found.items():
         shapes = {which: list(matrix.shape) for which, matrix in both.items()}
-        if len(expected[name]) != 2:
+        if len(expected[name]) != (2 if name.endswith(".weight") else 3):
             wrong.append(f"{name} cannot take an adapter, only linear layers and the embedding can")
             continue
-        rows, columns = expected[name]
-        rank = (shapes.get("A") or [0])[0]
-        if shapes != {"A": [rank, columns], "B": [rows, rank]}:
-            wrong.append(f"{name} of shape {[rows, columns]} has {shapes}")
+        *experts, rows, columns = expected[name]
+        if f"{name}_bias" in expected:  # gpt-oss's experts are stored transposed, but their adapters are not.
+            rows, columns = columns, rows
+        both |= {which: _per_expert(matrix, experts) for which, matrix in both.items()}
+        rank = both["A"].shape[-2] if len(shapes.get("A", ())) > 1 else 0
+        wanted = {"A": (*experts, rank, columns), "B": (*experts, rows, rank)}
+        if {which: matrix.shape for which, matrix in both.items()} != wanted:
+            wrong.append(f"{name} of shape {[*experts, rows, columns]} has {shapes}")
     if unknown or wrong or not found:
         problems = [f"the model has no weight for {listed(unknown)}"] if unknown else []
         raise BadWeights("; ".join([*problems, *wrong]) or "the adapter has no matrices")
     return {name: (both["A"], both["B"]) for name, both in found.items()}
+
+
+def _per_expert(matrix: torch.Tensor, experts: list[int]) -> torch.Tensor:
+    """Repeat a matrix [1, rows, columns] that fused experts share. `experts` is their number, or empty for one weight."""
+    return matrix.expand(*experts, -1, -1) if experts and matrix.ndim == 3 and len(matrix) == 1 else matrix
 
 
 class Adapter:
@@ -121,6 +132,9 @@ class Adapter:
                 if piece.name in pairs:
                     expert, span = layouts[parameter][piece.name]
                     (a, b), shard = pairs[piece.name], slice(piece.start, piece.stop)
+                    if a.ndim == 3:  # Fused experts. As in SGLang, B has the gate's rows first, even for gpt-oss.
+                        stacked_a[:, span], stacked_b[..., span] = a[shard], b[shard].float() * scale
+                        continue
                     a, b = (a, b[shard]) if piece.dim == 0 else (a[:, shard], b)
                     (stacked_a[expert] if stacked_a.ndim == 3 else stacked_a)[span].copy_(a)
                     piece.view[..., span].copy_((b.float() * scale).unflatten(0, piece.view.shape[:-1]))
@@ -145,7 +159,7 @@ class Adapter:
             if name in pairs:
                 expert = index * len(ends) // len(names)
                 start = ends[expert]
-                ends[expert] += len(pairs[name][0])
+                ends[expert] += pairs[name][0].shape[-2]
                 layout[name] = expert, slice(start, ends[expert])
         return layout
 

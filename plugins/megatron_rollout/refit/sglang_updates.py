@@ -35,7 +35,6 @@ from megatron_rollout.refit.tensors import (
     dequantize_all,
     listed,
     split_incomplete,
-    unfused,
 )
 from megatron_rollout.refit.transports import VersionGone, open_version
 
@@ -269,9 +268,7 @@ class SGLangUpdates:
     def _update(self, receive: Receive, version: int | None) -> None:
         """Receive, validate and write one bucket, and complete the update if it was the last."""
         with self._received(receive, version) as tensors:
-            tensors = self._dequantize(self._without_matrices(tensors))
-            hidden_size = self.weight_map.architecture.hidden_size
-            tensors = [(self.loader.own_name(name), tensor) for name, tensor in unfused(tensors, hidden_size)]
+            tensors = self.loader.as_expected(self._dequantize(self._without_matrices(tensors)))
             self.loader.check([(name, tensor.shape) for name, tensor in tensors])
             self.vision.check_weights((name, tensor.shape) for name, tensor in tensors)
         required = any_rank(self.cell_group, any(name in self.loader.expected for name, _ in tensors))

@@ -14,9 +14,12 @@ import torch
 
 from megatron_rollout.model.checkpoint import HFReader, fused_experts, is_transposed
 from megatron_rollout.model.quantization import (
+    _BLOCKS,
+    _EXPONENTS,
     PACKED,
     SCALES,
     Fp8Matrix,
+    _expand_mxfp4,
     check_tensors,
     dequantize,
     unpacked,
@@ -34,7 +37,12 @@ from megatron_rollout.model.weights import (
 
 Named = tuple[str, torch.Tensor]
 _LISTED = 20
-_PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES))})$")
+_PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES, _BLOCKS, _EXPONENTS))})$")
+#: The image and audio encoders, whose tensors an update may include.
+_ENCODERS = (
+    "model.visual.", "vision_tower.", "mm_projector.", "model.vision_tower.", "model.vision_embedder.",
+    "model.embed_vision.", "model.audio_tower.", "model.embed_audio.",
+)  # fmt: skip
 
 
 class BadWeights(ValueError):
@@ -104,7 +112,9 @@ def dequantize_all(
     for name, stored in weights_among(name for name, _ in tensors):
         weight: Any = found[stored]
         scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
-        if scale is not None and weight.dtype == torch.float8_e4m3fn and keep_fp8(name):
+        if stored == f"{name}{_BLOCKS}":
+            weight = _expand_mxfp4(weight, found[f"{name}{_EXPONENTS}"])
+        elif scale is not None and weight.dtype == torch.float8_e4m3fn and keep_fp8(name):
             weight = Fp8Matrix(weight, scale)
         elif scale is not None:
             weight = (unpacked if stored.endswith(PACKED) else dequantize)(weight, scale).to(torch.bfloat16)
@@ -142,7 +152,7 @@ class HFLoader:
         a = part.weight_map.architecture
         self.expected, self._family = hf_shapes(a), a.family
         self.optional: dict[str, tuple[int, ...]] = {}
-        self._others = (f"{a.family.prefix}layers.{a.num_layers}.", "model.visual.", "vision_tower.", "mm_projector.")
+        self._others = (f"{a.family.prefix}layers.{a.num_layers}.", *_ENCODERS)
         self._slices: dict[str, list[Slice]] = {}
         self._add_slices(part.model, part.weight_map)
 
@@ -200,6 +210,13 @@ class HFLoader:
         if name == "lm_head.weight":
             return self._family.head
         return re.sub(r"^model\.(language_model\.)?(?=layers\.|embed_tokens\.|norm\.)", self._family.prefix, name)
+
+    def as_expected(self, tensors: Iterable[Named]) -> list[Named]:
+        """Give a trainer's tensors this checkpoint's names, and split fused experts unless the model takes them so."""
+        a = self.weight_map.architecture
+        if not (a.experts and a.experts.names.fused):
+            tensors = unfused(tensors, a.hidden_size)
+        return [(self.own_name(name), tensor) for name, tensor in tensors]
 
     def takes_fp8(self, name: str) -> bool:
         """Return whether a trainer's FP8 tensor should reach `load_tensors` without being dequantized."""

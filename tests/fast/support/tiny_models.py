@@ -22,7 +22,7 @@ OTHERS = (
 )
 _YARN = dict(rope_type="yarn", rope_theta=10000.0, factor=4.0, original_max_position_embeddings=16)
 _LLAMA3 = _YARN | dict(rope_type="llama3", low_freq_factor=1.0, high_freq_factor=4.0)
-MIXTURES = ("qwen3_moe", "qwen2_moe", "mixtral", "glm4_moe", "deepseek_v3", "glm4_moe_lite", "qwen3_next")
+MIXTURES = ("qwen3_moe", "qwen2_moe", "mixtral", "glm4_moe", "deepseek_v3", "glm4_moe_lite", "qwen3_next", "minimax_m2")
 _LATENT = dict(
     head_dim=8,  # transformers uses this as the RoPE dimension.
     num_key_value_heads=4,
@@ -62,6 +62,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
         shared_expert_intermediate_size=48,
         mlp_only_layers=[0],
     ),
+    "minimax_m2": dict(num_local_experts=4, num_experts_per_tok=2, rotary_dim=8),
     "mixtral": dict(num_local_experts=4, num_experts_per_tok=2),
     "glm4_moe": dict(
         n_routed_experts=8,

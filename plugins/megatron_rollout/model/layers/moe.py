@@ -21,6 +21,7 @@ from torch import Tensor
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
+from megatron_rollout.model.layers._elementwise import gated
 from megatron_rollout.model.layers._expert_exchange import ExpertExchange
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
@@ -50,8 +51,8 @@ class Router(torch.nn.Module):
     def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
         super().__init__()
         self.experts = experts
-        self.weight = _parameter(experts.num_experts, config.hidden_size, dtype=config.params_dtype)
-        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+        self.weight = _replicated(config, experts.num_experts, config.hidden_size)
+        self.logit_bias = _replicated(config, experts.num_experts) if experts.names.biased else None
         # A frozen parameter instead of a buffer, so that loading, saving and refits include it.
         self.bias = (
             _parameter(experts.num_experts, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
@@ -66,7 +67,7 @@ class Router(torch.nn.Module):
         groups, of_groups = experts.groups or (None, None)
         route = functools.partial(
             topk_routing_with_score_function,
-            add_lora(router_gating_linear(tokens, self.weight, None, torch.float32), tokens, adapter_of(self)),
+            self._logits(router_gating_linear(tokens, self.weight, None, torch.float32), tokens),
             experts.top_k,
             use_pre_softmax=not experts.normalized,
             num_groups=groups,
@@ -84,10 +85,15 @@ class Router(torch.nn.Module):
         self.routing_mismatch = (replayed.sort().values != chosen.sort().values).any(-1)
         return route(precomputed_indices=replayed)
 
+    def _logits(self, product: Tensor, tokens: Tensor) -> Tensor:
+        """Add any adapter and bias to the float32 product of the tokens and the weight."""
+        logits = add_lora(product, tokens, adapter_of(self))
+        return logits if self.logit_bias is None else logits + self.logit_bias
+
     def _choose(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         from megatron_rollout.kernels.moe import choose
 
-        logits = add_lora(torch.mm(tokens, self.weight.t(), out_dtype=torch.float32), tokens, adapter_of(self))
+        logits = self._logits(torch.mm(tokens, self.weight.t(), out_dtype=torch.float32), tokens)
         e = self.experts
         scores, chosen = choose(
             logits, e.top_k, sigmoid=e.sigmoid, normalized=e.normalized, bias=self.bias, scale=e.scale
@@ -111,6 +117,8 @@ class SparseMLP(MegatronModule):
     The constructor's `dense` argument builds the shared expert.
     """
 
+    _router_class = Router
+
     def __init__(
         self,
         *,
@@ -122,7 +130,8 @@ class SparseMLP(MegatronModule):
     ) -> None:
         super().__init__(config=config)
         self.tp = pg_collection.tp
-        self.router = Router(experts, config)
+        self.router = self._router_class(experts, config)
+        self.activation = experts.activation
         self.exchange = ExpertExchange(pg_collection.dp) if experts.attention_dp > 1 else None
         self._shards = self.tp.size() * experts.attention_dp
         count, hidden, size = experts.num_experts // self._shards, config.hidden_size, experts.ffn_hidden_size
@@ -130,7 +139,11 @@ class SparseMLP(MegatronModule):
         self.first = (group * self.tp.size() + self.tp.rank()) * count
         self.fc1 = _parameter(count, 2 * size, hidden, dtype=config.params_dtype)  # Gate rows, then up rows.
         self.fc2 = _parameter(count, hidden, size, dtype=config.params_dtype)
-        for weight in (self.fc1, self.fc2):
+        self.fc1_bias = self.fc2_bias = None
+        if experts.names.biased:
+            self.fc1_bias = _parameter(count, 2 * size, dtype=config.params_dtype)
+            self.fc2_bias = _parameter(count, hidden, dtype=config.params_dtype)
+        for weight in self.parameters(recurse=False):
             set_tensor_model_parallel_attributes(weight, is_parallel=True, dim=0, stride=1)
         self.shared = self.shared_gate = None
         if experts.shared_size:
@@ -138,8 +151,7 @@ class SparseMLP(MegatronModule):
             config.ffn_hidden_size = experts.shared_size
             self.shared = dense(config=config, pg_collection=pg_collection, is_mtp_layer=False)
         if experts.names.shared_gate:
-            self.shared_gate = _parameter(1, hidden, dtype=config.params_dtype)
-            self.shared_gate.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+            self.shared_gate = _replicated(config, 1, hidden)
 
     def set_layer_number(self, number: int) -> None:
         """Record the 1-based layer number. megatron-core calls this."""
@@ -152,6 +164,7 @@ class SparseMLP(MegatronModule):
         routing: Tensor | None = None,
         run_shared: Callable[[torch.nn.Module, Tensor], Tensor] = lambda mlp, x: mlp(x)[0],
         shared_is_partial: bool = False,
+        routed_by: Tensor | None = None,
         **_: Any,
     ) -> tuple[Tensor, None]:
         """Apply the layer.
@@ -162,9 +175,10 @@ class SparseMLP(MegatronModule):
             run_shared: Computes the shared expert.
             shared_is_partial: `run_shared` leaves out its all-reduce, so that the layer needs only one. The shared
                 gate's gradient would be incomplete, so this is for inference only.
+            routed_by: The router's input, if it is not `hidden`.
         """
         tokens = hidden.flatten(0, 1)
-        scores, chosen = self.router(tokens)
+        scores, chosen = self.router(tokens if routed_by is None else routed_by.flatten(0, 1))
         enter, leave = mappings.copy_to_tensor_model_parallel_region, mappings.reduce_from_tensor_model_parallel_region
         if self.config.sequence_parallel:
             enter = mappings.gather_from_sequence_parallel_region
@@ -206,6 +220,8 @@ class SparseMLP(MegatronModule):
             *adapters,
             scales=scales,
             ranks=self._shards,
+            biases=(self.fc1_bias, self.fc2_bias),
+            activation=self.activation,
         )
 
     def _grouped(self, tokens: Tensor, scores: Tensor, chosen: Tensor) -> Tensor:
@@ -217,9 +233,14 @@ class SparseMLP(MegatronModule):
         rows = expert.argsort(stable=True)
         if self._shards > 1:  # Rows after the last local expert's would stay uninitialized.
             rows = rows[: int(ends[-1])]
-        gate, up = _grouped_linear(tokens[rows // k], self.fc1, ends, adapter_of(self, "fc1")).chunk(2, -1)
-        weighted = F.silu(gate) * up * scores.flatten()[rows, None]
+        weights = scores.flatten()[rows, None]
+        between = _grouped_linear(tokens[rows // k], self.fc1, ends, adapter_of(self, "fc1"))
+        if self.fc1_bias is not None:
+            between = between + self.fc1_bias[expert[rows]]
+        weighted = gated(between, self.activation) * weights
         out = _grouped_linear(weighted.to(tokens.dtype), self.fc2, ends, adapter_of(self, "fc2"))
+        if self.fc2_bias is not None:
+            out = (out + self.fc2_bias[expert[rows]] * weights).to(out.dtype)
         parts = out.new_zeros(chosen.numel(), out.shape[1]).index_copy(0, rows, out)
         return parts.view(len(tokens), k, -1).sum(1)
 
@@ -237,3 +258,10 @@ def _grouped_linear(x: Tensor, weight: Tensor, ends: Tensor, adapter: LowRank | 
 
 def _parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
     return torch.nn.Parameter(torch.empty(shape, dtype=dtype, device=device()))
+
+
+def _replicated(config: TransformerConfig, *shape: int) -> torch.nn.Parameter:
+    """Return a parameter that every TP rank holds. Under sequence parallelism, each applies it to other tokens."""
+    parameter = _parameter(*shape, dtype=config.params_dtype)
+    parameter.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+    return parameter

@@ -27,10 +27,13 @@ class RMSNorm(torch.nn.Module):
         self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self._apply_norm(x, self.weight)
+
+    def _apply_norm(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
         # torch's RMSNorm takes twice as long for a few rows.
         if self.invariant or (on_gpu() and InferenceMode.is_active()):
-            return ExactForward.apply(self._norm_rows, self._norm, x, self.weight)
-        return self._norm(x, self.weight)
+            return ExactForward.apply(self._norm_rows, self._norm, x, weight)
+        return self._norm(x, weight)
 
     def _norm_rows(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
         from megatron_rollout.kernels import rmsnorm as rmsnorm_kernels
@@ -41,3 +44,14 @@ class RMSNorm(torch.nn.Module):
         if self.centred:
             return F.rms_norm(x.float(), (x.shape[-1],), 1 + weight.float(), self.eps).to(x.dtype)
         return F.rms_norm(x, (x.shape[-1],), weight, self.eps)
+
+
+class _WeightlessNorm(RMSNorm):
+    """RMSNorm without a weight."""
+
+    def __init__(self, config: Any, hidden_size: int, eps: float) -> None:
+        super().__init__(config, hidden_size, eps)
+        del self.weight
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self._apply_norm(x, x.new_ones(x.shape[-1]))
