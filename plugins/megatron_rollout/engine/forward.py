@@ -13,6 +13,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from megatron.core.tensor_parallel import gather_from_sequence_parallel_region, gather_from_tensor_model_parallel_region
+from megatron.core.transformer.identity_op import IdentityOp
 from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
@@ -26,7 +27,9 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
+from megatron_rollout.model._rope_tables import tables_by_layer
 from megatron_rollout.model.architecture import Architecture, AttentionConfig
+from megatron_rollout.model.layers._elementwise import ScaledResidual, capped, gated
 from megatron_rollout.model.layers.attention import varlen_attention
 from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
@@ -40,7 +43,7 @@ def output_logits(model: Any, hidden: Tensor) -> Tensor:
     # LoRA and the batch-invariant mode replace the module's product. Otherwise, calling the module would only add three
     # autograd functions to the host's time per step.
     if "_forward_impl" not in vars(head):
-        logits = F.linear(hidden[:, 0], weight)
+        logits = capped(head, F.linear(hidden[:, 0], weight))
         return gather_from_tensor_model_parallel_region(logits, head.tp_group) if head.tp_group.size() > 1 else logits
     sharded, head.sequence_parallel = head.sequence_parallel, False
     try:
@@ -101,6 +104,7 @@ class Forward:
         model.rotary_pos_emb.inv_freq = model.rotary_pos_emb.inv_freq.to(device())
         angles = model.rotary_pos_emb.get_freqs_non_repeated(self.table_width * config.block_size_tokens)
         self.rope = angles.cos().to(model.config.params_dtype), angles.sin().to(model.config.params_dtype)
+        self._layer_ropes = tables_by_layer(model, self.rope)
         self._table = torch.zeros(config.max_requests, self.table_width, dtype=torch.int32, device=device())
         self._mirror = TableMirror(*self._table.shape)
         changes = (3 if cache.window_pages else 2) * self._table.numel()
@@ -186,7 +190,7 @@ class Forward:
         """Make an attention layer the running one, and return its keys and values."""
         number = layer.layer_number - 1
         self.kind = kind = self._kinds[number]
-        self.scale = kind.scale
+        self.scale, self.rope = kind.scale, self._layer_ropes.get(number, self.rope)
         self.sinks = layer.self_attention.core_attention.sinks if kind.sinks else None
         self.cache_scales = self.cache.scales.get(number)
         self.plain = not (kind.window or kind.sinks or kind.soft_cap or self.cache_scales)
@@ -219,8 +223,7 @@ class Forward:
             self._windows.locate(len(residual) * shards)
         for layer in decoder.layers:
             number, mixer = layer.layer_number - 1, layer.self_attention
-            norm = layer.input_layernorm
-            x = norm(residual) if update is None else self._add_norm(update, residual, norm)
+            x = self._normed_sum(update, residual, layer.input_layernorm)
             if number in self.cache.recurrent:
                 projected, unverified = mixer.in_proj(x)[0][:, 0], self.cache.unverified[number]
                 unverified[: len(projected)] = projected[: len(unverified)]
@@ -229,7 +232,7 @@ class Forward:
             else:
                 attention = self._latent_attention if self.architecture.latent else self._attention
                 update, _ = mixer.linear_proj(attention(mixer, x, self._enter(layer)).flatten(1)[:, None])
-            x = self._add_norm(update, residual, layer.pre_mlp_layernorm)
+            x = self._normed_sum(update, residual, layer.pre_mlp_layernorm)
             if isinstance(layer.mlp, SparseMLP):
                 routing = None if self.routing is None else self.routing[:, number]
                 sharded = layer.mlp.tp.size() > 1
@@ -237,11 +240,20 @@ class Forward:
                 update, _ = layer.mlp(x, routing=routing, run_shared=run_shared, shared_is_partial=sharded)
             else:
                 update = self._mlp(layer.mlp, x)
+            if isinstance(layer.mlp_bda, ScaledResidual):
+                residual.add_(update).mul_(layer.mlp_bda.scale)
+                update = None
             if images is not None:
                 images.add_deepstack(residual, number)
-        return (
-            self._add_norm(update, residual, decoder.final_layernorm) if self.model.post_process else residual + update
-        )
+        if self.model.post_process:
+            return self._normed_sum(update, residual, decoder.final_layernorm)
+        return residual if update is None else residual + update
+
+    def _normed_sum(self, update: Tensor | None, residual: Tensor, norm: Any) -> Tensor:
+        """Add any pending `update` to `residual` in place, and apply `norm`. Some layers have an identity there."""
+        if update is None:
+            return norm(residual)
+        return residual.add_(update) if isinstance(norm, IdentityOp) else self._add_norm(update, residual, norm)
 
     def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
         return norm(residual.add_(update))
@@ -255,8 +267,7 @@ class Forward:
         return lora_linear(activations, mlp.linear_fc2.weight, adapter_of(mlp.linear_fc2))
 
     def _swiglu(self, x: Tensor) -> Tensor:
-        gate, up = x.chunk(2, -1)
-        return F.silu(gate) * up
+        return gated(x, self.architecture.activation)
 
     def _attention(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
         q, gate = self._project_and_cache(module, x, cache)

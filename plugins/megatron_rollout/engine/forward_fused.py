@@ -101,7 +101,7 @@ class FusedForward(_KernelForward):
         return mlp.linear_fc2(self._swiglu(mlp.linear_fc1(x)[0]))[0]
 
     def _swiglu(self, x: Tensor) -> Tensor:
-        return swiglu(x, self.architecture.fp8)
+        return swiglu(x, self.architecture.fp8, self.architecture.activation)
 
     def _project_and_cache(self, module: Any, x: Tensor, cache: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor | None]:
         if type(module) not in (SelfAttention, GatedAttention):  # Other classes reorder or scale their heads.
