@@ -9,7 +9,6 @@ from __future__ import annotations
 import numpy as np
 import torch
 from megatron.core.inference.config import AsyncScheduleMode, InferenceConfig, PrefixCachingEvictionPolicy
-from megatron.core.inference.contexts import DynamicInferenceContext
 from megatron.core.inference.inference_request import DynamicInferenceRequest
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.transformer_config import TransformerConfig
@@ -18,26 +17,10 @@ from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.prefix_cache import BlockAllocator, StateSnapshots
-from megatron_rollout.patches import require
-
-require(
-    DynamicInferenceContext, "_allocate_memory_buffer", reason="The KV cache is allocated in releasable memory instead."
-)
-require(
-    DynamicInferenceContext,
-    "_find_kv_match_count",
-    reason="A prefix match must leave a token to compute and end at a saved Gated DeltaNet state.",
-    params=("req", "start_block", "end_block"),
-)
-require(
-    DynamicInferenceContext,
-    "_move_book_keeping_tensors",
-    reason="Aborted and preempted requests leave the batch between two steps.",
-    params=("src_idxs", "dst_idxs", "next_tokens"),
-)
+from megatron_rollout.patches._megatron_versions import INFERENCE_OPTIONS, ContextWithoutCache
 
 
-class PagedContext(DynamicInferenceContext):
+class PagedContext(ContextWithoutCache):
     """The running requests, one row each.
 
     A step is `prepare_requests` (one more token for each row), `add_request` for each prefill, and `take_batch`. Between
@@ -79,6 +62,7 @@ class PagedContext(DynamicInferenceContext):
             async_sched_mode=AsyncScheduleMode.LEGACY,
             num_cuda_graphs=None,
             pg_collection=groups,
+            **INFERENCE_OPTIONS,
         )
         super().__init__(model_config, options)
         self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
@@ -93,9 +77,6 @@ class PagedContext(DynamicInferenceContext):
         self._row_slots, self._row_shared = np.zeros((2, config.max_requests), np.int32)
         self._chunked_blocks = torch.empty(0, dtype=torch.int32)
         self._prefill_states: list[tuple[int, int, int, int]] = []
-
-    def _allocate_memory_buffer(self) -> None:
-        """Allocate nothing, because `KVCache` owns the memory."""
 
     @property
     def running(self) -> list[int]:

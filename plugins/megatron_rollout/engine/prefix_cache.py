@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 import torch
-from megatron.core.inference.contexts.kv_block_allocator import KVBlockAllocator
+
+from megatron_rollout.patches._megatron_versions import KVBlockAllocator
 
 
 def extend_hashes(hashes: list[int], tokens: Sequence[int], block_size: int) -> None:

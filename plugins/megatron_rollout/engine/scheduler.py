@@ -1,8 +1,8 @@
 """The scheduler: continuous batching, admission and preemption on top of megatron-core's `DynamicInferenceEngine`.
 
-megatron-core does the continuous batching, the chunked prefill and the prefix matching. This subclass adds an admission
-watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix caching of
-generated tokens. It hands each step to the caller instead of running it.
+megatron-core moves requests from the queue into the batch, and splits long prompts into chunks. This subclass adds an
+admission watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix
+caching of generated tokens. It hands each step to the caller instead of running it.
 """
 
 from __future__ import annotations
@@ -20,20 +20,14 @@ from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper 
 from megatron.core.inference.sampling_params import SamplingParams
 from megatron.core.inference.text_generation_controllers.text_generation_controller import TextGenerationController
 
+from megatron_rollout.engine._megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.context import PagedContext
 from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.prefix_cache import extend_hashes
 from megatron_rollout.engine.sample import Sample
-from megatron_rollout.patches import require
 
-require(DynamicInferenceEngine, "_add_request", reason="Requests come with their block hashes.", params=("request",))
-require(DynamicInferenceEngine, "_can_schedule_chunked_prefill", reason="Admission has a watermark.", params=("req",))
-require(
-    DynamicInferenceEngine,
-    "_notify_cond_for_new_request",
-    reason="The scheduler has no event loop, so it discards this coroutine instead of queuing it.",
-)
+check_names()
 
 #: Admission leaves room for this share of the tokens that each running request may still generate, up to the horizon.
 #: With less, more is recomputed after preemptions; with more, batches are smaller than the cache allows.
@@ -80,6 +74,8 @@ class Scheduler(DynamicInferenceEngine):
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
+        check_allocator(context)
+        check_admission(self)
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
@@ -138,6 +134,7 @@ class Scheduler(DynamicInferenceEngine):
         all keys and values of a step before it attends to any.
         """
         while before := len(self.waiting_request_ids):
+            self._prefix_coordination_waits = 0
             self.schedule_chunked_prefill()
             if len(self.waiting_request_ids) == before or self.context.snapshots is not None:
                 break
@@ -149,6 +146,8 @@ class Scheduler(DynamicInferenceEngine):
         return (context.request_output_lengths.numpy() - computed - 1)[: context.total_request_count]
 
     def _can_schedule_chunked_prefill(self, req: DynamicInferenceRequest) -> bool:
+        if self._prefix_coordination_waits:  # An earlier request waits for its prefix, and must not be overtaken.
+            return False
         context = self.context
         if context.total_request_count and not req.finished_chunk_token_count:
             if context.total_request_count == context.max_requests:  # Matching the prefix would take long.

@@ -10,6 +10,7 @@ import contextlib
 import inspect
 import pkgutil
 from collections.abc import Iterator, Sequence
+from types import CodeType
 from typing import Any
 
 
@@ -17,7 +18,17 @@ class PatchError(RuntimeError):
     """The installed version of a package does not have what a patch expects."""
 
 
-def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = ()) -> Any:
+class _Overlay:
+    """A module with some attributes replaced, to patch it for only one of its importers."""
+
+    def __init__(self, module: Any, **replaced: Any) -> None:
+        vars(self).update(replaced, _module=module)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._module, name)
+
+
+def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = (), uses: Sequence[str] = ()) -> Any:
     """Check an attribute of another package and return it, for example a private method that a subclass overrides.
 
     Args:
@@ -25,9 +36,10 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = ()) -
         name: The attribute, or the key if `owner` is a dict.
         reason: One sentence that says why the patch is needed.
         params: Parameter names that the target must have, in this order. It may have others too.
+        uses: Attributes that the target's code must refer to, such as a method that a subclass overrides.
 
     Raises:
-        PatchError: The target is missing, or its parameters do not match.
+        PatchError: The target is missing, or its parameters or its code do not match.
     """
     owner = _resolve(owner, reason)
     try:
@@ -39,6 +51,8 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = ()) -
         if [param for param in found if param in params] != list(params):
             problem = f"takes ({', '.join(found)}), but the patch expects ({', '.join(params)})"
             raise _error(f"{_describe(owner)}.{name} {problem}", reason)
+    if uses and (unused := sorted(set(uses) - _names(inspect.unwrap(target).__code__))):
+        raise _error(f"{_describe(owner)}.{name} no longer uses {', '.join(unused)}", reason)
     return target
 
 
@@ -67,6 +81,10 @@ def patched(owner: Any, name: str, replacement: Any, *, reason: str, params: Seq
             delattr(owner, name)  # The attribute was inherited.
         else:
             _assign(owner, name, before.get(name, original))
+
+
+def _names(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
 
 
 def _resolve(owner: Any, reason: str) -> Any:

@@ -13,6 +13,7 @@ import torch
 import torch.utils._device
 
 from megatron_rollout.patches import patch, require
+from megatron_rollout.patches.checked import _Overlay
 
 # fmt: off
 _FACTORIES = (
@@ -132,6 +133,7 @@ def _streams() -> None:
         "Stream": Stream,
         "current_stream": lambda *args, **kwargs: only,
         "default_stream": lambda *args, **kwargs: only,
+        "is_current_stream_capturing": lambda: False,
         "stream": lambda *args, **kwargs: contextlib.nullcontext(),
     }.items():
         patch(torch.cuda, name, replacement, reason="CPU work is synchronous, so streams and events do nothing.")
@@ -160,6 +162,8 @@ def _random_states() -> None:
 def _megatron() -> None:
     import megatron.core.inference.communication_utils as communication
     import megatron.core.inference.contexts.dynamic_context as dynamic_context
+    import megatron.core.models.common.embeddings.rotary_pos_embedding as rope
 
     patch(communication, "_is_cuda", lambda tensor: None, reason="Allow pipeline sends of CPU tensors.")
     patch(dynamic_context, "triton_append_key_value_cache", None, reason="Write the KV cache without Triton.")
+    patch(rope, "torch", _Overlay(torch, device=lambda *_: torch.device("cpu")), reason="Cache RoPE tables on the CPU.")

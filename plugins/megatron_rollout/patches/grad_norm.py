@@ -11,17 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.patches.checked import patch
-
-
-class _Overlay:
-    """A module with some attributes replaced."""
-
-    def __init__(self, module: Any, **replaced: Any) -> None:
-        vars(self).update(replaced, _module=module)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._module, name)
+from megatron_rollout.patches.checked import _Overlay, patch
 
 
 def _ordered_all_reduce(tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 
-def _generate(rank, world, checkpoint):
+def _generate(rank, world, checkpoint, logprobs):
     import torch
     from megatron_ranks import build_rank, drain
 
@@ -24,14 +24,16 @@ def _generate(rank, world, checkpoint):
     controller._sampling.register(0, params, 5, 3)  # Today's engine skips one random number per prompt token.
     engine = released.BatchEngine(controller, context)
     engine.add_request(
-        0, [3, 1, 4], EngineSampling(num_tokens_to_generate=6, return_log_probs=True, skip_prompt_log_probs=True)
+        0, [3, 1, 4], EngineSampling(num_tokens_to_generate=6, return_log_probs=logprobs, skip_prompt_log_probs=True)
     )
     [record] = [record for _ in range(6) for record in engine.step_modern()["finished_requests"]]
+    if context.enable_prefix_caching:
+        context.forget_prefixes()
     rollout.engine.add(GenerationRequest("", (3, 1, 4), params))
     return record[-1].generated_tokens, list(drain(rollout.engine)[""].output_ids)
 
 
-@pytest.mark.parametrize("family", ["qwen3", "qwen3_5_text"])
-def test_the_released_classes_still_generate(one_rank, checkpoints, family):
-    [(released, current)] = one_rank.run(_generate, str(checkpoints[family]))
+@pytest.mark.parametrize(("family", "logprobs"), [("qwen3", True), ("qwen3", False), ("qwen3_5_text", True)])
+def test_the_released_classes_still_generate(one_rank, checkpoints, family, logprobs):
+    [(released, current)] = one_rank.run(_generate, str(checkpoints[family]), logprobs)
     assert released == current and len(current) == 6

@@ -42,6 +42,7 @@ from megatron_rollout.engine.sampling import RequestSampler
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig
 from megatron_rollout.model.layers.moe import Router
 from megatron_rollout.patches import patch
+from megatron_rollout.patches._megatron_versions import INFERENCE_OPTIONS, KVBlockAllocator
 
 
 def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollection | None) -> InferenceConfig:
@@ -63,6 +64,7 @@ def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollectio
         async_sched_mode=AsyncScheduleMode("async" if asynchronous else "legacy"),
         num_cuda_graphs=-1 if graphs else None,
         pg_collection=groups,
+        **INFERENCE_OPTIONS,
     )
 
 
@@ -87,6 +89,7 @@ class Context(DynamicInferenceContext):
             inference_config = copy.copy(inference_config)
             inference_config.mamba_inference_state_config = states
         super().__init__(model_config, inference_config)
+        self.kv_block_allocator.__class__ = KVBlockAllocator  # This adds methods, but no state.
 
     # -- memory -------------------------------------------------------------------------------------------------
 
@@ -357,11 +360,14 @@ class BatchEngine(DynamicInferenceEngine):
         """Append the step's tokens to their requests, and return the active ids and the finished records."""
         evicts = evict_request_ids is not None and evict_request_ids.numel() > 0
         chunked = consumed_chunked_prefill_request_id != -1
-        if evicts or chunked or accepted_tokens is not None or top_n_logprobs or not log_probs:
-            return super().post_process_requests(
+        unusual = evicts or chunked or accepted_tokens is not None or rest.get("completed_requests")
+        if unusual or top_n_logprobs or not log_probs:
+            unmerged = {request_id: self.requests[request_id].record for request_id in finished_request_ids.tolist()}
+            active, ended = super().post_process_requests(
                 request_ids, finished_request_ids, evict_request_ids, step_time, sample, accepted_tokens, log_probs,
                 consumed_chunked_prefill_request_id, top_n_logprobs, **rest,
             )  # fmt: skip
+            return active, [unmerged[one.request_id] for one in ended]
         finished = set(finished_request_ids.tolist())
         self.finished_request_count += len(finished)
         stopping, requests = self.stop_word_being_finished_ids, self.requests
@@ -391,7 +397,7 @@ class BatchEngine(DynamicInferenceEngine):
         return self._complete_request(entry)
 
     @staticmethod
-    def _complete_request(request_entry: Any) -> Any:
+    def _complete_request(request_entry: Any, *_: Any, **__: Any) -> Any:
         """Return the record unmerged, so that running and finished requests can be read alike."""
         request_entry.future.set_result(request_entry.record)
         return request_entry.record
