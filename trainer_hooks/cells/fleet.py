@@ -269,8 +269,11 @@ class Fleet:
         self._set(cell, State.DEAD)
         cell.retry_at = self._clock()
 
+    def _announce(self, cell: Cell, news: str) -> None:
+        logger.warning("%s cell %d %s", self._name, cell.index, news)
+
     def _report_death(self, cell: Cell, cause: DeathCause) -> None:
-        logger.warning("%s cell %d is dead: %s", self._name, cell.index, cause)
+        self._announce(cell, f"is dead: {cause}")
         self._note("cell_dead", cell, cause=cause.kind.value, detail=cause.detail)
 
     def _end(self, cell: Cell, why: str) -> None:
@@ -335,7 +338,7 @@ class Fleet:
         self.gone(index)
         if given_up:
             plan = "" if retry_at is None else f" It will be retried in {retry_at - self._clock():.0f} s."
-            logger.warning("%s cell %d is given up: %s.%s", self._name, index, cell.cause, plan)
+            self._announce(cell, f"is given up.{plan}")
             self._note("cell_given_up", cell, cause=str(cell.cause))
             if faulty:
                 self._exclude(cell)

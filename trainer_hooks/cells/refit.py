@@ -132,7 +132,7 @@ class WeightSync:
         seconds = time.monotonic() - began
         return [self._end(target, trainer.index, seconds, errors.get(target), version) for target in targets]
 
-    def _report_death(self, cell: Member, error: Exception) -> None:
+    def _report_death(self, cell: Member, error: BaseException) -> None:
         """Report an exited process at once, so that the retry avoids it. Timeouts are left to the heartbeats."""
         cause = death_of(error)
         if cause is None or cause.kind is DeathKind.HANG:
@@ -211,6 +211,8 @@ class WeightSync:
         if second_model:
             errors |= self._on_trainers("offload_weights", answers.keys() - missed.keys())
         errors |= missed
+        for index, error in errors.items():
+            self._report_death(cells[index], error.__cause__ or error)
         seconds = time.monotonic() - began
         with Threads(len(cells)) as pool:
             ends = {i: pool.submit(self._end, cell, i, seconds, errors.get(i), version) for i, cell in cells.items()}

@@ -69,6 +69,10 @@ class RolloutFleet(Fleet):
             self.generation.dispatcher.cell_died(there, why)
             self.generation.remove(cell.index)
 
+    def _announce(self, cell: Cell, news: str) -> None:
+        if self._trainers is None:  # A colocated cell has the same processes and fate as its trainer cell.
+            super()._announce(cell, news)
+
     def _decide(self, cell: Cell) -> None:
         if self._trainers is None or not self.replaces:
             super()._decide(cell)

@@ -49,6 +49,10 @@ class _Sample:
             self.arrived = []
 
 
+def _log_down(index: int, cause: str) -> None:
+    logger.warning("rollout cell %d is down: %s", index, cause)
+
+
 class Dispatcher:
     """Send requests to cells as a router decides, and collect their outputs.
 
@@ -56,7 +60,7 @@ class Dispatcher:
         cells: The running cells.
         router: The routing policy.
         on_cell_down: Called with (index, cause) once per death, after the cell's requests have been reassigned. It runs
-            in the thread that detected the death.
+            in the thread that detected the death. By default, the death is logged.
         may_recover: Returns whether a dead cell may come back. If not, losing the last cell fails all requests.
         keep_partial: Resume reassigned requests from their last received token. Ignored with a `StaticRouter`.
     """
@@ -66,7 +70,7 @@ class Dispatcher:
         cells: Iterable[RolloutCell],
         router: Router | StaticRouter,
         *,
-        on_cell_down: Callable[[int, str], None] = lambda index, cause: None,
+        on_cell_down: Callable[[int, str], None] = _log_down,
         may_recover: Callable[[], bool] = lambda: False,
         keep_partial: bool = False,
     ) -> None:
@@ -180,6 +184,8 @@ class Dispatcher:
     def cell_down(self, index: int, cause: str) -> None:
         """Stop routing to a cell, and reassign its requests."""
         with self._lock:
+            if index in self.router.up:
+                _log_down(index, cause)
             failed = self._take_down(index, cause)
         self._end(failed, "error", index)
         self.pump()
@@ -201,7 +207,6 @@ class Dispatcher:
         """Mark a cell as down, and return {id: error} for requests that cannot be retried. Requires the lock."""
         if index not in self.router.up:
             return {}
-        logger.warning("rollout cell %d is down: %s", index, cause)
         self._first_cause = self._first_cause or cause
         withdrawn = self.router.in_flight(index)
         for name in self._samples.keys() & withdrawn:

@@ -10,9 +10,11 @@ from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from uuid import uuid4
 
 import pytest
+import ray
 from cells_threads import Threads
 from dist_utils import wait_for
 from hypothesis import assume, given
@@ -178,6 +180,25 @@ def test_a_colocated_cell_comes_back_as_often_as_its_trainer_cell(make: Make) ->
         assert generation.fleet.behind() == [0]
     refit(generation, 5, [0, 1])
     assert {o.cell for o in generation.outputs(8)} == {0, 1}
+
+
+@pytest.mark.parametrize("restarts", [0, 5])
+@pytest.mark.parametrize("colocated", [False, True])
+def test_a_death_is_announced_once(make: Make, caplog, colocated, restarts) -> None:
+    """The train group announces the death of a colocated cell."""
+    generation = make(2, restarts=restarts, colocated=colocated)
+    refit(generation, 1, [0, 1])
+    generation.dispatcher.cell_died(generation.cells[0], "the cause")
+    expected = ["rollout cell 0 is dead: exit: the cause", *["rollout cell 0 is given up."] * (not restarts)]
+    assert caplog.messages == ([] if colocated else expected)
+
+
+def test_a_death_during_a_colocated_refit_is_not_announced_as_a_failed_refit_too() -> None:
+    error = CellDead("rollout cell 0 died")
+    error.__cause__ = ray.exceptions.ActorDiedError()
+    generation = mock.Mock(config=SimpleNamespace(dedicated_model=False), call_all=lambda *_, **__: {0: error})
+    WeightSync(SimpleNamespace(timeouts=CellTimeouts()), generation)._colocated(1, {0: Cell(0)})
+    assert [call[0] for call in generation.method_calls] == ["dispatcher.cell_died", "refit_failed"]
 
 
 def test_the_dispatcher_never_waits_for_the_fleet(make: Make) -> None:
