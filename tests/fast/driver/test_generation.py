@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import numpy as np
 import pytest
 import torch
 from dist_utils import alive, listeners, wait_for
@@ -368,6 +369,18 @@ def test_the_sglang_api_and_captured_tokens(generation: MegatronGeneration) -> N
     assert sorted(list(o.output_ids) for o in captured) == sorted(a["output_ids"] for a in answers)
     assert {(o.cell, o.weight_versions) for o in captured} == {(1, ((0, 2),))}
     assert generation.captured_tokens() == []
+
+
+def test_captured_tokens_have_the_top_logprobs_that_their_request_asked_for(generation: MegatronGeneration) -> None:
+    generation.setup_token_capture(top_logprobs=0)
+    url = generation.dp_openai_server_base_urls[0].removesuffix("/v1")
+    body = {"input_ids": [5, 6], "sampling_params": {"max_new_tokens": 4, "ignore_eos": True}, "return_logprob": True}
+    with httpx.Client(base_url=url, timeout=WAIT_S, trust_env=False) as http:
+        answer, _ = (http.post("/generate", json=body | {"top_logprobs_num": count}).json() for count in (3, 0))
+    without, asked = sorted(generation.captured_tokens(), key=lambda output: len(output.top_logprobs))
+    sent = [[(token, logprob) for logprob, token, _ in top] for top in answer["meta_info"]["output_top_logprobs"]]
+    np.testing.assert_allclose(asked.top_logprobs, sent, atol=1e-6)
+    assert np.shape(sent) == (4, 3, 2) and without.top_logprobs == ()
 
 
 # -- cell failures and shutdown ---------------------------------------------------------------------------------------

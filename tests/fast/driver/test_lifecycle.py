@@ -164,6 +164,18 @@ def test_tokens_are_captured_over_http(make: Make) -> None:
         make().setup_token_capture()
 
 
+@pytest.mark.parametrize("count", [5, -1])
+def test_a_capture_of_top_logprobs_is_refused_before_it_starts(make: Make, count: int) -> None:
+    made = make(expose_http=True)
+    with pytest.raises(ValueError, match=f"top_logprobs is {count}, but must be 0; ask for them in each request"):
+        made.setup_token_capture({}, "staging", top_logprobs=count)
+    with pytest.raises(RuntimeError, match="call setup_token_capture before"):
+        made.set_rollout_weight_version(1)
+    made.setup_token_capture({}, "staging", capture_media=False, top_logprobs=0)  # NeMo RL always passes it.
+    made.set_rollout_weight_version(1)
+    assert made.cells[0].told[-1] == ("set_weight_version", {"version": 1})
+
+
 def test_failed_call_kills_the_cell_and_raises_for_the_last_cell(make: Make) -> None:
     made = make()
     first, second = list[Any](made.cells.values())
