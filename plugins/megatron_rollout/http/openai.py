@@ -159,7 +159,7 @@ async def models(frontend: Frontend, request: Request) -> Response:
         "created": frontend.started,
         "owned_by": "megatron",
         "root": frontend.client.spec.hf_checkpoint,
-        "max_model_len": frontend.client.spec.engine.max_sequence_length,
+        "max_model_len": min(frontend.client.spec.engine.max_sequence_length, frontend.client.max_request_tokens),
     }
     wanted = request.path_params.get("model")
     if wanted is None:

@@ -19,7 +19,7 @@ def _server(loop, **settings):
     handle = serve(build_app(LeaderClient(loop), FrontendSettings(**settings)), bind_socket("127.0.0.1"))
     try:
         with httpx.Client(base_url=handle.url, timeout=60) as client:
-            yield lambda path, **body: client.post(path, json=body).raise_for_status().json()
+            yield lambda path, method="POST", **body: client.request(method, path, json=body).raise_for_status().json()
     finally:
         handle.stop()
 
@@ -88,8 +88,9 @@ def test_prompt_logprobs_match_transformers(two_ranks, checkpoints, layout):
 def _chat_without_limit(loop, checkpoint):
     with _server(loop) as post:
         answer = post("/v1/chat/completions", input_ids=PROMPT)
+        [card] = post("/v1/models", method="GET")["data"]
     assert answer["choices"][0]["finish_reason"] == "length"
-    assert answer["usage"]["total_tokens"] == loop.rank.engine.max_request_tokens < 512
+    assert answer["usage"]["total_tokens"] == card["max_model_len"] == loop.rank.engine.max_request_tokens < 512
 
 
 def test_a_chat_without_max_tokens_fits_a_small_kv_cache(one_rank, checkpoints):
