@@ -11,6 +11,9 @@ The models named `...-rank-of-N` are what one rank computes at TP N, on one GPU 
 The last line is one JSON object. A run with both servers also updates the model's entries in --output: `ratio`
 is ours / SGLang in generated tokens per second, and `logprob_diff` is the mean absolute difference between a server's
 logprobs and those of a Megatron training forward in the same dtype.
+
+--fp8-cache runs our server once more with an FP8 KV cache. The entries are then named MODEL-fp8-cache, and
+`fp8_cache_ratio` is that run / our first one.
 """
 
 from __future__ import annotations
@@ -107,7 +110,7 @@ async def run_server(
                 figures["warmup_s"].append((await measure(http, work, seed=str(work), **options))[0]["seconds"])
             print(label, figures, flush=True)
             for name in plan.workloads:
-                if label == "ours" or name not in _CLIFFS:
+                if label != "sglang" or name not in _CLIFFS:
                     work = WORKLOADS[name]
                     runs = [await measure(http, work, seed=f"{name}{i}", **options) for i in range(plan.repeats)]
                     speeds = [run["tokens_per_s"] for run, _ in runs]
@@ -164,6 +167,7 @@ def main() -> int:
     parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, help="default: those of the model")
     parser.add_argument("--ours", default=f"{sys.executable} -m megatron_rollout.serve", help="our server's command")
     parser.add_argument("--sglang", help="the command of the server to compare with")
+    parser.add_argument("--fp8-cache", action="store_true", help="also run our server with an FP8 KV cache")
     parser.add_argument("--weights-dir", type=Path, help="keep and reuse the weights here, for example in /dev/shm")
     parser.add_argument("--skip-logprobs", action="store_true", help="do not compare with the training forward")
     parser.add_argument("--output", type=Path, default=Path(__file__).parent / "results" / "rollouts-h200.json")
@@ -182,6 +186,9 @@ def main() -> int:
                 answers["sglang"] = some
         if args.ours:
             runs["ours"], answers["ours"] = asyncio.run(run_server("ours", args.ours, model, plan, scale))
+        if args.fp8_cache:
+            command = f"{args.ours} --kv-cache-dtype fp8_e4m3"
+            runs["fp8_cache"], answers["fp8_cache"] = asyncio.run(run_server("fp8_cache", command, model, plan, scale))
         differences = {} if args.skip_logprobs else logprob_differences(model, answers)
     from result_file import machine
 
@@ -190,9 +197,13 @@ def main() -> int:
     result = {"ratio": ratio, "logprob_diff": differences, "runs": runs, "machine": machine()}
     if "-rank-of-" in name:
         result["method"] = "one rank's shapes, without communication"
-    if args.sglang and not args.quick:
+    if args.fp8_cache:
+        name += "-fp8-cache"
+        speeds = {w: runs["fp8_cache"][w]["tokens_per_s"] / runs["ours"][w]["tokens_per_s"] for w in plan.workloads}
+        result["fp8_cache_ratio"] = {workload: round(speed, 3) for workload, speed in speeds.items()}
+    if (args.sglang or args.fp8_cache) and not args.quick:
         kept = json.loads(args.output.read_text()) if args.output.exists() else {}
-        merged = {key: kept.get(key, {}) | {name: value} for key, value in result.items()}
+        merged = kept | {key: kept.get(key, {}) | {name: value} for key, value in result.items()}
         args.output.write_text(json.dumps(merged, indent=1) + "\n")
     print(json.dumps(result))
     return 0

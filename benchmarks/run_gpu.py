@@ -102,6 +102,14 @@ STEPS = (
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
+    Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
+    # The target for `fp8_cache_ratio` is 1.3.
+    Step(
+        "fp8-cache",
+        "benchmarks/bench_rollouts.py --model qwen3-4b --workloads overflow --fp8-cache --output {out}/rollouts.json",
+        480,
+        "benchmarks/bench_rollouts.py --quick --workloads short --fp8-cache",
+    ),
     Step("sglang-4b", _beside_sglang("qwen3-4b"), 540, ""),
     Step(
         "generation",

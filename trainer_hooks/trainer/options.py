@@ -251,6 +251,7 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Advanced: servers")
     add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
     add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
+    add("--kv-cache-dtype", ("auto", "fp8_e4m3"), "fp8_e4m3 about halves the KV cache and changes samples.", needs=ours)
     add("--speculative-algorithm", ("mtp", "ngram"), "Draft with the MTP head or with suffix matches.", needs=ours)
     add("--speculative-num-steps", count, "Most draft tokens per step.", 3, needs="--speculative-algorithm")
     add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)

@@ -321,6 +321,7 @@ def rollout_config(args: argparse.Namespace) -> RolloutConfig:
         # The audit compares the rollout's checksums with the trainer's.
         fp8_weights="dequantize" if args.check_weights else getattr(args, "rollout_fp8_weights", None),
         dtype=_dtype(args),
+        kv_cache_dtype=getattr(args, "kv_cache_dtype", None),
         deterministic=args.deterministic,
         true_on_policy=args.true_on_policy,
         return_routed_experts=args.use_rollout_routing_replay,

@@ -237,13 +237,19 @@ class Tiling:
     occupancy: int = 1
 
 
-def _tilings(width: int, dtype: torch.dtype, shared_memory: int, major: int = 9) -> tuple[Tiling, Tiling]:
+def _tilings(
+    width: int, dtype: torch.dtype, shared_memory: int, major: int = 9, latent: bool = True
+) -> tuple[Tiling, Tiling]:
     """Return the tilings for decode and prefill, given the width of a value and the bytes of shared memory per SM.
 
     `major` is the major compute capability. The tilings for large GPUs are from `benchmarks/tune_attention.py` on an H200.
+    `latent` says that the keys are the values too.
     """
     if dtype == torch.float32 or width > 512:  # Without tensor cores, large tiles only slow down compilation.
         return Tiling(16, 16, 4, 1, 2), Tiling(16, 16, 4, 1)
+    if width > 256 and not latent:  # Keys and values each need shared memory. These tilings fit, but are not tuned.
+        prefill = Tiling(16, 16, 4, 2) if shared_memory < 227 * 1024 else Tiling(32, 32, 8, 2)
+        return Tiling(16, 16, 4, 3, 1 if shared_memory < 164 * 1024 else 2), prefill
     if shared_memory < 227 * 1024:  # These tiles fit the 99 KB of the smallest Ampere and Ada GPUs.
         return Tiling(16, 32, 4, 3, 4 if width <= 128 else 2), Tiling(64 if width <= 256 else 32, 32, 4, 2)
     if width <= 128:
@@ -299,7 +305,9 @@ class PlannedAttention:
             gpu = torch.cuda.get_device_properties(keys.device)
             self._sms, shared_memory = gpu.multi_processor_count, gpu.shared_memory_per_multiprocessor
             major = gpu.major
-        self.decode_tiling, self.prefill_tiling = _tilings(width, dtype or keys.dtype, shared_memory, major)
+        self.decode_tiling, self.prefill_tiling = _tilings(
+            width, dtype or keys.dtype, shared_memory, major, key_width > width
+        )
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
             GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),

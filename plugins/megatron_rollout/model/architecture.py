@@ -105,7 +105,6 @@ class AttentionConfig:
         window: How many keys a token sees, including its own, or None for all.
         sinks: Whether each head has a learned logit that joins its softmax and has no value.
         soft_cap: The scaled scores become `soft_cap * tanh(score / soft_cap)`.
-        kv_source: The index of an earlier layer of the same kind, whose keys and values this one reads.
         kv_copies: The number of TP ranks that hold the same KV head (see `Architecture.over`).
         rope: The layer's resolved RoPE parameters, in a family whose types of layers each have their own.
         keys_are_values: Whether the keys' projection gives the values too.
@@ -117,7 +116,6 @@ class AttentionConfig:
     window: int | None = None
     sinks: bool = False
     soft_cap: float | None = None
-    kv_source: int | None = None
     kv_copies: int = 1
     rope: tuple[tuple[str, Any], ...] = ()
     keys_are_values: bool = False
@@ -233,10 +231,6 @@ class Architecture:
                 )
         if self.num_layers < pp:
             problems.append(f"{option_prefix}pipeline-model-parallel-size {pp}: the model has {self.num_layers} layers")
-        elif any(self.attention(layer).kv_source not in (None, *stage) for stage in self.stages(pp) for layer in stage):
-            problems.append(
-                f"{option_prefix}pipeline-model-parallel-size {pp} separates layers that share keys and values; lower it"
-            )
         if problems:
             raise ValueError("; ".join(problems))
 

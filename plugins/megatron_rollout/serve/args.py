@@ -169,7 +169,11 @@ def parser() -> argparse.ArgumentParser:
     add("--await-weights", action="store_true", help="answer generation calls with 503 until the first weight update")
     add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
     add("--dtype", choices=("auto", "bfloat16"), help="weight dtype: bfloat16 on GPUs, float32 on the CPU")
-    add("--kv-cache-dtype", choices=("auto", "bfloat16", "bf16"), help="KV cache dtype; only bfloat16 on GPUs")
+    add(
+        "--kv-cache-dtype",
+        choices=("auto", "bfloat16", "bf16", "fp8_e4m3"),
+        help="fp8_e4m3 about halves the KV cache and changes samples; the others mean the weights' dtype",
+    )
     add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="groups for --enable-dp-attention")
     add(
         "--enable-dp-attention",
@@ -338,6 +342,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
         attention_backend=args.rollout_attention_backend,
         fp8_weights=args.rollout_fp8_weights,
+        kv_cache_dtype="fp8_e4m3" if args.kv_cache_dtype == "fp8_e4m3" else "auto",
         deterministic=args.deterministic,
         return_routed_experts=args.enable_return_routed_experts,
         max_requests=_attention_dp.requests_per_group(args.max_running_requests, groups),

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
-from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
+from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_sample
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ def room_for_cache(
     )
     remedy = "allow more memory or use a smaller cache"
     for ranks, stages in _layouts(architecture) if architecture.attention_dp == 1 else ():
-        cache = needed or architecture.max_positions * kv_bytes_per_token(architecture, tp=ranks, pp=stages)
+        cache = needed or kv_bytes_per_sample(architecture, architecture.max_positions, tp=ranks, pp=stages)
         if weight_bytes(architecture, ranks, stages) + cache < budget:
             remedy = f"--tp-size {ranks} --pp-size {stages} would fit"
             break
@@ -97,12 +97,15 @@ def room_for_cache(
 
 def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int) -> str:
     """Return a line for the log that says what each GPU holds and how many samples fit."""
-    tokens = cache_size(architecture, engine, tp=tp, pp=pp).blocks * engine.block_size_tokens
+    size = cache_size(architecture, engine, tp=tp, pp=pp)
+    tokens = f"{size.blocks * engine.block_size_tokens:,} tokens"
+    if size.window_pages:
+        tokens += f" ({size.window_pages * engine.block_size_tokens:,} of them inside sliding windows)"
     weights = weight_bytes(with_draft_layer(architecture, engine), tp, pp)
     groups = architecture.attention_dp
     return (
         f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
         f"and {engine.buffer_size_gb:.1f} GiB "
-        f"of cache. That is {tokens:,} tokens, or {tokens // engine.max_sequence_length} samples of the full context of "
+        f"of cache. That is {tokens}, or {size.full_samples(engine)} samples of the full context of "
         f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
     ) + (f" This holds for each of the {groups} attention DP groups." if groups > 1 else "")

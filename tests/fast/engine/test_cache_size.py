@@ -1,14 +1,16 @@
 """The cache's size per token, its default batch size, its graph sizes, and the server flags that set them."""
 
+import random
 from dataclasses import replace
 
 import pytest
 
-from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache_size import default_max_requests, kv_bytes_per_token
+from megatron_rollout.config import ConfigError, EngineConfig
+from megatron_rollout.engine.cache_size import cache_size, default_max_requests, kv_bytes_per_sample, kv_bytes_per_token
 from megatron_rollout.model.architecture import MLAConfig
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
+from megatron_rollout.serve.memory import describe
 
 
 @pytest.fixture
@@ -29,6 +31,56 @@ def test_tp_divides_the_cache_down_to_one_kv_head(qwen3_4b):
 
 def test_the_default_batch_size_follows_the_memory(qwen3_4b):
     assert [default_max_requests(qwen3_4b, EngineConfig(buffer_size_gb=gb)) for gb in (4.5, 36, 100)] == [64, 512, 1024]
+
+
+def test_fp8_takes_half_and_two_scales_per_head(qwen3_4b):
+    assert kv_bytes_per_token(qwen3_4b, dtype="fp8_e4m3") == 147_456 // 2 + 36 * 8 * 8
+    deepseek_v3 = replace(qwen3_4b, num_layers=61, latent=MLAConfig(1536, 512, 128, 64, 128))
+    assert kv_bytes_per_token(deepseek_v3, dtype="fp8_e4m3") == 70_272 // 2 + 61 * 8
+
+
+def test_the_fp8_cache_is_never_the_default_nor_true_on_policy(checkpoints):
+    for flags, expected in (("", "auto"), ("--kv-cache-dtype bf16", "auto"), ("--kv-cache-dtype fp8_e4m3", "fp8_e4m3")):
+        engine = make_spec(parse(["--model-path", str(checkpoints["qwen3"]), *flags.split()])).engine
+        assert engine.kv_cache_dtype == expected
+    with pytest.raises(ConfigError, match="set kv_cache_dtype to auto"):
+        EngineConfig(kv_cache_dtype="fp8_e4m3", true_on_policy=True)
+
+
+def _with_windows(a, window, full_layers):
+    plain = a.attention(0)
+    layers = [plain] * full_layers + [replace(plain, window=window)] * (a.num_layers - full_layers)
+    return replace(a, attention_layers=tuple(layers))
+
+
+def test_a_windowed_layer_does_not_grow_beyond_its_window(qwen3_4b):
+    mixed = _with_windows(qwen3_4b, 1024, full_layers=6)
+    sizes = [kv_bytes_per_sample(mixed, length) // 4096 for length in (1, 1024, 1025, 32768)]
+    assert sizes == [36, 36 * 1024, 36 * 1024 + 6, 30 * 1024 + 6 * 32768]
+    config = EngineConfig(max_sequence_length=8192, buffer_size_gb=40)
+    assert "35 samples" in describe(qwen3_4b, config, 1, 1)
+    assert "inside sliding windows), or 125 samples" in describe(mixed, config, 1, 1)
+
+
+def test_blocks_and_pages_fit_the_memory_and_hold_at_least_what_blocks_alone_would(qwen3_4b):
+    rng, divided = random.Random(0), 0
+    for _ in range(300):
+        full = rng.choice((0, 6, 18, 35))
+        a = _with_windows(qwen3_4b, rng.choice((1, 128, 1000, 4096)), full)
+        config = EngineConfig(
+            max_sequence_length=rng.choice((512, 8192, 131072)),
+            buffer_size_gb=2 ** rng.uniform(-3, 7),
+            max_requests=rng.choice((1, 256)),
+            speculative_algorithm=rng.choice((None, "ngram")),
+        )
+        size = cache_size(a, config)
+        used = (size.blocks + 1) * full + ((size.window_pages or size.blocks) + 1) * (36 - full)
+        assert used * 64 * 4096 <= config.buffer_size_gb * 2**30
+        assert size.blocks >= cache_size(qwen3_4b, config).blocks
+        if size.window_pages:
+            divided += 1
+            assert size.window_pages * 64 >= min(config.max_sequence_length, size.window + config.max_tokens + 64)
+    assert 100 < divided < 300
 
 
 def _allocated(rank, world, checkpoint):

@@ -177,12 +177,15 @@ def mend_fp8_interpreter():
             return x
         return TensorHandle(torch.tensor(x.data).view(torch.float8_e4m3fn).float().numpy(), tl.float32)
 
-    def to_fp8(self, x, dtype, rounding):
+    def convert(self, x, dtype, rounding):
+        if x.dtype.is_fp8():
+            assert dtype.scalar == tl.float32
+            return widen(x)
         assert dtype.scalar == tl.float8e4nv
         return TensorHandle(torch.tensor(x.data).to(torch.float8_e4m3fn).view(torch.uint8).numpy(), dtype.scalar)
 
     InterpreterBuilder.create_dot = lambda self, a, b, *rest: dot(self, widen(a), widen(b), *rest)
-    InterpreterBuilder.create_fp_to_fp = to_fp8
+    InterpreterBuilder.create_fp_to_fp = convert
 
 
 if __name__ == "__main__":

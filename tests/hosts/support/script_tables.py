@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache_size import kv_bytes_per_token
+from megatron_rollout.engine.cache_size import kv_bytes_per_sample
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve._attention_dp import obstacle
@@ -78,15 +78,17 @@ def _memory(args, model, tp, pp, attention_dp):
     budget = (fraction or _SGLANG_FRACTION) * max(GPUS.values())
     one_shot = getattr(args, "sglang_enable_torch_symm_mem", False)
     server = Server(args.hf_checkpoint, model, tp, pp, args.num_gpus_per_node, attention_dp, budget, one_shot)
+    length = args.rollout_max_response_len or 1
+    dtype = "fp8_e4m3" if getattr(args, "sglang_kv_cache_dtype", None) == "fp8_e4m3" else "bfloat16"
     return Memory(
         gpus=args.rollout_num_gpus_per_engine,
         weights=weight_bytes(model, tp, pp),
-        kv_per_token=kv_bytes_per_token(model, tp=tp, pp=pp),
+        kv_per_token=kv_bytes_per_sample(model, length, tp=tp, pp=pp, dtype=dtype) / length,
         kv_share=0.5
         if model.delta
         else 1.0,  # Gated DeltaNet states and their snapshots take up to about half of the cache.
         fraction=fraction,
-        response_length=args.rollout_max_response_len or 1,
+        response_length=length,
         slowdowns=slowdowns(server),
     )
 
