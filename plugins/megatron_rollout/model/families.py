@@ -138,6 +138,23 @@ _QWEN3_5 = Family(
 )
 _VLM_PREFIX = "model.language_model."
 _MIXTRAL_EXPERTS = ExpertNames("block_sparse_moe.gate", "block_sparse_moe.experts", ("w1", "w3", "w2"))
+_GEMMA4 = Family(
+    qk_norm=True,
+    value_norm=True,
+    windows=True,
+    rope_by_type=True,
+    score_scale=1.0,
+    norms=_NormNames(
+        "input_layernorm", "pre_feedforward_layernorm", "post_attention_layernorm", "post_feedforward_layernorm"
+    ),
+    norms_after=True,
+    activation="gelu",
+    scaled=True,
+    reads=("final_logit_softcapping", "per_layer_config"),
+)
+_GEMMA4_MOE = replace(
+    _GEMMA4, experts=ExpertNames("router.proj", "experts", fused=True), normalized=True, parallel_mlp=True
+)
 
 FAMILIES = {
     "llama": Family(),
@@ -192,4 +209,25 @@ FAMILIES = {
     "qwen3_5_moe": replace(
         _QWEN3_5, experts=_GATED_SHARED, normalized=True, prefix=_VLM_PREFIX, config_type="qwen3_5_moe_text"
     ),
+    "olmo3": Family(
+        wide_qk_norm=True,
+        windows=True,
+        rope_by_type=True,
+        norms=_NormNames("", "", "post_attention_layernorm", "post_feedforward_layernorm"),
+        norms_after=True,
+    ),
+    "gpt_oss": Family(
+        qkv_bias="attention_bias",
+        output_bias="attention_bias",
+        windows=True,
+        sinks=True,
+        experts=ExpertNames("mlp.router", fused=True, biased=True),
+        normalized=True,
+        activation="clamped",
+        reads=("swiglu_limit",),
+    ),
+    "gemma4_text": _GEMMA4_MOE,
+    "gemma4": replace(_GEMMA4_MOE, prefix=_VLM_PREFIX, config_type="gemma4_text"),
+    "gemma4_unified_text": _GEMMA4,
+    "gemma4_unified": replace(_GEMMA4, prefix=_VLM_PREFIX, config_type="gemma4_unified_text"),
 }

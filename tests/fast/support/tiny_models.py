@@ -19,6 +19,10 @@ OTHERS = (
     "glm4-yarn",
     "deepseek_v3-mscale",
     "deepseek_v3-yarn",
+    "olmo3",
+    "gpt_oss",
+    "gemma4_text",
+    "gemma4_unified_text",
 )
 _YARN = dict(rope_type="yarn", rope_theta=10000.0, factor=4.0, original_max_position_embeddings=16)
 _LLAMA3 = _YARN | dict(rope_type="llama3", low_freq_factor=1.0, high_freq_factor=4.0)
@@ -43,6 +47,10 @@ _DELTA = dict(
 )
 _SHARED = dict(num_experts=8, num_experts_per_tok=2, moe_intermediate_size=32, shared_expert_intermediate_size=48)
 _ONE_HEAD = dict(num_key_value_heads=1)  # With TP 2, this KV head is replicated.
+_WINDOWS = dict(layer_types=["sliding_attention", "full_attention"], sliding_window=8)
+_GEMMA4 = _WINDOWS | dict(
+    global_head_dim=32, num_global_key_value_heads=1, attention_k_eq_v=True, final_logit_softcapping=4.0
+)
 # Extra config values by family, added to those in `make_model`.
 OPTIONS: dict[str, dict[str, Any]] = {
     "qwen3_5_text": _DELTA,
@@ -63,6 +71,13 @@ OPTIONS: dict[str, dict[str, Any]] = {
         mlp_only_layers=[0],
     ),
     "minimax_m2": dict(num_local_experts=4, num_experts_per_tok=2, rotary_dim=8),
+    "olmo3": _WINDOWS | dict(rope_scaling=_YARN),
+    "gpt_oss": _WINDOWS | dict(num_local_experts=4, num_experts_per_tok=2, swiglu_limit=2.0),
+    "gemma4_unified_text": _GEMMA4,
+    "gemma4_text": _GEMMA4
+    | dict(
+        hidden_size_per_layer_input=0, enable_moe_block=True, num_experts=4, top_k_experts=2, moe_intermediate_size=32
+    ),
     "mixtral": dict(num_local_experts=4, num_experts_per_tok=2),
     "glm4_moe": dict(
         n_routed_experts=8,
