@@ -37,6 +37,7 @@ class FrontendSettings:
         score_centering: Whether `/generate` answers with the binary logprobs that slime's score centering expects.
         served_model_name: The model's name in responses. The default is that of its directory.
         await_weights: Whether generation calls get a 503 until the first weight update.
+        inline_reasoning: With `separate_reasoning`, return reasoning in the content instead, with the prompt's `<think>`.
     """
 
     host: str = "127.0.0.1"
@@ -51,6 +52,7 @@ class FrontendSettings:
     score_centering: bool = False
     served_model_name: str | None = None
     await_weights: bool = False
+    inline_reasoning: bool = False
 
     def __post_init__(self) -> None:
         if self.request_timeout_s is not None and not 0 < self.request_timeout_s < float("inf"):

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from megatron_rollout._reasoning_tags import HARMONY, reasoning_tags
 from megatron_rollout.types import SamplingParams
 
 if TYPE_CHECKING:
@@ -75,9 +76,11 @@ class Grammars:
 
     @functools.cached_property
     def reasoning_ids(self) -> tuple[int, int] | None:
-        """The ids of `<think>` and `</think>`, if each is one token."""
+        """The ids of `<think>` and `</think>` or the model's equivalents, if each is one token that has no other use."""
         added = {} if self._tokenizer is None else self._tokenizer.get_added_vocab()
-        return (added["<think>"], added["</think>"]) if {"<think>", "</think>"} <= added.keys() else None
+        tags = reasoning_tags(added)
+        usable = tags is not HARMONY and tags.open in added and tags.close in added
+        return (added[tags.open], added[tags.close]) if usable else None
 
     def check(self, params: SamplingParams) -> LLMatcher | None:
         """Return the request's compiled grammar, if it has one. Copy it before use. A new one takes some time.

@@ -10,10 +10,12 @@ from typing import Any, Literal
 
 from pydantic import ConfigDict, Field
 
+from megatron_rollout._reasoning_tags import HARMONY
 from megatron_rollout.http._tool_grammars import format_name, tool_grammar
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import bad_field, short_repr
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, _Schema
+from megatron_rollout.http.tools import _HARMONY_PARSER
 from megatron_rollout.types import SamplingParams
 
 #: A slow grammar must not hold up the threads that tokenize long prompts.
@@ -81,22 +83,24 @@ class Constraint:
     def allow_tools(
         self, frontend: Frontend, schemas: Mapping[str, Mapping[str, Any]], choice: Any, parallel: bool
     ) -> None:
-        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead."""
-        forced = choice not in (None, "auto", "none")
-        if not forced and not (schemas and self._kind == "json_schema"):
+        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead.
+
+        With gpt-oss, the JSON then also gets its place in the sequence of messages.
+        """
+        forced, harmony = choice not in (None, "auto", "none"), frontend.tokens.reasoning is HARMONY
+        if not forced and not ((schemas or harmony) and self._kind == "json_schema"):
             return
         if forced and self._text and self._kind != "json_schema":
             raise bad_field("tool_choice", f"cannot force a call together with {self._field}")
         if forced and choice != "required":
             schemas, parallel = _chosen_tool(schemas, choice), False
-        if not schemas:
+        if forced and not schemas:
             raise bad_field("tool_choice", "'required' needs tools")
         if (tokenizer := frontend.tokens.tokenizer) is None:
             raise bad_field("tools", "structured output needs a tokenizer; see --tokenizer-path")
-        name = format_name(
-            frontend.settings.tool_call_parser, str(frontend.settings.chat_template or tokenizer.chat_template)
-        )
-        self._field = "tools" if forced else f"{self._field} or tools"
+        parser = _HARMONY_PARSER if harmony else frontend.settings.tool_call_parser
+        name = format_name(parser, str(frontend.settings.chat_template or tokenizer.chat_template))
+        self._field = "tools" if forced else self._field + " or tools" * bool(schemas)
         try:
             answer = None if forced else json.loads(self._text or "")
             self._text = tool_grammar(name, schemas, frontend.tokens.added, parallel=parallel, answer=answer)
@@ -124,7 +128,7 @@ class Constraint:
         if reasons or limited:
             if frontend.tokens.ends_in_thought(ids) if thinking is None else thinking:
                 fields["reasoning_state"] = "open"
-            elif limited or "</think>" not in frontend.tokens.last_turn(ids):
+            elif limited or frontend.tokens.reasoning.close not in frontend.tokens.last_turn(ids):
                 fields["reasoning_state"] = "optional"
         try:
             await asyncio.wrap_future(_COMPILERS.submit(frontend.client.check_grammar, SamplingParams(**fields)))

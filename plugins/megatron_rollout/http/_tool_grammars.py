@@ -10,11 +10,14 @@ from typing import Any, NamedTuple
 from megatron_rollout.engine._grammars import json_rule
 from megatron_rollout.http.tool_arguments import _allowed_types, _subschemas
 from megatron_rollout.http.tool_formats import FORMATS
+from megatron_rollout.http.tools import _HARMONY_PARSER
 from megatron_rollout.types import several
 
 #: In the texts below, these characters stand for a newline that some models of the format write, and for a number.
 _OPTIONAL_NEWLINE, _NUMBER = "\x00", "\x01"
 _ANYTHING = "(?s:.*)"
+#: An array with other keywords than these is written as JSON in every format.
+_PLAIN_ARRAY = {"type", "items", "minItems", "maxItems", "title", "description", "default"}
 
 
 class _Layout(NamedTuple):
@@ -26,6 +29,11 @@ class _Layout(NamedTuple):
         section: What stands around all calls.
         parameter: For unquoted values, what stands before each (KEY is its name) and after it.
         forbidden: A regex for the tags that would make an unquoted value ambiguous.
+        joiner: What stands between two parameters.
+        quote: For a format with `parameter`, what stands around a string. With JSON's quote, all values are JSON.
+        sorted_keys: Whether the model writes parameters in alphabetical order.
+        thought: What stands around the reasoning, in a format that needs the grammar to allow for it.
+        answer: What precedes a response that is not a call.
     """
 
     before: str
@@ -34,9 +42,16 @@ class _Layout(NamedTuple):
     section: tuple[str, str] = ("", "")
     parameter: tuple[str, str] | None = None
     forbidden: str = ""
+    joiner: str = ""
+    quote: str = ""
+    sorted_keys: bool = False
+    thought: tuple[str, str] | None = None
+    answer: str = ""
 
 
 _DEEPSEEK_SECTION = "<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>"
+#: The format of Mistral's newer models. The parser "mistral" reads both.
+_MISTRAL_ARGS = "mistral with [ARGS]"
 _LAYOUTS = {
     "hermes": _Layout('<tool_call>\n{"name": "NAME", "arguments": ', "}\n</tool_call>"),
     "qwen3_coder": _Layout(
@@ -66,6 +81,36 @@ _LAYOUTS = {
         ("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"),
     ),
     "llama3": _Layout('{"name": "NAME", "parameters": ', "}", None),
+    "minimax-m2": _Layout(
+        '<invoke name="NAME">\n',
+        "</invoke>\n",
+        "",
+        section=("<minimax:tool_call>\n", "</minimax:tool_call>"),
+        parameter=('<parameter name="KEY">', "</parameter>\n"),
+        forbidden=r"<\/?(parameter|invoke|minimax:)",
+    ),
+    "gemma4": _Layout(
+        "<|tool_call>call:NAME{",
+        "}<tool_call|>",
+        "",
+        parameter=("KEY:", ""),
+        forbidden=r'<\|"\|>',
+        joiner=",",
+        quote='<|"|>',
+        sorted_keys=True,
+    ),
+    "olmo3": _Layout(
+        "NAME(", ")", section=("<function_calls>", "</function_calls>"), parameter=("KEY=", ""), joiner=", ", quote='"'
+    ),
+    "mistral": _Layout('{"name": "NAME", "arguments": ', "}", ", ", ("[TOOL_CALLS][", "]")),
+    _MISTRAL_ARGS: _Layout("[TOOL_CALLS]NAME[ARGS]", "", ""),
+    _HARMONY_PARSER: _Layout(
+        "<|channel|>commentary to=functions.NAME <|constrain|>json<|message|>",
+        "",
+        None,
+        thought=("<|channel|>analysis<|message|>", "<|end|><|start|>assistant"),
+        answer="<|channel|>final<|message|>",
+    ),
 }
 #: The first format whose marks all occur in a chat template is the one that the template teaches.
 _MARKS = {
@@ -74,6 +119,12 @@ _MARKS = {
     "deepseekv3": ("<｜tool▁call▁begin｜>", "```json"),
     "deepseekv31": ("<｜tool▁call▁begin｜>",),
     "kimi_k2": ("<|tool_call_begin|>",),
+    "minimax-m2": ("<minimax:tool_call>",),
+    "gemma4": ("<|tool_call>",),
+    "olmo3": ("<function_calls>",),
+    _MISTRAL_ARGS: ("[TOOL_CALLS]", "[ARGS]"),
+    "mistral": ("[TOOL_CALLS]",),
+    _HARMONY_PARSER: ("<|channel|>",),
     "hermes": ("<tool_call>",),
     "llama3": ("<|start_header_id|>",),
 }
@@ -81,8 +132,10 @@ _MARKS = {
 
 def format_name(parser: str, template: str) -> str:
     """Return the format of `--tool-call-parser`, or for "auto" that of the chat template. The default is Hermes'."""
+    if parser == "mistral" and "[ARGS]" in template:
+        return _MISTRAL_ARGS
     if parser != "auto":
-        return next(name for name in _LAYOUTS if FORMATS[name] is FORMATS[parser])
+        return next(name for name in _LAYOUTS if FORMATS.get(name, name) == FORMATS.get(parser, parser))
     return next((name for name, marks in _MARKS.items() if all(mark in template for mark in marks)), "hermes")
 
 
@@ -93,7 +146,7 @@ def tool_grammar(
 
     Args:
         name: The format, from `format_name`.
-        tools: The JSON schema of the parameters, by tool name.
+        tools: The JSON schema of the parameters, by tool name. It may be empty if there is an `answer`.
         tags: The tokenizer's added tokens. A tag among them must be written as that token.
         parallel: Whether there may be several calls.
         answer: A JSON schema. If it is given, the response may match it instead.
@@ -104,7 +157,7 @@ def tool_grammar(
     layout, rules = _LAYOUTS[name], _Rules(tags)
     calls = []
     for tool, schema in tools.items():
-        if not re.fullmatch(r'[^<>{"\\\s\x00-\x1f]+', tool):
+        if not re.fullmatch(r'[^<>{"\\\s\x00-\x1f]+', tool) or set(tool) & set(layout.before) & set("(["):
             raise ValueError(f"the name {tool!r:.80} cannot be written in a call; use letters, digits, _ and -")
         if layout.parameter:
             arguments = rules.unquoted_arguments(schema, layout)
@@ -112,12 +165,15 @@ def tool_grammar(
             closed = {} if schema.keys() & {"$ref", "allOf", "anyOf", "oneOf"} else {"additionalProperties": False}
             arguments = rules.add(json_rule({**closed, **schema, "type": "object"}))
         calls.append(f"{rules.text(layout.before.replace('NAME', tool))} {arguments} {rules.text(layout.after)}")
-    call = rules.add(" | ".join(calls))
-    more = f"({rules.text(layout.separator)} {call})*" if parallel and layout.separator is not None else ""
-    choices = [f"{rules.text(layout.section[0])} {call} {more} {rules.text(layout.section[1])}"]
+    choices = []
+    if calls:
+        call = rules.add(" | ".join(calls))
+        more = f"({rules.text(layout.separator)} {call})*" if parallel and layout.separator is not None else ""
+        choices.append(f"{rules.text(layout.section[0])} {call} {more} {rules.text(layout.section[1])}")
     if answer is not None:
-        choices.append(rules.add(json_rule(answer)))
-    return "\n".join([rf"start: /\n{{1,2}}/? ({' | '.join(choices)})", *rules.lines])
+        choices.append(f"{rules.text(layout.answer)} {rules.add(json_rule(answer))}")
+    lead = r"/\n{1,2}/" if layout.thought is None else rules.thought(*layout.thought)
+    return "\n".join([f"start: {lead}? ({' | '.join(choices)})", *rules.lines])
 
 
 def _quoted(text: str) -> str:
@@ -140,7 +196,7 @@ class _Rules:
     def _pieces(self, text: str) -> list[str]:
         symbols = {_OPTIONAL_NEWLINE: r'"\n"?', _NUMBER: "/[0-9]{1,4}/"}
         pieces, plain = [], ""
-        for part in re.split(f"(<[^<>]*>|{_OPTIONAL_NEWLINE}|{_NUMBER})", text):
+        for part in re.split(rf"(<[^<>]*>|\[[A-Z_]+\]|{_OPTIONAL_NEWLINE}|{_NUMBER})", text):
             if symbol := f"<[{self._tags[part]}]>" if part in self._tags else symbols.get(part):
                 pieces += [_quoted(plain), symbol] if plain else [symbol]
                 plain = ""
@@ -152,6 +208,11 @@ class _Rules:
         """Return the expression for a piece of a layout."""
         return " ".join(self._pieces(text))
 
+    def thought(self, before: str, after: str) -> str:
+        """Return the expression for any text without Harmony's tags, between two pieces of a layout."""
+        body = _free_text({}, r"<\|[a-z]+\|>")
+        return f"({self.text(before)} {self._followed_by(body, after)})"
+
     def unquoted_arguments(self, schema: Mapping[str, Any], layout: _Layout) -> str:
         """Return the expression for a tool's parameters, in the order of its schema."""
         assert layout.parameter is not None
@@ -159,32 +220,69 @@ class _Rules:
         parts = _subschemas(schema, schema)
         required = {key for part in parts for key in several(part.get("required")) if isinstance(key, str)}
         tables = [part["properties"] for part in parts if isinstance(part.get("properties"), dict)]
-        found = []
-        for key, value in {key: value for table in tables for key, value in table.items()}.items():
-            if re.search(r"[<>\x00-\x1f]", key):
+        properties, found = {key: value for table in tables for key, value in table.items()}, []
+        for key in sorted(properties, key=str.lower) if layout.sorted_keys else properties:
+            value = properties[key]
+            if re.search(r"[^\w.$-]|\A\Z" if layout.joiner else r"[<>\x00-\x1f]", key) or '"' in set(key) & set(before):
                 raise ValueError(f"the parameter name {key!r:.80} cannot be written between tags")
             rule = self.add(f"{self.text(before.replace('KEY', key))} {self._value(value, schema, after, layout)}")
-            found.append(rule if key in required else f"{rule}?")
-        return " ".join(found)
+            found.append((rule, "" if key in required else "?"))
+        if not (layout.joiner and found):
+            return " ".join(rule + optional for rule, optional in found)
+        # Any parameter up to the first required one may come first, and only the later ones follow a joiner.
+        rest, choices = "", []
+        for rule, optional in reversed(found):
+            choices = [f"{rule} {rest}", *(choices if optional else ())]
+            rest = self.add(f"({self.text(layout.joiner)} {rule}){optional} {rest}")
+        return f"({' | '.join(choices)}){'?' * all(optional for _, optional in found)}"
 
     def _value(self, schema: Any, root: Mapping[str, Any], after: str, layout: _Layout) -> str:
         """Return the expression for a value and the text `after` it."""
         types = _allowed_types(schema, root)
-        if types and "string" not in types:
+        own_quotes = layout.quote not in ("", '"')
+        if own_quotes and types == {"array"} and "items" in schema and schema.keys() <= _PLAIN_ARRAY:
+            return f"{self._array(schema, root, layout)} {self.text(after)}"
+        quoted = own_quotes and types - {"null"} == {"string"}
+        if (types and "string" not in types) or (layout.quote and not quoted):
             shared = {key: root[key] for key in ("$defs", "definitions") if key in root and "$ref" in str(schema)}
-            return f"{self.add(json_rule(shared | schema))} {self.text(after)}"
-        choices = ['"null"'] if "null" in types else []
+            return f"{self.add(json_rule(shared | schema if isinstance(schema, dict) else schema))} {self.text(after)}"
+        choices = ['"null"'] if "null" in types and not quoted else []
         for part in _subschemas(schema, root):
             if values := [part["const"]] if "const" in part else several(part.get("enum")):
+                values = [value for value in values if value is not None or not quoted]
                 choices += [_quoted(value if isinstance(value, str) else json.dumps(value)) for value in values]
             elif "string" in several(part.get("type")):
                 choices.append(_free_text(part, layout.forbidden))
         body = f"({' | '.join(choices or [_free_text({}, layout.forbidden)])})"
+        if not quoted:
+            return self._followed_by(body, after)
+        string = f"{self.text(layout.quote)} {self._followed_by(body, layout.quote)}"
+        null = ' | "null"' * ("null" in types)
+        return f"({string}{null}) {self.text(after)}"
+
+    def _array(self, schema: Mapping[str, Any], root: Mapping[str, Any], layout: _Layout) -> str:
+        """Return the expression for an array whose strings have the layout's quotes."""
+        least, most = _bounds(schema, "minItems", "maxItems")
+        if most == 0:
+            return '"[]"'
+        item = self.add(self._value(schema["items"], root, "", layout))
+        more = "" if most == 1 else f'("," {item}){{{max(least - 1, 0)},{"" if most is None else most - 1}}}'
+        return f'"[" ({item} {more}){"" if least else "?"} "]"'
+
+    def _followed_by(self, body: str, after: str) -> str:
+        """Return the expression for the regex `body` and the text `after` it."""
         # The lexer does not backtrack, so closing text must belong to the same terminal. A closing token cannot.
         pieces = self._pieces(after)
         if pieces[0].startswith('"'):
             body += f" {pieces.pop(0)}"
         return " ".join([self.add(body, terminal=True), *pieces])
+
+
+def _bounds(schema: Mapping[str, Any], lower: str, upper: str) -> tuple[int, int | None]:
+    least, most = schema.get(lower, 0), schema.get(upper)
+    if not all(type(bound) is int and bound >= 0 for bound in (least, 0 if most is None else most)):
+        raise ValueError(f"{lower} and {upper} must be integers >= 0")
+    return least, most
 
 
 def _free_text(schema: Mapping[str, Any], forbidden: str) -> str:

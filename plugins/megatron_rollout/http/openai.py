@@ -12,8 +12,10 @@ from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
+from megatron_rollout._reasoning_tags import THINK
 from megatron_rollout.http._chat_template import plain_message, render_chat
 from megatron_rollout.http._encoding import Rows
+from megatron_rollout.http._harmony import message_reader
 from megatron_rollout.http._structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.errors import RequestError, bad_field
@@ -242,6 +244,8 @@ async def _answer(
             check_experts(frontend, body, len(ids))
             outputs = _sampler_outputs(body, body)
             thinking = _starts_in_reasoning(frontend, body, ids)
+            if thinking is not None and frontend.tokens.reasoning is not THINK:
+                body.skip_special_tokens = False  # The other tags are special tokens.
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
         name = f"{call_id}-{position}"
         frontend.add_samples(
@@ -279,7 +283,7 @@ async def _answer(
 
 
 def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) -> bool | None:
-    """Return whether the prompt ends inside `<think>`, or None if reasoning stays in the content."""
+    """Return whether the prompt ends inside reasoning, or None if reasoning stays in the content."""
     if not (body.separate_reasoning and frontend.settings.separate_reasoning):
         return None
     if body.input_ids and frontend.tokens.ends_in_thought(ids):
@@ -287,7 +291,9 @@ def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) 
     continues = body.continue_final_message and body.messages
     continued = plain_message(body.messages[-1], "messages")["content"] if continues else ""
     tail = ids[-(len(continued.encode()) + 16) :]  # A token has at least one byte.
-    return ends_in_reasoning(frontend.tokens.decode(tail, skip_special_tokens=False), continued)
+    return ends_in_reasoning(
+        frontend.tokens.decode(tail, skip_special_tokens=False), continued, frontend.tokens.reasoning
+    )
 
 
 def _reader(
@@ -296,8 +302,11 @@ def _reader(
     """Return the parser for a chat response, or None if all of it is content."""
     if not isinstance(body, ChatRequest) or (not tools and thinking is None):
         return None
-    parser = frontend.settings.tool_call_parser
-    return MessageReader(tools, thinking=thinking, parser=parser, parallel=body.parallel_tool_calls)
+    settings, tags, prefix = frontend.settings, frontend.tokens.reasoning, ""
+    if settings.inline_reasoning:
+        thinking, prefix = None, tags.opening if thinking and not body.continue_final_message else ""
+    parser, parallel = settings.tool_call_parser, body.parallel_tool_calls
+    return message_reader(tools, thinking=thinking, parser=parser, parallel=parallel, tags=tags, prefix=prefix)
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from os.path import commonprefix
 from typing import Any
 
+from megatron_rollout._reasoning_tags import reasoning_tags
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import SamplingFields
 from megatron_rollout.http.tools import ends_in_reasoning, partial_match_length
@@ -23,7 +24,7 @@ _CHARACTERS_PER_TOKEN = 8
 _REPLACEMENT = "\ufffd"
 #: Added tokens that separate turns although they may not be special, and those that occur within a turn although they are.
 _ROLE_TAG = re.compile("(?i)user|assistant|output|response|observation")
-_INNER_TAG = re.compile("think|call|arg|sep")
+_INNER_TAG = re.compile(r"think|call|arg|sep|THINK|channel|<\|message\|>")
 
 Prompt = str | list[int]
 
@@ -41,6 +42,7 @@ class TokenText:
             added = tokenizer.added_tokens_decoder
             self.special = frozenset({*(i for i, token in added.items() if token.special), *tokenizer.all_special_ids})
             self.added = {token.content: token_id for token_id, token in added.items()}
+        self.reasoning = reasoning_tags(self.added)
         self._turn_marks = {
             token_id
             for text, token_id in self.added.items()
@@ -77,9 +79,10 @@ class TokenText:
         return self.decode(ids[start:], skip_special_tokens=False)
 
     def ends_in_thought(self, ids: Sequence[int]) -> bool:
-        """Return whether a prompt ends with `<think>`, or within a thought that opens the assistant's turn."""
-        rest = self.last_turn(ids).rpartition("</think>")[2]
-        return ends_in_reasoning(rest) or re.search(r"(?:\A|assistant)\W{0,16}<think>", rest) is not None
+        """Return whether a prompt ends with the opening tag, or within a thought that opens the assistant's turn."""
+        rest = self.last_turn(ids).rpartition(self.reasoning.close)[2]
+        opened = rf"(?:\A|assistant|\Amodel)\W{{0,16}}{re.escape(self.reasoning.opening)}"
+        return ends_in_reasoning(rest, tags=self.reasoning) or re.search(opened, rest) is not None
 
     def text(self, token_id: int) -> str:
         """Return one token's text, with replacement characters for invalid bytes."""

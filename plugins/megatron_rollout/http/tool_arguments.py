@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import json
 import math
 import re
@@ -82,6 +83,16 @@ def _read_leniently(text: str) -> Any:
         return int(text) if _INTEGER.fullmatch(text) else _finite_float(text)
     with warnings.catch_warnings(action="ignore", category=SyntaxWarning):
         return STRICT_JSON.decode(json.dumps(ast.literal_eval(text)))
+
+
+def _quoted_string(text: str) -> str:
+    """Read a string in quotes, with JSON's escapes or else Python's. Raises ValueError if it is neither."""
+    try:
+        return json.loads(text, strict=False)
+    except ValueError:
+        with warnings.catch_warnings(action="ignore"), contextlib.suppress(SyntaxError):
+            return ast.literal_eval(text)
+        raise
 
 
 def _allowed_types(schema: Any, root: Any) -> set[str]:

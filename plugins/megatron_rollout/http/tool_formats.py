@@ -7,6 +7,10 @@
     deepseekv31  <｜tool▁call▁begin｜>add<｜tool▁sep｜>{"a": 1}<｜tool▁call▁end｜>
     kimi_k2      <|tool_call_begin|>functions.add:0<|tool_call_argument_begin|>{"a": 1}<|tool_call_end|>
     llama3       {"name": "add", "parameters": {"a": 1}}, as the whole answer or after <|python_tag|>
+    minimax-m2   <minimax:tool_call><invoke name="add"><parameter name="a">1</parameter></invoke></minimax:tool_call>
+    gemma4       <|tool_call>call:add{a:1,unit:<|"|>cm<|"|>}<tool_call|>
+    olmo3        <function_calls>add(a=1, unit="cm")</function_calls>
+    mistral      [TOOL_CALLS]add[ARGS]{"a": 1}, or [TOOL_CALLS][{"name": "add", "arguments": {"a": 1}}]
 
 A parser accounts for every character of a call. Calls that are truncated, malformed, ambiguous or of an unknown tool stay
 text. transformers' response parser is not used because it ends a call at the first closing tag, even inside a value.
@@ -16,11 +20,19 @@ from __future__ import annotations
 
 import json
 import re
+import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from megatron_rollout.http.tool_arguments import STRICT_JSON, escape_surrogates, typed_value, unique_keys
+from megatron_rollout.http.tool_arguments import (
+    STRICT_JSON,
+    _quoted_string,
+    _read_leniently,
+    escape_surrogates,
+    typed_value,
+    unique_keys,
+)
 
 #: The JSON schema of each parameter, by tool name and parameter name.
 Tools = Mapping[str, Mapping[str, Any]]
@@ -48,10 +60,20 @@ class _Scanner:
             self.position = match.end()
         return match
 
-    def expect(self, pattern: str) -> None:
+    def expect(self, pattern: str) -> re.Match[str]:
         """Consume optional whitespace and `pattern`, which must come next."""
-        if not self.accept(pattern):
+        if not (match := self.accept(pattern)):
             raise ValueError(f"expected {pattern}")
+        return match
+
+    def items[T](self, read: Callable[[_Scanner], T], closer: str) -> list[T]:
+        """Consume items that commas separate, and the pattern `closer` after them."""
+        found: list[T] = []
+        while not self.accept(closer):
+            if found:
+                self.expect(",")
+            found.append(read(self))
+        return found
 
     def until(self, pattern: str) -> str:
         """Consume everything up to and including `pattern`, and return the text before it."""
@@ -150,6 +172,74 @@ def _parse_glm(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[T
     return [_tagged_call(header["name"], pairs, tools)]
 
 
+def _parse_minimax(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+    calls = []
+    while function := scanner.accept(r'<invoke name="([^<>"]+)">'):
+        pairs = []
+        while key := scanner.accept(r'<parameter name="([^<>"]+)">'):
+            text = scanner.until(r"</parameter>(?=\s*(?:<parameter name=|</invoke>))")
+            if "<parameter name=" in text or "</parameter>" in text:
+                raise ValueError("either the value holds a tag or another tag is missing")
+            pairs.append((key[1], text))
+        scanner.expect("</invoke>")
+        calls.append(_tagged_call(function[1], pairs, tools))
+    return calls
+
+
+def _parse_mistral(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+    """Parse either of Mistral's formats. Its templates reject a call whose id is not nine letters or digits."""
+    if header["name"]:
+        written = [{"name": header["name"], "arguments": scanner.json_object(), "id": header["id"]}]
+    else:
+        written = scanner.items(_Scanner.json_object, r"\]")
+    calls = []
+    for fields in written:
+        if not re.fullmatch("[A-Za-z0-9]{9}", call_id := str(fields.pop("id", ""))):
+            call_id = uuid.uuid4().hex[:9]
+        calls.append(replace(_json_call(fields, None), id=call_id))
+    return calls
+
+
+_GEMMA_QUOTE = r'<\|"\|>'
+_STRING = r""""(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'"""
+
+
+def _literal(scanner: _Scanner) -> Any:
+    """Consume a value in JSON's, Python's or Gemma's notation. The last has its own quotes, and none around keys."""
+    if scanner.accept(_GEMMA_QUOTE):
+        return scanner.until(_GEMMA_QUOTE)
+    if string := scanner.accept(f"({_STRING})"):
+        return _quoted_string(string[1])
+    if scanner.accept(r"\["):
+        return scanner.items(_literal, r"\]")
+    if scanner.accept(r"\{"):
+        return unique_keys(scanner.items(_member, r"\}"))
+    return _read_leniently(scanner.expect(r"([\w.+-]+)")[1])
+
+
+def _member(scanner: _Scanner) -> tuple[str, Any]:
+    bare = scanner.accept(r"""([^:,{}\[\]<>"']+)(?=:)""")
+    if not isinstance(key := bare[1].rstrip() if bare else _literal(scanner), str):
+        raise ValueError("a key must be a string")
+    scanner.expect(":")
+    return key, _literal(scanner)
+
+
+def _parse_gemma(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+    return [_call(header["name"], _literal(scanner))]
+
+
+def _keyword_argument(scanner: _Scanner) -> tuple[str, Any]:
+    return scanner.expect(r"([\w.$-]+)\s*=")[1], _literal(scanner)
+
+
+def _parse_olmo(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+    calls = []
+    while function := scanner.accept(r"([^<>(\s]+)\("):
+        calls.append(_call(function[1], unique_keys(scanner.items(_keyword_argument, r"\)"))))
+    return calls
+
+
 @dataclass(frozen=True)
 class ToolFormat:
     """The grammar of one format.
@@ -202,6 +292,13 @@ FORMATS = {
     "deepseekv31": ToolFormat(
         _DEEPSEEK_OPENERS, rf"{_DEEPSEEK_BEGIN}{_NAME}\s*<｜tool▁sep｜>(?=\s*\{{)", _parse_named, _DEEPSEEK_END
     ),
+    "gemma4": ToolFormat(
+        ("<|tool_call>",),
+        rf"<\|tool_call>call:{_NAME}(?=\{{)",
+        _parse_gemma,
+        r"<tool_call\|>",
+        raw_value_end=rf"{_GEMMA_QUOTE}[\]}}]*\}}<tool_call\|>",
+    ),
     "glm": _GLM,
     "glm45": _GLM,
     "glm47": _GLM,
@@ -215,6 +312,20 @@ FORMATS = {
         r"\Z",
         bare=True,
     ),
+    "minimax-m2": ToolFormat(
+        ("<minimax:tool_call>",),
+        r"<minimax:tool_call>(?=\s*<invoke )",
+        _parse_minimax,
+        "</minimax:tool_call>",
+        raw_value_end=r"</parameter>\s*</invoke>\s*</minimax:tool_call>",
+    ),
+    "mistral": ToolFormat(
+        ("[TOOL_CALLS]",),
+        r"\[TOOL_CALLS\]\s*(?:\[(?=\s*\{)|(?P<name>[^\[\s]+)(?:\[CALL_ID\](?P<id>\w*))?\[ARGS\])",
+        _parse_mistral,
+        r"(?=\[TOOL_CALLS\]|\Z|</s>)",
+    ),
+    "olmo3": ToolFormat(("<function_calls>",), r"<function_calls>(?=\s*[^<>(\s]+\()", _parse_olmo, "</function_calls>"),
     "qwen": _HERMES,
     "qwen25": _HERMES,
     "qwen3_coder": ToolFormat(

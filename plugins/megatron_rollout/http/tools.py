@@ -12,13 +12,18 @@ import uuid
 from collections.abc import Iterable
 from typing import Any
 
+from megatron_rollout._reasoning_tags import THINK, ReasoningTags
 from megatron_rollout.http.tool_formats import FORMATS, ToolCall, Tools, split_calls
 
-#: SGLang's values for `--tool-call-parser` and `--reasoning-parser`.
-TOOL_CALL_PARSERS = tuple(FORMATS)
-REASONING_PARSERS = ("deepseek-r1", "deepseek-v3", "glm45", "kimi_k2", "qwen3", "qwen3-thinking")
-
-_THINK, _END_THINK = "<think>", "</think>"
+_HARMONY_PARSER = "gpt-oss"
+#: This parser leaves reasoning in the content, and repeats the `<think>` with which the prompt ends.
+_INLINE_PARSER = "minimax-append-think"
+#: SGLang's values for `--tool-call-parser` and `--reasoning-parser`, and vLLM's for OLMo 3.
+TOOL_CALL_PARSERS = tuple(sorted((*FORMATS, _HARMONY_PARSER)))
+REASONING_PARSERS = (
+    "deepseek-r1", "deepseek-v3", "gemma4", "glm45", _HARMONY_PARSER, "kimi_k2", "minimax", _INLINE_PARSER, "mistral",
+    "olmo3", "qwen3", "qwen3-thinking",
+)  # fmt: skip
 
 
 class MessageReader:
@@ -26,13 +31,25 @@ class MessageReader:
 
     Args:
         tools: `{name: {parameter: JSON schema}}`. Without tools, calls are plain text.
-        thinking: Whether the prompt ends inside `<think>`. None leaves reasoning in the content.
-        parser: One of `TOOL_CALL_PARSERS`, or "auto" to detect the format from the response.
+        thinking: Whether the prompt ends inside reasoning. None leaves reasoning in the content.
+        parser: One of `FORMATS`, or "auto" to detect the format from the response.
         parallel: Whether the message may have several calls. Otherwise it has only the first.
+        tags: What stands around reasoning.
+        prefix: Text that is read before the response.
     """
 
-    def __init__(self, tools: Tools, *, thinking: bool | None, parser: str = "auto", parallel: bool = True) -> None:
+    def __init__(
+        self,
+        tools: Tools,
+        *,
+        thinking: bool | None,
+        parser: str = "auto",
+        parallel: bool = True,
+        tags: ReasoningTags = THINK,
+        prefix: str = "",
+    ) -> None:
         self._parallel = parallel
+        self._open, self._close = tags.opening, tags.close
         self.calls = 0
         self._tools = tools
         self._thinking = bool(thinking)
@@ -40,8 +57,8 @@ class MessageReader:
         self._formats = list(formats) if tools else []
         self._openers = tuple({opener for form in self._formats for opener in form.openers})
         # These count only before the first word of the content.
-        self._leading_marks = [_THINK] * (thinking is not None) + ["{" for form in self._formats if form.bare]
-        self._pending = ""  # May be the start of a tag.
+        self._leading_marks = [self._open] * (thinking is not None) + ["{" for form in self._formats if form.bare]
+        self._pending = prefix  # May be the start of a tag.
         self._held: list[str] = []  # Everything since a possible call began.
         self._space = ""  # Trailing whitespace of the content, which is dropped if a call follows.
         self._message: dict[str, Any] = {}
@@ -65,7 +82,7 @@ class MessageReader:
     def _marks(self) -> tuple[str, ...]:
         """Return the tags that would change the state now."""
         if self._thinking:
-            return (_END_THINK,) if self._held else (_END_THINK, *self._openers)
+            return (self._close,) if self._held else (self._close, *self._openers)
         return () if self._held else (*self._openers, *self._leading_marks)
 
     def _scan(self, text: str, end: bool) -> None:
@@ -77,9 +94,9 @@ class MessageReader:
             mark, position = found[0], found.end()
             if mark not in self._marks():  # A leading mark that came after content.
                 self._add_text(mark)
-            elif mark in (_THINK, _END_THINK):
+            elif mark in (self._open, self._close):
                 self._add_text(self._take_held())  # A call inside reasoning is plain text.
-                self._thinking = mark == _THINK
+                self._thinking = mark == self._open
             else:
                 self._held.append(mark)
         decided = len(text) - (0 if end else partial_match_length(text[position:], marks))
@@ -128,17 +145,18 @@ class MessageReader:
         self._space, self._thinking = "", False
 
 
-def ends_in_reasoning(prompt: str, continued: str = "") -> bool:
-    """Return whether a rendered prompt ends inside `<think>`.
+def ends_in_reasoning(prompt: str, continued: str = "", tags: ReasoningTags = THINK) -> bool:
+    """Return whether a rendered prompt ends inside reasoning.
 
     Args:
         prompt: The end of the prompt. Tags in earlier turns do not count.
         continued: The content of the assistant message that the model continues, if any.
+        tags: What stands around reasoning.
     """
     continued = continued.strip()
-    if _THINK in continued or _END_THINK in continued:
-        return continued.startswith(_THINK) and _END_THINK not in continued
-    return prompt.rstrip().removesuffix(continued).rstrip().endswith(_THINK)
+    if tags.opening in continued or tags.close in continued:
+        return continued.startswith(tags.opening) and tags.close not in continued
+    return prompt.rstrip().removesuffix(continued).rstrip().endswith(tags.opening)
 
 
 def partial_match_length(text: str, marks: Iterable[str]) -> int:

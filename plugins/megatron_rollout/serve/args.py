@@ -21,7 +21,7 @@ from megatron_rollout import __version__
 from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache_size import default_max_requests
-from megatron_rollout.http.tools import REASONING_PARSERS, TOOL_CALL_PARSERS
+from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
@@ -427,5 +427,6 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         served_model_name=args.served_model_name,
         await_weights=getattr(args, "await_weights", False),
         separate_reasoning=args.reasoning_parser is not None,
+        inline_reasoning=args.reasoning_parser == _INLINE_PARSER,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )

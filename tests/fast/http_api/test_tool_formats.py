@@ -9,8 +9,10 @@ from frontend_support import FakeEngine, served
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from megatron_rollout._reasoning_tags import THINK
+from megatron_rollout.http._harmony import message_reader
 from megatron_rollout.http.tool_arguments import parameter_types
-from megatron_rollout.http.tools import TOOL_CALL_PARSERS, MessageReader, ends_in_reasoning
+from megatron_rollout.http.tools import TOOL_CALL_PARSERS, ends_in_reasoning
 
 TYPES = dict(text="string", n="integer", x="number", on="boolean", tags="array", opt="object")
 PARAMETERS = {
@@ -39,6 +41,29 @@ def glm(name, arguments):
     return f"<tool_call>{name}{body}</tool_call>"
 
 
+def minimax(name, arguments):
+    body = "".join(f'<parameter name="{key}">{raw(value)}</parameter>\n' for key, value in arguments.items())
+    return f'<minimax:tool_call>\n<invoke name="{name}">\n{body}</invoke>\n</minimax:tool_call>'
+
+
+def gemma_value(value):
+    if isinstance(value, dict):
+        keys = {key: key if key.isalnum() else gemma_value(key) for key in sorted(value)}
+        return "{" + ",".join(f"{written}:{gemma_value(value[key])}" for key, written in keys.items()) + "}"
+    if isinstance(value, list):
+        return f"[{','.join(map(gemma_value, value))}]"
+    return f'<|"|>{value}<|"|>' if isinstance(value, str) else json.dumps(value)
+
+
+def gemma(name, arguments):
+    return f"<|tool_call>call:{name}{gemma_value(arguments)}<tool_call|>"
+
+
+def olmo(name, arguments):
+    body = ", ".join(f"{key}={json.dumps(value)}" for key, value in arguments.items())
+    return f"<function_calls>{name}({body})</function_calls>"
+
+
 def named(template):
     return lambda name, arguments: template.format(name, json.dumps(arguments, ensure_ascii=False))
 
@@ -51,6 +76,10 @@ WRITERS = {
     "deepseekv31": named("<｜tool▁call▁begin｜>{}<｜tool▁sep｜>{}<｜tool▁call▁end｜>"),
     "kimi_k2": named("<|tool_call_begin|>functions.{}:0<|tool_call_argument_begin|>{}<|tool_call_end|>"),
     "llama3": named('{{"name": "{}", "parameters": {}}}'),
+    "minimax-m2": minimax,
+    "gemma4": gemma,
+    "olmo3": olmo,
+    "mistral": named('[TOOL_CALLS][{{"name": "{}", "arguments": {}}}]'),
 }
 
 
@@ -66,7 +95,8 @@ def combine(deltas):
 
 
 def read(text, cuts=(), parser="auto", thinking=False):
-    reader, bounds = MessageReader(TOOLS, thinking=thinking, parser=parser), [0, *sorted(cuts), None]
+    reader = message_reader(TOOLS, thinking=thinking, parser=parser, parallel=True, tags=THINK)
+    bounds = [0, *sorted(cuts), None]
     return combine([reader.read(text[a:b], end=b is None) for a, b in zip(bounds, bounds[1:], strict=False)])
 
 
@@ -75,6 +105,8 @@ TAGS = [
     "</arg_key>", "<arg_value>", "</arg_value>", "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>",
     "<|tool_call_begin|>", "<|tool_call_end|>", "<|python_tag|>", "<think>", "</think>", "```", "\n", " ", "{", "}", '"',
     "\\", "save", "</arg_value></tool_call>", "\n</parameter>\n</function>\n</tool_call>", hermes("save", {}),
+    "<minimax:tool_call>", "</invoke>", '<parameter name="n">', "</parameter></invoke></minimax:tool_call>", '<|"|>',
+    "<tool_call|>", "</function_calls>", "[TOOL_CALLS]", "[ARGS]", "(", ")", "'", ",",
 ]  # fmt: skip
 texts = st.lists(st.sampled_from(TAGS) | st.text(max_size=3), max_size=5).map("".join)
 arguments = st.fixed_dictionaries(
@@ -93,6 +125,7 @@ formats = st.sampled_from(list(WRITERS))
 chunkings = st.lists(st.integers(0, 300), max_size=8)
 #: A format that does not escape values is ambiguous where a value holds one of its own delimiters.
 DELIMITERS = {"qwen3_coder": ("<parameter=", "</parameter>"), "glm": ("<arg_key>", "<arg_value>", "</arg_value>")}
+DELIMITERS |= {"minimax-m2": ("<parameter name=", "</parameter>"), "gemma4": (r"<|\"|>",)}
 seeded = settings(max_examples=300, deadline=None, derandomize=True)
 
 
@@ -219,6 +252,21 @@ CASES = {
         [],
     ),
     "comma-between-glm-arguments": (glm("save", {"text": "a</arg_value>,<arg_key>n</arg_key>3"}), []),
+    "two-minimax-calls": (
+        (minimax("save", {"n": 1}) + minimax("web-get", {})).replace("</minimax:tool_call><minimax:tool_call>", ""),
+        [("save", {"n": 1}), ("web-get", {})],
+    ),
+    "nested-gemma-values": saved(gemma, {"opt": {"a": [{"b": None}, 'x,y:}"']}, "x": -1.5e-07}),
+    "python-literals-for-olmo": (
+        "<function_calls>save(text='it\\'s', on=True, opt={'a': None})\nweb-get()</function_calls>",
+        [("save", {"text": "it's", "on": True, "opt": {"a": None}}), ("web-get", {})],
+    ),
+    "expression-for-olmo": ("<function_calls>save(n=1 + 1)</function_calls>", []),
+    "positional-argument": ("<function_calls>save(1)</function_calls>", []),
+    "newer-mistral-calls": (
+        '[TOOL_CALLS]save[ARGS]{"n": 1}[TOOL_CALLS]web-get[CALL_ID]a1B2c3D4e[ARGS]{}',
+        [("save", {"n": 1}), ("web-get", {})],
+    ),
     "json-overflow": ('<tool_call>{"name": "save", "arguments": {"x": 1e999}}</tool_call>', []),
     "arguments-beside-the-name": ('<tool_call>{"name": "save", "n": 1}</tool_call>', []),
     "one-unclosed-value": (coder("save", {"text": "a", "n": 1}).replace("</parameter>\n", "", 1), []),

@@ -2,16 +2,19 @@
 
 import json
 import random
+import re
 
 import jsonschema
 import pytest
 from chat_model import EOS, chat_tokenizer, tags_of
-from test_tool_formats import WRITERS
+from test_tool_formats import WRITERS, named
 
+from megatron_rollout._reasoning_tags import THINK
 from megatron_rollout.engine._grammars import Grammars
-from megatron_rollout.http._tool_grammars import _LAYOUTS, format_name, tool_grammar
+from megatron_rollout.http._harmony import message_reader
+from megatron_rollout.http._tool_grammars import _LAYOUTS, _MISTRAL_ARGS, format_name, tool_grammar
 from megatron_rollout.http.tool_arguments import parameter_types
-from megatron_rollout.http.tools import TOOL_CALL_PARSERS, MessageReader
+from megatron_rollout.http.tools import TOOL_CALL_PARSERS
 from megatron_rollout.types import SamplingParams
 
 SAVE = {
@@ -29,11 +32,26 @@ SAVE = {
 }
 TOOLS = {"save": SAVE, "save-all": {"properties": {}}}
 ARGUMENTS = {"text": "a < b\n</p>", "n": 12, "code": "AB/1", "year": "2024", "years": ["202"], "on": True}
+WRITERS = WRITERS | {
+    _MISTRAL_ARGS: named("[TOOL_CALLS]{}[ARGS]{}"),
+    "gpt-oss": named(
+        "<|channel|>analysis<|message|>a < b<|end|><|start|>assistant"
+        "<|channel|>commentary to=functions.{} <|constrain|>json<|message|>{}"
+    ),
+}
 
 
 def compiled(name, as_tokens, **options):
     layout = _LAYOUTS[name]
-    tags = tags_of("".join((layout.before, layout.after, *layout.section, *(layout.parameter or ()))))
+    parts = (
+        layout.before,
+        layout.after,
+        layout.quote,
+        *layout.section,
+        *(layout.parameter or ()),
+        *(layout.thought or ()),
+    )
+    tags = tags_of("".join(parts)) + re.findall(r"\[[A-Z_]+\]", "".join(parts))
     tokenizer = chat_tokenizer([tag for tag in tags if as_tokens and tag not in ("</function>", "</parameter>")])
     grammar = tool_grammar(name, TOOLS, tokenizer.get_added_vocab(), **options)
     return tokenizer, Grammars(tokenizer, len(tokenizer), [EOS]).check(SamplingParams(grammar=grammar))
@@ -55,17 +73,20 @@ def random_response(rng, matcher):
 def test_the_grammar_and_the_parser_agree(name, as_tokens):
     tokenizer, matcher = compiled(name, as_tokens, parallel=True)
     layout, rng, counts = _LAYOUTS[name], random.Random(0), set()
-    usual = tokenizer.encode(WRITERS[name]("save", ARGUMENTS).join(layout.section)) + [EOS]
+    call = WRITERS[name]("save", ARGUMENTS)
+    usual = tokenizer.encode(call if call.startswith(layout.section[0]) else call.join(layout.section)) + [EOS]
+    types = {tool: parameter_types(schema) for tool, schema in TOOLS.items()}
+    parser = name if layout.thought else "auto"
     assert matcher.validate_tokens(usual) == len(usual), tokenizer.decode(usual[: matcher.validate_tokens(usual)])
     for _ in range(25):
         text = tokenizer.decode(random_response(rng, matcher))
-        reader = MessageReader({tool: parameter_types(schema) for tool, schema in TOOLS.items()}, thinking=None)
+        reader = message_reader(types, thinking=None, parser=parser, parallel=True, tags=THINK)
         message = reader.read(text, end=True)
         assert message["content"].strip() == "" and message["tool_calls"], text
         for call in message["tool_calls"]:
             jsonschema.validate(json.loads(call["function"]["arguments"]), TOOLS[call["function"]["name"]])
         counts.add(len(message["tool_calls"]))
-    assert (counts == {1}) == (name == "llama3")
+    assert (counts == {1}) == (name in ("llama3", "gpt-oss"))
 
 
 def test_a_response_with_a_schema_may_be_one_call_instead():
@@ -75,7 +96,9 @@ def test_a_response_with_a_schema_may_be_one_call_instead():
 
 
 def test_the_format_is_that_of_the_parser_or_else_of_the_template():
-    assert {format_name(parser, "") for parser in TOOL_CALL_PARSERS} == set(_LAYOUTS)
+    assert {format_name(parser, template) for parser in TOOL_CALL_PARSERS for template in ("", "[ARGS]")} == set(
+        _LAYOUTS
+    )
     for name in _LAYOUTS:
         assert format_name("auto", "<|start_header_id|>" + WRITERS[name]("f", {"a": 1})) == name
     assert format_name("auto", "") == "hermes"

@@ -1,0 +1,31 @@
+"""The tags around a model's reasoning. Its tokenizer shows which ones it writes. This module needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from typing import NamedTuple
+
+
+class ReasoningTags(NamedTuple):
+    """The tags that open and close reasoning. `label` is text after the opening tag that is not part of the thought."""
+
+    open: str
+    close: str
+    label: str = ""
+
+    @property
+    def opening(self) -> str:
+        return self.open + self.label
+
+
+THINK = ReasoningTags("<think>", "</think>")
+#: gpt-oss writes a sequence of messages, of which those in the channel "analysis" are its reasoning.
+HARMONY = ReasoningTags("<|channel|>", "<|end|>", "analysis<|message|>")
+_GEMMA = ReasoningTags("<|channel>", "<channel|>", "thought")
+_MISTRAL = ReasoningTags("[THINK]", "[/THINK]")
+
+
+def reasoning_tags(added_tokens: Container[str]) -> ReasoningTags:
+    """Return the tags that are among a tokenizer's added tokens, or else `<think>` and `</think>`."""
+    known = (THINK, HARMONY, _GEMMA, _MISTRAL)
+    return next((tags for tags in known if tags.open in added_tokens and tags.close in added_tokens), THINK)
