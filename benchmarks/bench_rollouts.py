@@ -63,6 +63,8 @@ PLANS = {
     "30b-a3b": Plan(("medium",), memory=0.7, routing=True),
     "qwen3-4b-rank-of-2": Plan(("short", "math")),
     "30b-a3b-rank-of-8": Plan(("short", "math"), sglang_shape="30b-a3b-sliced-rank-of-8"),
+    "gpt-oss-20b": Plan(("short", "math"), memory=0.8),
+    "gemma-4-26b-a4b": Plan(("short", "math"), memory=0.8),
     "moonlight": Plan(("short", "medium")),
     # SGLang picks this strategy by itself only for the multimodal architecture. It then needs five recurrent states per
     # request, and its default share of the memory would not hold those of 256 requests.

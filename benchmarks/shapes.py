@@ -91,7 +91,35 @@ SHAPES: dict[str, dict[str, Any]] = {
         # SGLang's config class for this family ignores a top-level rope_theta.
         rope_parameters=dict(rope_type="default", rope_theta=1_000_000.0, partial_rotary_factor=0.25),
     ),
+    # The experts are in bfloat16 for both servers, as in Miles' script.
+    "gpt-oss-20b": dict(
+        architectures=["GptOssForCausalLM"], model_type="gpt_oss", num_hidden_layers=24, hidden_size=2880,
+        intermediate_size=2880, num_attention_heads=64, num_key_value_heads=8, head_dim=64, vocab_size=201088,
+        num_local_experts=32, num_experts_per_tok=4, sliding_window=128, swiglu_limit=7.0, attention_bias=True,
+        layer_types=["sliding_attention", "full_attention"] * 12, tie_word_embeddings=False, rope_theta=150_000.0,
+        max_position_embeddings=131072,
+        rope_scaling=dict(
+            rope_type="yarn", factor=32.0, beta_fast=32.0, beta_slow=1.0, original_max_position_embeddings=4096,
+            truncate=False,
+        ),
+    ),
+    "gemma-4-26b-a4b": dict(
+        architectures=["Gemma4ForCausalLM"], model_type="gemma4_text", num_hidden_layers=30, hidden_size=2816,
+        intermediate_size=2112, num_attention_heads=16, num_key_value_heads=8, head_dim=256, global_head_dim=512,
+        num_global_key_value_heads=2, attention_k_eq_v=True, vocab_size=262144, enable_moe_block=True, num_experts=128,
+        top_k_experts=8, moe_intermediate_size=704, sliding_window=1024, final_logit_softcapping=30.0,
+        hidden_size_per_layer_input=0, tie_word_embeddings=True, rope_theta=None,
+    ),
 }  # fmt: skip
+# One period of the pattern of layers, with fewer experts and a smaller vocabulary, for tests.
+SHAPES |= {
+    "gpt-oss-2-layers": SHAPES["gpt-oss-20b"]
+    | dict(
+        num_hidden_layers=2, layer_types=["sliding_attention", "full_attention"], num_local_experts=8, vocab_size=8192
+    ),
+    "gemma-4-6-layers": SHAPES["gemma-4-26b-a4b"]
+    | dict(num_hidden_layers=6, num_experts=16, sliding_window=128, vocab_size=8192),
+}
 _FP8 = dict(quant_method="fp8", fmt="e4m3", activation_scheme="dynamic", weight_block_size=[128, 128])
 SHAPES |= {f"{name}-fp8": SHAPES[name] | {"quantization_config": _FP8} for name in ("qwen3-4b", "30b-a3b")}
 # These are the layers that one tensor-parallel rank computes, without communication. The vocabulary stays whole, because

@@ -95,6 +95,6 @@ def _rope_problems(resolved: Config, stated: Config, family: Family) -> Iterator
             continue
         yield from rope_problems(rope, stated)
         if (share := rotary_share(rope)) != 1 and not family.partial_rotary:
-            yield f"partial_rotary_factor={share} is not supported for this family, only 1"
+            yield f"partial_rotary_factor={share} is not supported for this family, only 1 or the rope_type proportional"
         if family.rope_by_type and stated.get("rope_theta") not in (None, rope.get("rope_theta")):
             yield f"transformers does not apply rope_theta to {kind}; state it by layer type in rope_parameters"

@@ -310,8 +310,8 @@ def _moe_problems(config: Mapping[str, Any], family: Family) -> Iterator[str]:
     if not least <= top_k <= count:
         key = "top_k_experts" if "top_k_experts" in config else "num_experts_per_tok"
         yield f"{key}={top_k} must be between {least} and the number of experts, {count}"
-    if family.parallel_mlp and not config["moe_intermediate_size"]:
-        yield "moe_intermediate_size is missing"
+    if family.parallel_mlp:  # Gemma 4's config class has no defaults for these.
+        yield from (f"{key} is missing" for key in ("num_experts", "moe_intermediate_size") if not config[key])
     if groups > 1 and (not top_groups or top_k // top_groups != 2):
         yield f"num_experts_per_tok={top_k} with topk_group={top_groups} is not supported, only 2 experts per group"
     if (top_groups or 1) > groups:

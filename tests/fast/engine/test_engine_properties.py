@@ -35,6 +35,13 @@ def test_requests_do_not_affect_each_other(one_rank, checkpoints, family, option
     assert set(seen) >= EVENTS
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("family", ["gpt_oss", "gemma4_text", "minimax_m2", "olmo3"])
+def test_the_same_with_other_layers(one_rank, checkpoints, family):
+    (seen,) = one_rank.run(_lives, str(checkpoints[family]), (0, 1, 5), dict(max_tokens=BLOCK + 1))
+    assert set(seen) >= EVENTS
+
+
 @pytest.mark.e2e
 def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
     family, options = CASES[2]  # This family has MLA, routed experts and a shared expert.

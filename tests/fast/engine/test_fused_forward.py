@@ -10,7 +10,11 @@ import pytest
 
 @pytest.mark.parametrize(
     "families",
-    [("qwen3", "glm4_moe_lite"), pytest.param(("qwen3_5_text", "glm4", "qwen2_moe"), marks=pytest.mark.slow)],
+    [
+        ("qwen3", "glm4_moe_lite"),
+        pytest.param(("qwen3_5_text", "glm4", "qwen2_moe"), marks=pytest.mark.slow),
+        pytest.param(("gemma4_text", "gpt_oss", "olmo3"), marks=pytest.mark.slow, id="windows"),
+    ],
 )
 @pytest.mark.interpreter
 def test_kernels_equal_torch(checkpoints, families):

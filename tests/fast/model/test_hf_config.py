@@ -83,6 +83,10 @@ def variants(config):
             "left out of RoPE",
             without(config, key) | {"rope_parameters": without(config["rope_parameters"], key)},
         )
+        if isinstance(of_type := config["rope_parameters"][key], dict):
+            for inner in of_type:
+                rope = config["rope_parameters"] | {key: without(of_type, inner)}
+                yield inner, f"left out of {key}", config | {"rope_parameters": rope}
 
 
 #: Switches that we do not implement, and sizes whose family default does not fit the rest of a tiny model.
@@ -95,7 +99,14 @@ MAY_BE_REJECTED = {
         "topk_group",
         "v_head_dim",
         "linear_num_key_heads",
+        "hidden_size_per_layer_input",
+        "num_experts",
+        "top_k_experts",
+        "moe_intermediate_size",
     },
+    "left out of RoPE": {"factor", "original_max_position_embeddings", "full_attention", "sliding_attention"},
+    "left out of full_attention": {"rope_type", "rope_theta", "factor"},
+    "left out of sliding_attention": {"rope_type", "rope_theta"},
 }
 WITH_OWN_CLASS = [name for name, family in FAMILIES.items() if not family.config_type]
 

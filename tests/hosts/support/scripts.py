@@ -87,6 +87,14 @@ DELTA = dict(
     linear_value_head_dim=128,
     linear_conv_kernel_dim=4,
 )
+#: What the published configs of Gemma 4 26B-A4B and 31B have beyond the training options and transformers' defaults.
+GEMMA4 = dict(
+    attention_k_eq_v=True,
+    final_logit_softcapping=30.0,
+    hidden_size_per_layer_input=0,
+    sliding_window=1024,
+    rope_theta=None,
+)
 #: The checkpoints that use YaRN.
 YARN = re.compile("DeepSeek|Kimi-K2")
 #: Options that only the newer Megatron in the frameworks' images has, with their numbers of values.
@@ -115,6 +123,7 @@ INT4 = {
 QUANTIZED = {
     "(?i)fp8|DeepSeek-(R1|V3)$|Kimi-K2-Instruct$": {"quant_method": "fp8"},
     r"(?i)int4|Kimi-K2-Thinking$|Kimi-K2\.5": INT4,
+    "gpt-oss-[0-9]+b$": {"quant_method": "mxfp4"},
 }
 
 
@@ -232,6 +241,9 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
     if kind.startswith(("qwen3_next", "qwen3_5")):
         found |= {"shared_expert_intermediate_size": shared} if shared else {}
         found |= DELTA
+    if kind == "gemma4":
+        found |= GEMMA4 | {"num_global_key_value_heads": found["num_key_value_heads"] // 4}
+        found |= {"enable_moe_block": "num_experts" in found, "top_k_experts": found.pop("num_experts_per_tok", None)}
     if kind in MULTIMODAL:
         found = {
             "model_type": kind,
