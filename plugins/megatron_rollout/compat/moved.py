@@ -24,6 +24,7 @@ MODULES = {
     "megatron_rollout.engine.gated_delta": "megatron_rollout.model.layers.gated_delta",
     "megatron_rollout.engine.model": "megatron_rollout.model.build",
     "megatron_rollout.engine.parallel": "megatron_rollout.distributed.parallel",
+    "megatron_rollout.engine.speculation.draft_length": "megatron_rollout.compat.frozen.draft_length",
     "megatron_rollout.engine.triton_attention": "megatron_rollout.kernels.attention",
     "megatron_rollout.engine.triton_experts": "megatron_rollout.kernels.moe",
     "megatron_rollout.engine.triton_rows": "megatron_rollout.kernels.sampling",

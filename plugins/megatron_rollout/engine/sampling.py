@@ -30,6 +30,8 @@ from megatron_rollout.types import SamplingParams
 _MIX = (-7046029254386353131, -4658895280553007687, -7723592293110705685)
 _MASK = (1 << 64) - 1
 _BELOW_ONE = (1 << 24) - 1.0  # The largest draw plus 0.5 would otherwise round up to 2^24.
+#: Without the kernel, noise is made for so many logits at a time, which stay in the processor's cache.
+_NOISE_PIECE = 1 << 16
 
 
 def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
@@ -52,7 +54,12 @@ def uniform(seed: torch.Tensor, draw: torch.Tensor) -> torch.Tensor:
 
 def gumbel_noise(seed: torch.Tensor, draw: torch.Tensor, vocab_size: int) -> torch.Tensor:
     """Return Gumbel noise [n, vocabulary] that depends only on the seed, the token's index `draw` and the token id."""
-    bits = _random_bits(_random_bits(seed, draw)[:, None], torch.arange(vocab_size, device=seed.device))
+    return _token_noise(_random_bits(seed, draw)[:, None], torch.arange(vocab_size, device=seed.device))
+
+
+def _token_noise(position_bits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+    """Return the Gumbel noise of `tokens`, given the random bits of their position."""
+    bits = _random_bits(position_bits, tokens)
     # Large noise comes from numbers near zero, where float32 is precise, so rare tokens keep their probability.
     near_zero = ((_shift(bits, 24).float() + 0.5) / (1 << 40)).clamp(max=_BELOW_ONE / (1 << 24))
     return -(-(-near_zero).log1p()).log()
@@ -376,7 +383,9 @@ class RequestSampler:
         logits = logits[:, : self.vocab_size]
         scaled = logits.float() / temperature[:, None]
         if self.gumbel:
-            tokens = (scaled + gumbel_noise(seed, draw, scaled.shape[1])).argmax(-1)
+            vocab = scaled.shape[1]
+            pieces = zip(*(x.split(max(1, _NOISE_PIECE // vocab)) for x in (scaled, seed, draw)), strict=True)
+            tokens = torch.cat([(rows + gumbel_noise(s, d, vocab)).argmax(-1) for rows, s, d in pieces])
         else:
             cumulative = scaled.softmax(-1).cumsum_(-1)
             target = uniform(seed, draw) * cumulative[:, -1]

@@ -1,38 +1,90 @@
-"""The draft length follows acceptance and load, and Gumbel noise samples the right distribution."""
+"""The draft length follows acceptance and measured step times, and Gumbel noise samples the right distribution."""
 
 import numpy as np
+import pytest
 import torch
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.sampling import gumbel_noise
-from megatron_rollout.engine.speculation.draft_length import DraftLength
-from megatron_rollout.model.architecture import Architecture
-
-QWEN3_4B = Architecture(36, 2560, 9728, 32, 8, 128, 151936, 40960, 1e-6, 1e6, True, False, True)
+from megatron_rollout.engine.speculation._timed_length import TimedDraftLength
 
 
-def _mean_length(policy, acceptance, requests, context=2000):
-    rng, chosen = np.random.default_rng(0), []
-    for _ in range(3000):
-        chosen.append(policy.choose(requests, requests * context))
-        policy.observe((rng.random((requests, chosen[-1])) < acceptance).cumprod(1).sum(1), chosen[-1])
-    return np.mean(chosen[1500:])
+class Machine:
+    """Runs overlapping steps on a simulated clock. A step takes 5 ms, plus `per_token` for each token beyond the 64th."""
+
+    def __init__(self, seed, per_token, per_draft=1e-4, agree=float, **settings):
+        self.rng, self.per_token, self.per_draft = np.random.default_rng(seed), per_token, per_draft
+        self.now, self.running = 0.0, None
+        config = EngineConfig(speculative_algorithm="ngram", max_requests=1024, **settings)
+        self.policy = TimedDraftLength(config, agree, lambda: self.now)
+
+    def seconds(self, requests, drafts):
+        return 5e-3 + self.per_token * max(0, requests * (drafts + 1) - 64) + drafts * self.per_draft
+
+    def step(self, requests, acceptance, prefills=0.1, noise=None):
+        drafts, noise = self.policy.choose(requests, 2000 * requests), noise or self.rng
+        accepted = np.minimum(self.rng.geometric(1 - acceptance, requests) - 1, drafts)
+        ended, self.running = self.running, (accepted, drafts, self.rng.random() < prefills)
+        if ended:
+            pause = noise.exponential(0.05) * (noise.random() < 0.02) + 0.01 * ended[2]
+            self.now += self.seconds(len(ended[0]), ended[1]) * noise.lognormal(0, 0.02) + pause
+            self.policy.observe(*ended[:2], prefill=ended[2])
+        return drafts
+
+    def speeds(self, loads, acceptance):
+        """Return the speed and that of the best length for each step, relative to no drafts."""
+        chosen = best = plain = 0
+        for requests in loads:
+            lengths = range(min(4, 1024 // requests))
+            costs = [self.seconds(requests, d) * (1 - acceptance) / (1 - acceptance ** (d + 1)) for d in lengths]
+            chosen, best, plain = chosen + costs[self.step(requests, acceptance)], best + min(costs), plain + costs[0]
+        return plain / chosen, plain / best
 
 
-def test_drafting_stops_when_it_is_useless_and_returns_when_it_is_not():
-    policy = DraftLength(QWEN3_4B, EngineConfig(speculative_algorithm="mtp"))
-    good, useless, again = (_mean_length(policy, acceptance, 16) for acceptance in (0.8, 0.0, 0.8))
-    assert good == again == 3 and useless < 0.02
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 24))])
+def test_a_rollout_is_never_slower_and_nearly_as_fast_as_with_the_best_lengths(seed):
+    rng = np.random.default_rng(seed)
+    machine = Machine(seed, per_token=10 ** rng.uniform(-6, -4), per_draft=10 ** rng.uniform(-4, -2.5))
+    loads = np.geomspace(rng.choice([32, 256, 600]), 1, 5000).astype(int).tolist()
+    found, best = machine.speeds(loads, acceptance=(0.0, 0.1, 0.4, 0.8)[seed % 4])
+    assert found >= 0.985 and found >= 0.96 * best
 
 
-def test_a_compute_bound_batch_gets_fewer_drafts_than_one_with_long_contexts():
-    policy = DraftLength(QWEN3_4B, EngineConfig(speculative_algorithm="mtp", max_requests=1024))
-    assert _mean_length(policy, 0.4, 256, context=100) < 0.1 and _mean_length(policy, 0.4, 256, context=3000) >= 1
-    assert policy.choose(600, 10**7) == 0
+def test_drafting_stops_and_returns_with_acceptance_and_with_step_times():
+    machine, means = Machine(0, per_token=1e-6), []
+    for acceptance, machine.per_draft in ((0.8, 1e-4), (0.0, 1e-4), (0.8, 1e-4), (0.8, 1e-2)):
+        chosen = [machine.step(16, acceptance) for _ in range(3000 if len(means) < 3 else 10_000)]
+        means.append(np.mean(chosen[-1000:]))
+    assert means == pytest.approx([3, 0, 3, 0], abs=0.1)  # A few steps try the other lengths.
 
 
-def test_a_deterministic_engine_ignores_earlier_acceptance():
-    assert _mean_length(DraftLength(QWEN3_4B, EngineConfig(speculative_algorithm="mtp", deterministic=True)), 0, 4) == 3
+def test_lengths_are_timed_even_if_every_step_has_a_prefill():
+    machine = Machine(0, per_token=1e-6)
+    assert [machine.step(16, 0.8, prefills=1) for _ in range(100)][-1] == 3
+
+
+def test_a_rank_with_another_clock_takes_the_same_decisions():
+    agreed, loads = [], np.random.default_rng(0).integers(1, 400, 30).repeat(40).tolist()
+    first = Machine(0, 1e-5, agree=lambda seconds: agreed.append(seconds) or seconds)
+    second = Machine(0, 1e-3, agree=lambda seconds: agreed.pop())
+    noise = np.random.default_rng(1)
+    chosen = [[machine.step(requests, 0.5, noise=noise) for machine in (first, second)] for requests in loads]
+    assert all(a == b for a, b in chosen) and not agreed and len({a for a, _ in chosen}) == 4
+
+
+@pytest.mark.parametrize("settings", [dict(deterministic=True), dict(speculative_adaptive=False)])
+def test_a_fixed_length_depends_only_on_the_batch_size(settings):
+    machine = Machine(0, per_token=1, **settings)
+    assert [machine.step(requests, 0.0) for requests in [4] * 50 + [300, 600]][-3:] == [3, 2, 0]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_released_roofline_model_still_chooses():
+    from megatron_rollout.engine.speculation.draft_length import DraftLength
+    from megatron_rollout.model.architecture import Architecture
+
+    qwen3_4b = Architecture(36, 2560, 9728, 32, 8, 128, 151936, 40960, 1e-6, 1e6, True, False, True)
+    assert DraftLength(qwen3_4b, EngineConfig(speculative_algorithm="mtp")).choose(16, 32_000) == 3
 
 
 def test_gumbel_noise_follows_the_distribution_over_seeds_and_over_positions():

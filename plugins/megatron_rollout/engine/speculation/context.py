@@ -7,17 +7,33 @@ because the next step overwrites their keys and values.
 
 from __future__ import annotations
 
+import functools
+from collections import deque
+
 import numpy as np
+import torch
+import torch.distributed as dist
 from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.device import device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.context import PagedContext
 from megatron_rollout.engine.prefix_cache import StateSnapshots
-from megatron_rollout.engine.speculation.draft_length import DraftLength
+from megatron_rollout.engine.speculation._timed_length import TimedDraftLength
 from megatron_rollout.model.architecture import Architecture
+
+
+def _slowest(groups: ProcessGroupCollection, seconds: float) -> float:
+    """Return the longest of the times that the ranks have measured. With several ranks, this waits for the device."""
+    for group in (groups.tp, groups.pp):
+        if group.size() > 1:
+            longest = torch.tensor([seconds], device=device())
+            dist.all_reduce(longest, dist.ReduceOp.MAX, group)
+            seconds = longest.item()
+    return seconds
 
 
 class SpeculativeContext(PagedContext):
@@ -32,7 +48,8 @@ class SpeculativeContext(PagedContext):
         architecture: Architecture,
     ) -> None:
         super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
-        self.draft_length = DraftLength(architecture, config, tp=groups.tp.size())
+        self.draft_length = TimedDraftLength(config, functools.partial(_slowest, groups))
+        self._prefills: deque[bool] = deque()  # Whether each unfinished step has a prefill.
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
@@ -49,15 +66,21 @@ class SpeculativeContext(PagedContext):
         if self._drafts:
             batch.states[: batch.decoding, 1] = -1  # Recurrent states are written after the verification.
         self._in_flight += self._drafts
+        self._prefills.append(batch.has_prefill)
         return batch
 
     def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int) -> None:
         """Advance the decoding requests of a finished step by the `accepted` ones of their `drafts`, if they still run."""
         self._in_flight -= drafts
-        self.draft_length.observe(accepted, drafts)
-        if drafts and (running := self.running):
+        self.draft_length.observe(accepted, drafts, prefill=self._prefills.popleft())
+        if not drafts:
+            return
+        running, lengths = self.running, self.request_kv_length_offsets.numpy()
+        if running[: len(request_ids)] == request_ids:
+            lengths[: len(accepted)] += accepted
+        elif running:  # Some requests have left, and others have moved into their rows.
             counts = dict(zip(request_ids, accepted.tolist(), strict=True))
-            self.request_kv_length_offsets.numpy()[: len(running)] += [counts.get(key, 0) for key in running]
+            lengths[: len(running)] += [counts.get(key, 0) for key in running]
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
         """Give a snapshot slot to each request that may fill a block. The device writes it only if the request does."""
