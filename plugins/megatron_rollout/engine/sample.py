@@ -21,6 +21,7 @@ class Sample:
     Attributes:
         seed: The seed whose random numbers begin at the response's first token.
         tokens: The prompt and the response so far.
+        needs_only_tokens: Whether a new token needs nothing but to be appended, and compared with the stop ids.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
         id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
@@ -40,6 +41,8 @@ class Sample:
         self.seed = skip_draws(seed, len(request.prompt_ids))
         self.stop_ids = frozenset((*(() if self.params.ignore_eos else eos_token_ids), *self.params.stop_token_ids))
         self.tokens = [*request.prompt_ids, *request.output_ids]
+        params = self.params
+        self.needs_only_tokens = not (streams or params.stop or params.top_logprobs or params.return_nucleus)
         self.position_offset = position_offset(request.images)
         self.remaining = budget
         self.logprobs = list(request.logprobs)

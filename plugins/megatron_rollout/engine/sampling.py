@@ -12,6 +12,7 @@ a failed row: NaN if the logits are not finite, and -inf if its mask allows no t
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -32,6 +33,7 @@ _MASK = (1 << 64) - 1
 _BELOW_ONE = (1 << 24) - 1.0  # The largest draw plus 0.5 would otherwise round up to 2^24.
 #: Without the kernel, noise is made for so many logits at a time, which stay in the processor's cache.
 _NOISE_PIECE = 1 << 16
+_DRAW_TABLES = "temperature", "greedy", "seed", "draw"
 
 
 def _shift(x: torch.Tensor, bits: int) -> torch.Tensor:
@@ -366,7 +368,7 @@ class RequestSampler:
             slots: int64 [n], on the device. These requests must have been in a call of `sample`.
             ahead: int64 [n], how many random numbers to skip. If it is given, the generators do not advance.
         """
-        tables = [self._tables[name] for name in ("temperature", "greedy", "seed", "draw")]
+        tables = [self._tables[name] for name in _DRAW_TABLES]
         if self.fused:
             from megatron_rollout.kernels.sampling import sample
 
@@ -393,6 +395,17 @@ class RequestSampler:
             tokens = torch.searchsorted(cumulative, target[:, None], right=True)[:, 0].clamp_(max=logits.shape[1] - 1)
         tokens = torch.where(greedy, logits.argmax(-1), tokens)
         return tokens, _pick(scaled.log_softmax(-1), tokens)
+
+    def coming_noise(self, slots: torch.Tensor, count: int) -> Callable[[int, torch.Tensor], torch.Tensor]:
+        """Foresee the Gumbel noise of the next `count` tokens of these requests, which must have been in a call of `sample`.
+
+        Returns:
+            A function of i < `count` and tokens [requests, a, b]. It gives their noise, in units of the unscaled logits.
+        """
+        temperature, greedy, seed, draw = (self._tables[name][slots, None, None] for name in _DRAW_TABLES)
+        bits = _random_bits(seed, draw + torch.arange(count, device=self.device).view(-1, 1, 1, 1))
+        scale = temperature * ~greedy
+        return lambda index, tokens: _token_noise(bits[index], tokens) * scale
 
     def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
         from megatron_rollout.kernels.logprobs import logprobs

@@ -24,6 +24,7 @@ class Verified:
         tokens: int32 [scored tokens], what was sampled, also after rejected drafts.
         last: [samples], the index in `tokens` of each request's newest token.
         counts: [samples], how many tokens each request got.
+        logits: [scored tokens, at least the vocabulary], or None if no request got a token.
     """
 
     batch: Batch
@@ -33,6 +34,7 @@ class Verified:
     tokens: Tensor
     last: Tensor | slice
     counts: Tensor | int
+    logits: Tensor | None = None
 
 
 class Drafter(Protocol):

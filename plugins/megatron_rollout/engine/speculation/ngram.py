@@ -1,96 +1,125 @@
-"""Drafts without a model: the token that last followed the longest matching suffix, in the prompt or any answer to it.
+"""Drafts without a model, from what the policy predicted after the same suffix before.
 
-The n-grams live in one hash table of fixed size on the device. A suffix tree on the host would need a step's tokens before
-the next one is launched, which rules out asynchronous scheduling.
+Everything but the start of a request happens on the device, in CUDA graphs. A suffix tree on the host would need a step's
+tokens before the next one is launched, which rules out asynchronous scheduling.
 """
 
 from __future__ import annotations
 
 import functools
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device, to_device
+from megatron_rollout.device import device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.engine.sampling import RequestSampler
+from megatron_rollout.engine.speculation._groups import Groups
+from megatron_rollout.engine.speculation._suffix_table import CANDIDATES, SUFFIX, SuffixTable
 from megatron_rollout.engine.speculation.drafter import Verified
 
-#: The longest suffix, and how many of a prompt's last tokens are indexed.
-_SUFFIX, _PROMPT = 4, 4096
-#: The table has 2^22 entries of 8 bytes. From its high bits to its low ones, an entry holds a time, a check and a token.
-_INDEX_BITS, _CHECK_BITS, _TOKEN_BITS = 22, 11, 20
-_TICK = 1 << (_CHECK_BITS + _TOKEN_BITS)
-_TOKEN_MASK = (1 << _TOKEN_BITS) - 1
+#: The most tokens of a request's text that are indexed at its start.
+_PROMPT = 4096
+#: Of the tokens whose ids are equal modulo this number, only the likeliest is a candidate. Finding those takes one pass over
+#: the logits, whereas an exact top-k takes several.
+_CLASSES = 128
 
 
 class NgramDrafter:
-    """A `Drafter` that always works on all slots, so that each of its operations needs only one CUDA graph."""
+    """A `Drafter` that copies a step's requests into fixed buffers, so that it needs only one CUDA graph per draft length.
 
-    def __init__(self, config: EngineConfig) -> None:
-        zeros, slots = functools.partial(torch.zeros, dtype=torch.long, device=device()), config.max_requests
-        self._table, self._time, self._graphs = zeros(1 << _INDEX_BITS), zeros(()) + _TICK, CudaGraphs()
-        self._factors = torch.from_numpy(np.random.default_rng(0).integers(2**63, size=_SUFFIX) | 1).to(device())
-        #: Each slot's suffix, followed by its drafts or by the `_counts` tokens that it has just got.
-        self._text = zeros(slots, _SUFFIX + config.draft_tokens + 1)
-        self._prompts, self._counts = zeros(slots, 1), zeros(slots, 1)
-        self._columns, self._most = torch.arange(self._text.shape[1], device=device()), config.draft_tokens
+    Args:
+        config: The engine's settings.
+        sampler: If it uses Gumbel noise, drafts come from the policy's likeliest tokens and that same noise. Otherwise
+            they come from the tokens that were sampled.
+    """
+
+    def __init__(self, config: EngineConfig, sampler: RequestSampler | None = None) -> None:
+        zeros = functools.partial(torch.zeros, dtype=torch.long, device=device())
+        rows = config.max_decode_tokens
+        self._config = config
+        self._sampler = sampler if sampler and sampler.gumbel else None
+        self._table = SuffixTable(config.max_requests, CANDIDATES if self._sampler else 1)
+        self._groups = Groups()
+        self._graphs = CudaGraphs()
+        # The inputs and outputs of the graphs. The requests beyond those of a step have a count of 0.
+        self._slots, self._counts = zeros(2, config.max_requests)
+        self._drafts = zeros(config.max_requests, config.draft_tokens)
+        self._tokens = zeros(rows, 1)
+        self._classes = min(_CLASSES, self._sampler.vocab_size) if self._sampler else 0
+        #: For each row of logits: the sampled token's, the largest of each class, and its index in that class.
+        self._sampled = zeros(rows, 1, dtype=torch.float)
+        self._largest = zeros(rows, self._classes, dtype=torch.float)
+        self._places = zeros(rows, self._classes)
 
     def capture(self, graphs: CudaGraphs, dummy: Batch) -> None:
         self._graphs = graphs
-        for drafts in range(self._most + 1 if graphs else 0):
-            graphs.capture(("ngram append", drafts + 1), functools.partial(self._append, drafts + 1))
-            if drafts:
-                graphs.capture(("ngram draft", drafts), functools.partial(self._draft, drafts))
+        if not graphs:  # The decoder has none either.
+            return
+        for width in range(1, self._config.draft_tokens + 2):
+            requests = min(self._config.max_requests, self._config.max_decode_tokens // width)
+            if requests:
+                graphs.capture(("ngram learn", width), functools.partial(self._learn, width, requests))
+            if requests and width > 1:
+                graphs.capture(("ngram draft", width), functools.partial(self._draft, width, requests))
 
-    def _find(self, prompts: Tensor, suffixes: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the table index and the check bits of the last 1, 2, ... tokens of `suffixes` [..., longest suffix]."""
-        hashes = ((suffixes.flip(-1) + 1) * self._factors).cumsum(-1) + prompts
-        return hashes >> 40 & (1 << _INDEX_BITS) - 1, hashes >> 8 & _TICK - 1 - _TOKEN_MASK
+    def _draft(self, width: int, requests: int) -> None:
+        slots = self._slots[:requests]
+        noise = self._sampler.coming_noise(slots, width - 1) if self._sampler else None
+        self._drafts[:requests, : width - 1] = self._table.draft(slots, width - 1, noise)
 
-    def _insert(self, prompts: Tensor, text: Tensor, valid: Tensor | int = 1) -> None:
-        windows = text.unfold(-1, _SUFFIX + 1, 1)
-        index, check = self._find(prompts, windows[..., :-1])
-        entries = (self._time + check + windows[..., -1:]) * valid
-        # The newest entry is the largest. A plain write would let each rank keep another one of two colliding entries.
-        self._table.scatter_reduce_(0, index.flatten(), entries.flatten(), "amax")
-
-    def _append(self, width: int) -> None:
-        self._time += _TICK
-        valid = self._columns[:width] < self._counts
-        self._insert(self._prompts[:, None], self._text[:, : _SUFFIX + width], valid[..., None])
-        self._text[:, :_SUFFIX] = self._text.gather(1, self._counts + self._columns[:_SUFFIX])
+    def _learn(self, width: int, requests: int) -> None:
+        rows = requests * width
+        tokens, logits = self._tokens[:rows], self._sampled[:rows]
+        if self._sampler:
+            largest, classes = self._largest[:rows].topk(min(CANDIDATES - 1, self._classes))
+            tokens = torch.cat((tokens, self._places[:rows].gather(1, classes) * self._classes + classes), 1)
+            logits = torch.cat((logits, largest), 1) - largest[:, :1]
+        shape = requests, width, -1
+        self._table.learn(self._slots[:requests], self._counts[:requests], tokens.view(shape), logits.view(shape))
         self._counts.zero_()
 
-    def _draft(self, count: int) -> None:
-        for start in range(count):
-            index, check = self._find(self._prompts, self._text[:, start : start + _SUFFIX])
-            tokens = self._table[index] % _TICK ^ check  # Where the check fails, its bits remain.
-            by_length = (tokens + self._columns[:_SUFFIX] * _TICK) * (tokens <= _TOKEN_MASK)
-            self._text[:, start + _SUFFIX] = by_length.amax(1) & _TOKEN_MASK
-
     def propose(self, batch: Batch, slots: Tensor, locations: Tensor, chain: Tensor) -> None:
-        self._graphs.run("ngram draft", batch.width - 1, self._draft)
-        chain[:, 1:] = self._text[slots, _SUFFIX : _SUFFIX + batch.width - 1]
+        n = batch.decoding
+        self._slots[:n] = slots
+        self._graphs.run("ngram draft", batch.width, lambda width: self._draft(width, n))
+        chain[:, 1:] = self._drafts[:n, : batch.width - 1]
 
     def observe(self, step: Verified) -> None:
-        batch, n, tokens = step.batch, step.batch.decoding, step.tokens.long()
-        self._text[step.slots[:n], _SUFFIX : _SUFFIX + batch.width] = tokens[: batch.decode_tokens].view(n, batch.width)
+        batch, n = step.batch, step.batch.decoding
         if new := step.samples[n:]:
-            self._admit(new, step.slots[n:])
-            self._text[step.slots[n:], _SUFFIX] = tokens[batch.decode_tokens :]
-        self._counts[step.slots, 0] += step.counts
-        self._graphs.run("ngram append", batch.width, self._append)
+            self._start(new, step.slots[n:])
+        if batch.width > 1 and new:
+            self._add(step, slice(0, n), slice(0, batch.decode_tokens), batch.width)
+            self._add(step, slice(n, batch.sampling), slice(batch.decode_tokens, batch.scored_tokens), 1)
+        elif batch.sampling:
+            self._add(step, slice(0, batch.sampling), slice(0, batch.scored_tokens), batch.width)
 
-    def _admit(self, samples: list[Sample], slots: Tensor) -> None:
-        """Index the text of requests whose prefill has just ended, once per group."""
-        starts = [(hash(tuple(s.request.prompt_ids)), (*[0] * _SUFFIX, *s.tokens[-_PROMPT:])) for s in samples]
-        ends = to_device(torch.tensor([(prompt, *text[-_SUFFIX:]) for prompt, text in starts]), device())
-        self._prompts[slots], self._text[slots, :_SUFFIX] = ends[:, :1], ends[:, 1:]
-        prompts, texts = zip(*dict.fromkeys(starts), strict=True)
-        joined = np.stack((np.repeat(prompts, [len(text) for text in texts]), np.concatenate(texts)))
-        owners, tokens = to_device(torch.from_numpy(joined), device())
-        self._insert(owners[_SUFFIX:, None], tokens)
+    def _add(self, step: Verified, requests: slice, rows: slice, width: int) -> None:
+        """Learn from some requests of a step, which have `width` of its `rows` each."""
+        n = requests.stop - requests.start
+        self._slots[:n] = step.slots[requests]
+        self._counts[:n] = step.counts if isinstance(step.counts, int) else step.counts[requests]
+        tokens = self._tokens[: n * width].copy_(step.tokens[rows, None])
+        if self._sampler:
+            assert step.logits is not None
+            self._sampled[: n * width] = step.logits[rows].gather(1, tokens)
+            whole = step.logits[rows, : self._sampler.vocab_size // self._classes * self._classes]
+            self._largest[: n * width], self._places[: n * width] = whole.unflatten(1, (-1, self._classes)).max(1)
+        self._graphs.run("ngram learn", width, lambda width: self._learn(width, n))
+
+    def _start(self, samples: list[Sample], slots: Tensor) -> None:
+        """Index the text of requests whose prefill has just ended, except for what their groups have had already."""
+        ends = []
+        texts = []
+        for sample in samples:
+            group, known = self._groups.find(sample.request.prompt_ids)
+            start = max(sample.cached_tokens * known, len(sample.tokens) - _PROMPT)
+            padded = (0,) * SUFFIX + tuple(sample.tokens[max(0, start - SUFFIX) :])
+            texts.append((group, padded[min(start, SUFFIX) :]))
+            ends.append((group, *padded[-SUFFIX:]))
+        self._table.start(slots, ends)
+        self._table.index(list(dict.fromkeys(texts)))

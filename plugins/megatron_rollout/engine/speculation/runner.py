@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megatron_rollout.device import device, to_device, to_host
+from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.runner import Launched, ModelRunner
 from megatron_rollout.engine.sampling import Chains
@@ -35,70 +35,118 @@ class SpeculativeRunner(ModelRunner):
     def __init__(self, *args: Any, mtp: MTPHead | None = None) -> None:
         super().__init__(*args)
         if self.config.speculative_algorithm == "ngram":
-            self.drafter = NgramDrafter(self.config)
+            self.drafter = NgramDrafter(self.config, self.sampler)
         elif mtp is None:
             raise ValueError("speculative_algorithm 'mtp' needs an MTP head; pass one to the engine, or use 'ngram'")
         else:
             self.drafter = MTPDrafter(mtp, self.forward, self.sampler, blocks=self._spare_block)
+        zeros = functools.partial(torch.zeros, dtype=torch.long, device=device())
+        requests, most = self.config.max_requests, self.config.draft_tokens
         #: How many tokens each slot got from the latest step that had drafts.
-        self._counts = torch.ones(self.config.max_requests + 1, dtype=torch.long, device=device())
-        self._offsets = torch.arange(-1, self.config.draft_tokens + 1, device=device())
+        self._counts = zeros(requests + 1) + 1
+        self._offsets = torch.arange(-1, most + 1, device=device())
+        self._rows = torch.arange(requests, device=device())
+        # The inputs and outputs of the graphs. Each covers the most requests that a step of its width can have.
+        self._described = 0, False
+        self._decoding, self._lagging = zeros(2).unbind()
+        self._locations = zeros(3, requests, most + 2, dtype=torch.int32)
+        self._sampled = zeros(self.config.max_decode_tokens, dtype=torch.int32)
+        #: For each request of a step: its accepted drafts, its new tokens, and the row of the last of those.
+        self._accepted, self._gained, self._last = zeros(3, requests).unbind()
 
     def _capture(self) -> None:
         super()._capture()
         dummy = self._dummy(prefill=False)
-        self.drafter.capture(self.graphs, dummy)
+        self._capture_drafting(dummy)
         for size in reversed(self._sizes[False] if self.cache.recurrent else ()):
             self.forward.load(dummy, size)
             self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
         self.sampler.sample(logits, dummy.slots.tolist(), Chains(self._newest, *_layout(1, 1, 1)[:2]))
 
+    def _capture_drafting(self, dummy: Batch) -> None:
+        self._describe(0, False)
+        for width in range(2, self.config.draft_tokens + 2 if self.graphs else 0):
+            if requests := min(self.config.max_requests, self.config.max_verified_tokens // width):
+                self.graphs.capture(("accept", width), functools.partial(self._accept, width, requests))
+                if not self.forward.decodes_by_length:  # Otherwise `relocate` would also set the lengths of padding.
+                    self.graphs.capture(("locate", width), functools.partial(self._locate, width, requests))
+        self.drafter.capture(self.graphs, dummy)
+
+    def _describe(self, decoding: int, lagging: bool) -> None:
+        """Tell the graphs how many requests decode, and whether the host's lengths lack the last step's drafts."""
+        if (decoding, lagging) != self._described:
+            self._described = decoding, lagging
+            self._decoding.fill_(decoding)
+            self._lagging.fill_(lagging)
+
+    def _decoding_slots(self, requests: int) -> tuple[Tensor, Tensor]:
+        """Return which of the first `requests` rows decode, and their slots. The others get the spare slot."""
+        real = self._rows[:requests] < self._decoding
+        return real, torch.where(real, self.forward.inputs["slots"][:requests], self.config.max_requests)
+
     def _complete_inputs(self, batch: Batch) -> None:
         if not batch.speculative:
             super()._complete_inputs(batch)
             return
         inputs, n = self.forward.inputs, batch.decoding
-        slots, chain = inputs["slots"][:n], inputs["tokens"][: batch.decode_tokens].view(n, -1)
-        locations = self._locate(batch, slots)
-        self.forward.relocate(locations[:, :, 1:])
+        self._describe(n, batch.lag > 0)
+        self.graphs.run("locate", batch.width, lambda width: self._locate(width, n))
+        locations = self._locations[:, :n, : batch.width + 1]
         if self.cache.recurrent:  # A snapshot is due after the token that fills the block.
             inputs["state_requests"].view(-1, 6)[:n, 5] *= -locations[2, :, 1] % self.config.block_size_tokens + 1
-        chain[:, 0] = self._newest[slots]
         if batch.width > 1:
-            self.drafter.propose(batch, slots, locations, chain)
+            chain = inputs["tokens"][: batch.decode_tokens].view(n, -1)
+            self.drafter.propose(batch, inputs["slots"][:n], locations, chain)
             self.constraints.note_drafts(chain[:, 1:])
 
-    def _locate(self, batch: Batch, slots: Tensor) -> Tensor:
-        """Upload every location that the decode tokens may have, and pick on the device those that they do have."""
-        n, block, offsets = batch.decoding, self.config.block_size_tokens, np.arange(-1, batch.lag + batch.width)
-        index = batch.cached[:n, None] + offsets
-        positions = batch.positions[: batch.decode_tokens : batch.width, None] + offsets
-        places = batch.table[np.arange(n)[:, None], index // block] * block + index % block
-        possible = to_device(torch.from_numpy(np.array((positions, places, index + 1), np.int32)), device())
-        if not batch.lag:
-            return possible
-        return possible.gather(2, (self._counts[slots, None] + self._offsets[: batch.width + 1]).expand(3, -1, -1))
+    def _locate(self, width: int, requests: int) -> None:
+        """Fill in the newest tokens, and move each request past the drafts of which the host does not know yet."""
+        inputs, block, rows = self.forward.inputs, self.config.block_size_tokens, requests * width
+        real, slots = self._decoding_slots(requests)
+        offsets = ((self._counts[slots] - 1) * self._lagging)[:, None] + self._offsets[: width + 1]
+        index = (inputs["lengths"][:requests, None] - width + offsets) * real[:, None]
+        blocks = inputs["table"].view(-1, self.forward.table_width)[:requests].gather(1, index // block)
+        positions = inputs["positions"][:rows:width, None] + offsets
+        locations = self._locations[:, :requests, : width + 1]
+        locations.copy_(torch.stack((positions, blocks * block + index % block, index + 1)))
+        loaded = inputs.stacked("positions", "places", "visible")[:, :rows].unflatten(1, (requests, width))
+        self.forward.relocate(torch.where(real[:, None], locations[:, :, 1:], loaded))
+        newest = inputs["tokens"][:rows:width]
+        newest.copy_(torch.where(real, self._newest[slots], newest))
+
+    def _accept(self, width: int, requests: int) -> None:
+        """Let each decoding request keep its tokens up to and including the first that differs from the draft."""
+        _, slots = self._decoding_slots(requests)
+        sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, self.forward.inputs["tokens"]))
+        self._accepted[:requests] = accepted = self.matches(sampled[:, :-1], chain[:, 1:]).cumprod(1).sum(1)
+        self._gained[:requests] = self._counts[slots] = accepted + 1
+        self._last[:requests] = self._rows[:requests] * width + accepted
+        self._newest[slots] = sampled.gather(1, accepted[:, None])[:, 0]
 
     def _sample(self, step: Launched, hidden: Tensor) -> Tensor:
         batch, inputs = step.batch, self.forward.inputs
         n, slots = batch.decoding, inputs["slots"][: batch.sampling]
-        if batch.width == 1:
-            tokens = super()._sample(step, hidden)
-            self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, slice(batch.sampling), 1))
+        logits = self._logits(hidden, batch) if batch.sampling else None
+        if batch.width == 1 or logits is None:
+            tokens = self._newest[:0] if logits is None else self._draw(step, logits)
+            self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, slice(batch.sampling), 1, logits))
             return tokens
         ahead, siblings, first = _layout(n, batch.width, batch.sampling)
         chains = Chains(inputs["tokens"], ahead, siblings)
         rows = batch.slots[:n].repeat(batch.width).tolist() + batch.slots[n : batch.sampling].tolist()
-        logits = self._logits(hidden, batch)
         tokens, step.draws = self.sampler.sample(logits, rows, chains, self.constraints.masks(step))
-        tokens, accepted = tokens.int(), torch.zeros_like(first)
-        sampled, chain = (x[: batch.decode_tokens].view(n, -1) for x in (tokens, inputs["tokens"]))
-        torch.sum(self.matches(sampled[:, :-1], chain[:, 1:]).cumprod(1), 1, out=accepted[:n])
-        step.accepted, last, counts = to_host(accepted[:n]), first + accepted, accepted + 1
-        self._newest[slots], self._counts[slots] = tokens[last], counts
+        tokens = tokens.int()
+        self._sampled[: batch.decode_tokens] = tokens[: batch.decode_tokens]
+        self.graphs.run("accept", batch.width, lambda width: self._accept(width, n))
+        step.accepted = self._accepted[:n].to("cpu", non_blocking=True, copy=True)
+        last, counts = self._last[: batch.sampling], self._gained[: batch.sampling]
+        if batch.sampling > n:
+            last[n:] = first[n:]
+            self._counts[slots[n:]] = counts[n:].fill_(1)
+            self._newest[slots[n:]] = tokens[batch.decode_tokens :]
         self.sampler.commit(tokens, chains, self._counts)
-        self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, last, counts))
+        self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, last, counts, logits))
         if self.cache.recurrent:
             self._commit_states(batch, counts[:n])
         return tokens
