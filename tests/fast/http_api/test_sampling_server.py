@@ -192,8 +192,8 @@ TERSE = {str(token): -20 for token in TOKENIZER.encode(" \t\r\n")}
 
 
 def test_a_grammar_constrains_the_tokens_but_not_their_logprobs(http, reference):
-    for reply in generate(http, regex=r"\d{3}-é", n=3, temperature=0.7):
-        assert re.fullmatch(r"\d{3}-é", reply["text"]) and reply["meta_info"]["finish_reason"]["matched"] == EOS
+    for reply in generate(http, regex=r"[0-9]{3}-é", n=3, temperature=0.7):
+        assert re.fullmatch(r"[0-9]{3}-é", reply["text"]) and reply["meta_info"]["finish_reason"]["matched"] == EOS
         reference.check(PROMPT, reply["output_ids"], logprobs_of(reply), 0.7)
     schema = Weather.model_json_schema()
     Weather.model_validate_json(generate(http, json_schema=json.dumps(schema), logit_bias=TERSE)["text"])
