@@ -158,6 +158,8 @@ _GEMMA4_MOE = replace(
 
 FAMILIES = {
     "llama": Family(),
+    "mistral": Family(windows=True),
+    "ministral": Family(windows=True),
     "qwen2": Family(qkv_bias=True),
     "mimo": Family(qkv_bias=True, config_type="qwen2", mtp=_MIMO_MTP),
     "qwen3": Family(qk_norm=True),

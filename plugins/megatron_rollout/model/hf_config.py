@@ -98,6 +98,8 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         raise ValueError(
             f"model_type {model_type!r} is not supported; the supported types are {', '.join(sorted(FAMILIES))}"
         )
+    if model_type == "mistral" and "layer_types" in config:  # transformers reads Ministral's configs in this way.
+        model_type = "ministral"
     family = FAMILIES[model_type]
     stated = dict(config) if family.text_only else _text_config(config)
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:

@@ -59,6 +59,11 @@ PUBLISHED = {
             modules_to_not_convert=["gate", "e_score_correction_bias", "lm_head"],
         ),
     ),
+    "Mistral-7B-v0.1": dict(
+        model_type="mistral", hidden_act="silu", hidden_size=4096, intermediate_size=14336, max_position_embeddings=32768,
+        num_attention_heads=32, num_hidden_layers=32, num_key_value_heads=8, rms_norm_eps=1e-5, rope_theta=10000.0,
+        sliding_window=4096, tie_word_embeddings=False, vocab_size=32000,
+    ),
     "Olmo-3-7B": dict(
         model_type="olmo3", attention_bias=False, hidden_act="silu", hidden_size=4096, intermediate_size=11008,
         layer_types=([SLIDING] * 3 + [FULL]) * 8, max_position_embeddings=65536, num_attention_heads=32,

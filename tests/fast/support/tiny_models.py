@@ -10,6 +10,8 @@ FAMILIES = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3_moe")
 OTHERS = (
     "glm",
     "glm4",
+    "mistral",
+    "ministral",
     "qwen3_5_text",
     "qwen3_5_text-one",
     "qwen3_5_moe_text",
@@ -59,6 +61,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "qwen3_5_moe_text": _DELTA | _SHARED,
     "glm": dict(partial_rotary_factor=0.5, attention_bias=True) | _ONE_HEAD,
     "glm4": dict(partial_rotary_factor=0.5, attention_bias=True),
+    "mistral": dict(sliding_window=21),
+    "ministral": dict(sliding_window=8, layer_types=["full_attention", "sliding_attention"]),
     "llama-llama3": dict(rope_parameters=_LLAMA3),
     "llama-linear": dict(rope_parameters=dict(rope_type="linear", rope_theta=10000.0, factor=2.0)),
     "qwen3-yarn": dict(rope_parameters=_YARN),
