@@ -145,7 +145,8 @@ def _blocks_and_pages(
     pages = least + int(
         per_request * min(requests, 2 * config.max_requests)
     )  # The prefix cache uses what is left over.
-    pages = max(least, min(pages, (total - context * block_bytes) // page_bytes))  # One full context must fit.
+    for_one_context = min(context * block_bytes, total // 2)
+    pages = max(least, min(pages, (total - for_one_context) // page_bytes))
     if not block_bytes:  # All layers have windows, so a block is only a number.
         return pages + min(config.max_requests, pages // per_request) * context, pages
     return (total - pages * page_bytes) // block_bytes, pages

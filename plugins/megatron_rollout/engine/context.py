@@ -14,6 +14,7 @@ from megatron.core.process_groups_config import ProcessGroupCollection
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine._window_pages import WindowPages
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
 from megatron_rollout.engine.prefix_cache import BlockAllocator, StateSnapshots
@@ -28,6 +29,7 @@ class PagedContext(ContextWithoutCache):
 
     Attributes:
         slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
+        windows: The pages of the layers with a sliding window, if they have their own.
     """
 
     total_request_count: int
@@ -70,6 +72,7 @@ class PagedContext(ContextWithoutCache):
         self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
         spare = config.max_requests  # Warm-up steps use this slot.
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
+        self.windows = WindowPages(size, config) if size.window_pages else None
         self._lookahead = config.lookahead
         self.slots: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
@@ -90,6 +93,8 @@ class PagedContext(ContextWithoutCache):
             return [], 0
         hashes = req.precomputed_block_hashes[: min(end_block, self._reusable_blocks(req))]
         blocks = self.kv_block_allocator.match(hashes)
+        if self.windows is not None:
+            blocks = self.windows.usable(blocks)
         return (blocks if self.snapshots is None else blocks[: self.snapshots.longest(hashes[: len(blocks)])]), 0
 
     def _reusable_blocks(self, req: DynamicInferenceRequest) -> int:
@@ -102,6 +107,22 @@ class PagedContext(ContextWithoutCache):
         matched, _ = self._find_kv_match_count(req, 0, blocks)
         return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
 
+    def has_pages_for(self, req: DynamicInferenceRequest, tokens_left: np.ndarray) -> bool:
+        """Return whether the window pages suffice for the next chunk of a prompt, and for a new request's reserve.
+
+        `tokens_left` are the tokens that each row may still generate.
+        """
+        if (windows := self.windows) is None:
+            return True
+        length, budget = len(req.prompt_tokens), self.max_tokens - self.active_token_count
+        if done := req.finished_chunk_token_count:
+            return windows.to_continue(self.slots[req.request_id], min(length, done + budget)) <= windows.available
+        matched, _ = self._find_kv_match_count(req, 0, length)
+        needed = windows.to_start(matched, min(length - len(matched) * self.block_size_tokens, budget))
+        if rows := self.total_request_count:
+            needed += windows.reserve(self._row_slots[:rows], tokens_left, req.sampling_params.num_tokens_to_generate)
+        return needed <= windows.available
+
     def _computed(self) -> np.ndarray:
         """Return the least number of tokens that each row has in the KV cache after its latest step."""
         rows = self.total_request_count
@@ -112,7 +133,9 @@ class PagedContext(ContextWithoutCache):
         return needed - self.request_kv_block_counts.numpy()[: len(needed)]
 
     def can_decode(self, free_blocks: int) -> bool:
-        """Return whether `free_blocks` suffice for the next step of all rows."""
+        """Return whether `free_blocks`, and the window pages, suffice for the next step of all rows."""
+        if self.windows is not None:
+            free_blocks = min(free_blocks, self.windows.available)
         return bool(self._missing_blocks().sum() <= free_blocks)
 
     def _decode_width(self, cached: np.ndarray) -> int:
@@ -126,6 +149,8 @@ class PagedContext(ContextWithoutCache):
             table[rows, counts[rows]] = self.kv_block_allocator.allocate_memory_blocks(len(rows)).numpy()
             counts[rows] += 1
         cached, n = self._computed(), self.total_request_count
+        if self.windows is not None:
+            self.windows.extend(self._row_slots[:n], table, counts[:n])
         self.request_kv_length_offsets.numpy()[:n] = cached
         self.request_query_lengths.numpy()[:n] = 1
         positions = cached[:, None] + np.arange(self._decode_width(cached))
@@ -144,6 +169,8 @@ class PagedContext(ContextWithoutCache):
             self.slots[req.request_id] = self._free_slots.pop()
         super().add_request(req, prefill_chunk_length)
         self._row_slots[row] = self.slots[req.request_id]
+        if self.windows is not None:
+            self._hold_pages(self.windows, req, row, continued)
         if shared := self._count_shared(row):
             last = self.request_to_kv_block_ids.numpy()[: row + 1, shared - 1]
             holders = np.flatnonzero(last == last[row])
@@ -157,6 +184,16 @@ class PagedContext(ContextWithoutCache):
         after = boundary * block - start
         snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
         self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
+
+    def _hold_pages(self, windows: WindowPages, req: DynamicInferenceRequest, row: int, continued: bool) -> None:
+        """Give a new row the pages of its prefill, and of the window before it."""
+        table, block, rows = self.request_to_kv_block_ids.numpy(), self.block_size_tokens, slice(row, row + 1)
+        start = int(self.request_kv_length_offsets[row])
+        if not continued:
+            windows.start(self.slots[req.request_id], table[row, : start // block].tolist(), len(req.prompt_tokens))
+        windows.extend(self._row_slots[rows], table[rows], self.request_kv_block_counts.numpy()[rows])
+        hashes = req.precomputed_block_hashes[start // block : (start + int(self.request_query_lengths[row])) // block]
+        self.kv_block_allocator.supersede(table[row, start // block :][: len(hashes)].tolist(), hashes)
 
     def take_batch(self) -> Batch:
         """Return the step that has been put together, and count its prefills as done."""
@@ -172,6 +209,8 @@ class PagedContext(ContextWithoutCache):
             states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
             self._snapshot_responses(self.snapshots, self.request_kv_length_offsets.numpy()[:decoding] + 1, states)
             self.snapshots.end_step()
+        if self.windows is not None:
+            self.windows.slide(slots, self._computed())
         if chunked:
             self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
             self.total_request_count -= 1
@@ -192,6 +231,7 @@ class PagedContext(ContextWithoutCache):
             next_token=int(self.chunked_prefill_next_prompt_token),
             ids=self.request_ids.numpy()[:rows],
             block_counts=self.request_kv_block_counts.numpy()[:rows],
+            page_of=None if self.windows is None else self.windows.page_of,
         )
 
     def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
@@ -207,7 +247,11 @@ class PagedContext(ContextWithoutCache):
         row = self.running.index(request_id)
         count = int(self.request_kv_length_offsets[row] + self.request_query_lengths[row]) // self.block_size_tokens
         count = min(count, len(hashes))  # Drafts may have been accepted beyond a stop.
-        self.kv_block_allocator.register_kv_block_hashes(self.blocks_of(request_id)[:count], hashes[:count])
+        blocks = self.blocks_of(request_id)[:count]
+        self.kv_block_allocator.register_kv_block_hashes(blocks, hashes[:count])
+        if self.windows is not None:
+            first = self.windows.first_column(self.slots[request_id])
+            self.kv_block_allocator.supersede(blocks[first:], hashes[first:count])
         if self.snapshots is not None and count:
             self.snapshots.rename(~request_id, hashes[count - 1])
 
@@ -231,6 +275,8 @@ class PagedContext(ContextWithoutCache):
 
     def remove(self, request_ids: list[int]) -> None:
         """Free the rows, blocks and slots of these requests, between two steps."""
+        if self.windows is not None:
+            self.windows.remove(self.slots[request_id] for request_id in request_ids)
         self._free_slots.extend(self.slots.pop(request_id) for request_id in request_ids)
         if self.chunked_prefill_request_id in request_ids:
             self.kv_block_allocator.release_memory_blocks(self._chunked_blocks)

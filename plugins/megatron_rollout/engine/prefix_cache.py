@@ -46,6 +46,18 @@ class BlockAllocator(KVBlockAllocator):
         new = {b: h for b, h in zip(block_ids, block_hashes, strict=True) if h not in self.kv_hash_to_block_id}
         return super().register_kv_block_hashes(list(new), list(new.values()))
 
+    def supersede(self, block_ids: list[int], block_hashes: list[int]) -> None:
+        """Cache these blocks in place of other copies of their content, which may have lost their window pages."""
+        for block, value in zip(block_ids, block_hashes, strict=True):
+            if (old := self.kv_hash_to_block_id.get(value, block)) == block:
+                continue
+            if self.block_ref_counts[old]:
+                self.block_hashes[old] = -1
+                del self.kv_hash_to_block_id[value]
+            else:
+                self._deregister_blocks(torch.tensor([old]))
+            self.register_kv_block_hashes([block], [value])
+
     def update_timestamps(self, block_ids: torch.Tensor) -> None:
         """Do nothing: a block starts to age when it is released."""
 

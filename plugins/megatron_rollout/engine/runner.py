@@ -173,6 +173,7 @@ class ModelRunner:
             tp=groups.tp.size(),
             dtype=self._dtype,
             unverified=config.max_verified_tokens,
+            window_pages=size.window_pages and size.window_pages + 1,
             fp8=config.kv_cache_dtype == "fp8_e4m3",
         )
         kind = choose_forward(config, architecture)

@@ -156,7 +156,7 @@ class Scheduler(DynamicInferenceEngine):
             reserved = int(_RESERVED_SHARE * growth / context.block_size_tokens)
             if not context.kv_block_allocator.is_memory_available(context.blocks_to_admit(req) + reserved):
                 return False
-        return bool(super()._can_schedule_chunked_prefill(req))
+        return bool(super()._can_schedule_chunked_prefill(req)) and context.has_pages_for(req, self._tokens_left())
 
     @property
     def resident(self) -> list[Sample]:

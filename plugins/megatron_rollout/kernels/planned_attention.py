@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -308,6 +308,10 @@ class PlannedAttention:
         self.decode_tiling, self.prefill_tiling = _tilings(
             width, dtype or keys.dtype, shared_memory, major, key_width > width
         )
+        if keys.element_size() == 1 and width > 256:  # Keys are widened in registers, which larger tiles would spill.
+            self.decode_tiling, self.prefill_tiling = (
+                replace(tiling, keys=min(tiling.keys, 32)) for tiling in (self.decode_tiling, self.prefill_tiling)
+            )
         self._shape = dict(
             K_BLOCK=keys.stride(0), K_PLACE=keys.stride(1), K_HEAD=keys.stride(2) * (kv_heads > 1), HEADS=heads,
             GROUP=self.group, D=width, D_PAD=_padded(width), ROPE=key_width - width, ROPE_PAD=_padded(key_width - width),

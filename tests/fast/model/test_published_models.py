@@ -1,4 +1,4 @@
-"""gpt-oss, Gemma 4, MiniMax-M2 and OLMo 3 equal transformers, on published configs that are shrunk."""
+"""gpt-oss, Gemma 4, MiniMax-M2, Mistral and OLMo 3 equal transformers, on published configs that are shrunk."""
 
 import functools
 import math
@@ -66,7 +66,7 @@ def test_unsupported_keys_are_rejected_by_name(name, change):
 
 
 def _worst_difference(engine, reference):
-    """Sample groups with prompts of 3 to 6 windows. Return the largest logprob difference, and the cached tokens."""
+    """Sample groups with prompts of 3 to 6 windows, and preempt some. Return the worst error and the cached tokens."""
     from megatron_ranks import drain
 
     from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -76,6 +76,11 @@ def _worst_difference(engine, reference):
         for number, prompt in enumerate(prompts * (1 + turn)):
             sampling = SamplingParams(max_new_tokens=3 * WINDOW, seed=number, prompt_logprobs=not (number or turn))
             engine.add(GenerationRequest(str(number), tuple(prompt), sampling))
+        for _ in range(2 * WINDOW):
+            engine.step()
+        oldest = engine.scheduler.resident[0]  # With windows, the cache may be large enough for all requests.
+        assert oldest.generated
+        engine.scheduler.preempt([oldest])
         outputs += drain(engine).values()
     pairs = []
     for output in outputs:
@@ -112,12 +117,12 @@ def _serve(rank, world, first, second, layout):
     )
     before = _worst_difference(rollout.engine, load_reference(first))
     _update(rollout, load_file(f"{second}/model.safetensors"))
-    return before, _worst_difference(rollout.engine, load_reference(second)), rollout.engine.scheduler.preemptions
+    return before, _worst_difference(rollout.engine, load_reference(second))
 
 
 def check_serving(ranks, saved, name, layout, **changes):
-    for *phases, preemptions in ranks.run(_serve, saved(name, **changes), saved(name, 1, **changes), layout):
-        assert preemptions and all(worst <= TOLERANCE and cached for worst, cached in phases), (phases, preemptions)
+    for phases in ranks.run(_serve, saved(name, **changes), saved(name, 1, **changes), layout):
+        assert all(worst <= TOLERANCE and cached for worst, cached in phases), phases
 
 
 @pytest.mark.parametrize("name", in_ci("gemma-4-31B", "Olmo-3-7B"))
