@@ -80,11 +80,11 @@ class BroadcastTransfer:
         self._bucket_bytes = bucket_bytes
         self._buckets: list[tuple[int, list[Entry]]] = []  # The sending stage and the entries of each bucket.
         self._source: ModelPart | None = None
-        self._helpers: tuple[dist.ProcessGroup, ...] = ()  # The ranks that gather a stage's tensors.
+        self._helpers: list[dist.ProcessGroup] = []  # The ranks that gather a stage's tensors.
         if source is not None and source.weight_map.architecture.attention_dp > 1:
-            self._source, self._helpers = source, (source.groups.tp_dp_cp,)
+            self._source, self._helpers = source, [source.groups.tp_dp_cp]
         elif source is not None and source.groups.dp_cp.rank() == 0:
-            self._source, self._helpers = source, (source.groups.tp,)
+            self._source, self._helpers = source, [source.groups.tp]
         self._destination = destination
         place, members = stages + rank - source_ranks, stages + world_size - source_ranks
         if self._source is not None and self._helpers[0].rank() == 0:

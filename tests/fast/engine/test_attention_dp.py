@@ -11,7 +11,7 @@ from drafts import ModelWithHead
 from fp8_support import make_checkpoints
 from group_scenarios import EVERY_KIND, AsTheLeader, answers_of_one_rank, grouped_lives, kinds_of
 from megatron_ranks import build_rank, drain
-from tiny_models import load_reference, logprobs, make_model, random_prompts
+from tiny_models import MIXTURES, load_reference, logprobs, make_model, random_prompts
 from tiny_vlms import END, PAD, START, Reference, make_vlm, picture
 
 from megatron_rollout.model.vision.processor import ImageProcessor
@@ -151,6 +151,16 @@ def _staggered(rank, world, checkpoint, requests, options):
 def _requests(prompts, **options):
     sampling = SamplingParams(max_new_tokens=5, ignore_eos=True, seed=1, **options)
     return [GenerationRequest(str(number), tuple(prompt), sampling) for number, prompt in enumerate(prompts)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", MIXTURES)
+def test_every_moe_family_gives_the_logprobs_of_transformers(two_ranks, checkpoints, family):
+    prompts, model = random_prompts(4), load_reference(checkpoints[family])
+    outputs, _ = two_ranks.run(_staggered, str(checkpoints[family]), _requests(prompts), dict(attention_dp=2))
+    for number, prompt in enumerate(prompts):
+        output = outputs[str(number)]
+        assert output.logprobs == pytest.approx(logprobs(model, prompt, list(output.output_ids)), abs=1e-4)
 
 
 @pytest.mark.slow
