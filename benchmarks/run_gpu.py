@@ -100,6 +100,7 @@ STEPS = (
     Step("small-products", "benchmarks/bench_small_products.py", 90, ""),
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
+    Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),

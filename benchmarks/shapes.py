@@ -42,6 +42,11 @@ SHAPES: dict[str, dict[str, Any]] = {
         n_routed_experts=16, num_experts_per_tok=4, moe_intermediate_size=256, n_shared_experts=1, first_k_dense_replace=1,
         q_lora_rank=None, n_group=1, topk_group=1,
     ),
+    "sparse": dict(
+        model_type="glm_moe_dsa", num_hidden_layers=4, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
+        vocab_size=8192, tie_word_embeddings=True, q_lora_rank=256, n_routed_experts=16, num_experts_per_tok=4,
+        moe_intermediate_size=256, first_k_dense_replace=1, index_topk_freq=4,
+    ),
     "delta": dict(
         model_type="qwen3_5_text", num_hidden_layers=4, hidden_size=512, intermediate_size=1408, num_attention_heads=8,
         num_key_value_heads=2, head_dim=64, partial_rotary_factor=0.25, vocab_size=8192, tie_word_embeddings=True,

@@ -169,6 +169,7 @@ class EngineConfig:
         one_shot_all_reduce: Try torch's one-shot all-reduce at the start, and use it for the message sizes at which it is
             right and faster than NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
+        return_indexer_topk: Report the keys that sparse attention selects for each token, for indexer replay.
         kv_cache_dtype: "auto" keeps keys and values in `dtype`. "fp8_e4m3" takes about half the memory of bfloat16, and
             changes the samples.
     """
@@ -197,6 +198,7 @@ class EngineConfig:
     one_shot_all_reduce: bool = False
     _: KW_ONLY
     use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
+    return_indexer_topk: bool = False
     kv_cache_dtype: str = "auto"
 
     def __post_init__(self) -> None:

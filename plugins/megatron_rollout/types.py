@@ -310,6 +310,7 @@ class GenerationOutput:
         weight_versions: `((start, version), ...)`: the weight version of the response tokens from each start on.
         prompt_logprobs: [prompt tokens] if requested, with None before `PromptScoring.start`.
         routed_experts: With routing replay, the MoE experts of each token but the last: int32 [tokens, layers, top_k].
+        indexer_topk: With indexer replay, the same for the positions that each token attended to, padded with -1.
         nucleus: For each token that this call generated, the int32 ids that it was drawn from.
         nucleus_logprobs: The logprob with which each of those tokens was drawn: with penalties and biases, and
             renormalized over its nucleus.
@@ -344,6 +345,7 @@ class GenerationOutput:
     drafts: DraftCounts = field(default=DraftCounts(), compare=False)
     nucleus_distributions: tuple[bytes, ...] = ()
     packed_top_logprobs: tuple[bytes, ...] = ()
+    indexer_topk: bytes | None = None
 
 
 class EngineFailed(RuntimeError):

@@ -12,6 +12,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
 from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
@@ -178,11 +179,12 @@ def common_problems(args: argparse.Namespace) -> list[str]:
     for name, hint in (
         ("prefill_num_servers", "prefill-decode disaggregation is not supported"),
         ("fp16", "cells compute in bfloat16 (float32 without GPUs)"),
-        ("use_rollout_indexer_replay", "sparse-attention models are not supported"),
         ("multimodal_token_space_processing", "it depends on SGLang's processor; leave it out"),
     ):
         if given(name):
             problems.append(f"{_flag(name)}: {hint}")
+    if given("use_rollout_indexer_replay") and _lacks_indexer(args.hf_checkpoint):
+        problems.append(f"--use-rollout-indexer-replay: the model of {args.hf_checkpoint} has no sparse attention")
     if given("multimodal_keys", {}):
         problems += [f"--multimodal-keys: {line}" for line in _image_problems(args)]
     names = [option.removeprefix("--sglang-") for option in getattr(args, "given_sglang_options", ())]
@@ -197,6 +199,13 @@ def common_problems(args: argparse.Namespace) -> list[str]:
     return problems + model_problems(
         args.hf_checkpoint, max(1, gpus // pp), pp, getattr(args, "sglang_context_length", None)
     )
+
+
+def _lacks_indexer(checkpoint: str) -> bool:
+    try:
+        return read_architecture(checkpoint).indexer is None
+    except (ValueError, OSError):  # `model_problems` reports this.
+        return False
 
 
 def _image_problems(args: argparse.Namespace) -> list[str]:

@@ -44,7 +44,17 @@ def _layer_bytes(a: Architecture, layer: int, tp: int, dtype: str) -> int:
     heads, width = own.num_kv_heads * own.kv_copies // tp, 2 * own.head_dim
     if a.latent:
         heads, width = 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
-    return heads * (width * _ITEM_BYTES[dtype] + _SCALE_BYTES * (dtype == "fp8_e4m3"))
+    size = heads * (width * _ITEM_BYTES[dtype] + _SCALE_BYTES * (dtype == "fp8_e4m3"))
+    if indexer := a.indexer_of(layer):
+        size += indexer.head_dim * _ITEM_BYTES["bfloat16" if dtype == "fp8_e4m3" else dtype]
+    return size
+
+
+def _selection_bytes(a: Architecture, config: EngineConfig) -> int:
+    """Return the size of the buffer in which a step records its selected keys for indexer replay."""
+    if a.indexer is None or not config.return_indexer_topk:
+        return 0
+    return 4 * (config.max_tokens or 0) * a.num_layers * a.indexer.top_k
 
 
 def _stage_bytes(architecture: Architecture, tp: int, pp: int, dtype: str, mtp: bool) -> list[tuple[int, int]]:
@@ -112,7 +122,7 @@ def cache_size(architecture: Architecture, config: EngineConfig, *, tp: int = 1,
     snapshots = (
         min(4 * config.max_requests, int(total * _SNAPSHOT_SHARE / state)) if state and config.prefix_caching else 0
     )
-    left = total - (config.max_requests + 1 + snapshots) * state
+    left = total - (config.max_requests + 1 + snapshots) * state - _selection_bytes(architecture, config)
     if delta is not None:  # Its layers keep their inputs until the drafts have been verified.
         layers = max(len(delta.layers.intersection(stage)) for stage in architecture.stages(pp))
         left -= (

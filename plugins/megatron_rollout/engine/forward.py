@@ -66,6 +66,7 @@ class Forward:
     Attributes:
         inputs: The batch on the device.
         routing: The experts of each token of the step, [tokens, layers, k], if they are recorded.
+        selections: The same for the positions of the keys that sparse attention has selected.
         kind: The attention of the layer that is running.
         scale, sinks, cache_scales: That layer's factor on the scores, its sinks, and the scales of its FP8 cache.
         plain: Whether that layer has no window, sinks, soft cap or FP8 cache.
@@ -78,6 +79,7 @@ class Forward:
     #: Whether decode attention reads each request's length, rather than each token's number of visible keys.
     decodes_by_length = True
     batch: Batch
+    selections: Tensor | None = None
     kind: AttentionConfig
     scale: float
     sinks: Tensor | None
@@ -346,7 +348,8 @@ class Forward:
         Both projections are views of the model's weight, so a refit leaves nothing to refresh.
         """
         latent = module.latent
-        content, q_rope = module.project_query(x)[:, 0].split([latent.qk_nope_head_dim, latent.qk_rope_head_dim], -1)
+        queries = self._latent_queries(module, x)[:, 0]
+        content, q_rope = queries.split([latent.qk_nope_head_dim, latent.qk_rope_head_dim], -1)
         if self.architecture.rotary_scale != 1:
             q_rope = q_rope * self.architecture.rotary_scale
         down = module.linear_kv_down_proj(x)
@@ -367,12 +370,18 @@ class Forward:
             by_head = content.transpose(0, 1)
             q[..., : latent.kv_lora_rank] = add_product(by_head @ b_keys @ lora.a, by_head, to_keys).transpose(0, 1)
         self._append_latent(q_rope, down[:, 0], q, cache[0], module.kv_layernorm)
-        attended = self._attend(q, *cache)[..., : latent.kv_lora_rank]
+        attended = self._attend_latent(q, cache[0])[..., : latent.kv_lora_rank]
         if lora is not None:
             by_head = attended.transpose(0, 1)
             return out.copy_(add_product(by_head @ lora.a.t() @ b_values.mT, by_head, to_values.mT).transpose(0, 1))
         torch.bmm(attended.transpose(0, 1), to_values.mT, out=out.transpose(0, 1))
         return out
+
+    def _latent_queries(self, module: Any, x: Tensor) -> Tensor:
+        return module.project_query(x)
+
+    def _attend_latent(self, q: Tensor, cache: Tensor) -> Tensor:
+        return self._attend(q, cache, cache)
 
     def _append_latent(self, q_rope: Tensor, down: Tensor, q: Tensor, cache: Tensor, norm: Any) -> None:
         latent, k_rope = down[:, None].tensor_split([len(norm.weight)], -1)

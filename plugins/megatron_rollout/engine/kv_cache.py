@@ -36,6 +36,7 @@ class KVCache:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
             the same tensor, which holds the latent and the RoPE key.
         scales: For each attention layer of an FP8 cache, its two scales [blocks, block size, KV heads]. See `_fp8_cache`.
+        index_keys: For each layer with an indexer, its keys [blocks, block size, width].
         recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
             float32 states [slots, value heads, value, key].
         unverified: For each Gated DeltaNet layer, its inputs [tokens, width], kept until the drafts have been verified.
@@ -74,6 +75,8 @@ class KVCache:
             shapes.append(((len(recurrent), slots, delta.window - 1, channels), dtype))
             shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
             shapes.append(((len(recurrent), unverified, delta.key_heads // tp * sum(delta.rows)), dtype))
+        indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
+        shapes += [((blocks, block_size, one.head_dim), torch.bfloat16 if fp8 else dtype) for one in indexers.values()]
         tensors = iter(self._allocate(shapes))
         self.attention: dict[int, tuple[Tensor, Tensor]] = {}
         self.scales: dict[int, tuple[Tensor, Tensor]] = {}
@@ -86,7 +89,9 @@ class KVCache:
                 )  # Each head's part of a block is contiguous, as attention reads it.
                 pairs[layer] = pair[0], pair[-1]
                 (self._by_page if layer in windowed else self._by_block).extend(pair)
-        states = list(tensors)
+        states = list(itertools.islice(tensors, 3 if delta else 0))
+        self.index_keys = dict(zip(indexers, tensors, strict=True))
+        self._by_block += self.index_keys.values()
         self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
         self.unverified = {layer: states[2][i] for i, layer in enumerate(recurrent)}
         self._by_slot = [layer for kind in states[:2] for layer in kind]

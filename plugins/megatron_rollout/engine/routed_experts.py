@@ -17,11 +17,11 @@ class _Page:
 
     values: np.ndarray
 
-    def widened(self) -> np.ndarray:
-        """Return the values in int32. Any thread may call this."""
+    def widened(self, part: slice) -> np.ndarray:
+        """Return a part of the values in int32. Any thread may call this."""
         values = self.values
-        wide = values.astype(np.int32)
-        return wide if values is self.values else self.values.astype(np.int32)  # The block was reused meanwhile.
+        wide = values[part].astype(np.int32)
+        return wide if values is self.values else self.values[part].astype(np.int32)  # The block was reused meanwhile.
 
 
 class _Int32Bytes:
@@ -40,9 +40,10 @@ class _Int32Bytes:
     def _read(self, start: int, stop: int) -> np.ndarray:
         if start >= stop:
             return np.empty(0, np.uint8)
-        size = 4 * len(self._pages[0].values)
-        wide = np.concatenate([page.widened() for page in self._pages[start // size : -(-stop // size)]])
-        return wide.view(np.uint8)[start % size : start % size + stop - start]
+        size, first, end = len(self._pages[0].values), start // 4, -(-stop // 4)
+        offsets = range(first // size * size, end, size)
+        wide = np.concatenate([self._pages[at // size].widened(slice(max(0, first - at), end - at)) for at in offsets])
+        return wide.view(np.uint8)[start % 4 : start % 4 + stop - start]
 
     def __getitem__(self, part: slice) -> bytes:
         return self._read(*part.indices(self._length)[:2]).tobytes()
@@ -60,6 +61,9 @@ class _Int32Bytes:
 class RoutedExperts:
     """A host table beside the KV cache, with one entry per cached token, so that a prefix hit brings its routing along."""
 
+    #: The attribute of `Sample` that holds its entries once it has lost its blocks.
+    _saved_as = "routing"
+
     def __init__(self, blocks: int, block_size: int, *, layers: int, top_k: int, num_experts: int) -> None:
         self._table = np.zeros((blocks, block_size, layers, top_k), np.min_scalar_type(num_experts - 1))
         self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.
@@ -76,18 +80,20 @@ class RoutedExperts:
 
         What it has from before a preemption is kept, because that routing produced its tokens.
         """
-        known = 0 if sample.routing is None else len(sample.routing)
+        saved = getattr(sample, self._saved_as)
+        known = 0 if saved is None else len(saved)
         if sample.started and known < len(sample.tokens) - 1:
             routing = self._table[sample.blocks].reshape(-1, *self._table.shape[2:])[: len(sample.tokens) - 1]
-            if sample.routing is not None:
-                routing[:known] = sample.routing
-            sample.routing = routing
+            if saved is not None:
+                routing[:known] = saved
+            setattr(sample, self._saved_as, routing)
 
     def export(self, sample: Sample) -> bytes | None:
         """Return `GenerationOutput.routed_experts` of a finished sample, or None if it got no token here."""
-        if sample.routing is not None:  # It was preempted, so the table no longer has all of its routing.
+        if getattr(sample, self._saved_as) is not None:  # It was preempted, so the table lacks some of its routing.
             self.save(sample)
-            return cast(bytes, _Int32Bytes([_Page(part) for part in self._parts(sample.routing)], sample.routing.size))
+            saved = getattr(sample, self._saved_as)
+            return cast(bytes, _Int32Bytes([_Page(part) for part in self._parts(saved)], saved.size))
         if not sample.started:
             return None
         for block in sample.blocks:

@@ -21,9 +21,10 @@ from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize, to_host
+from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize
 from megatron_rollout.distributed._one_shot import OneShotAllReduce
 from megatron_rollout.engine._constraints import Constraints
+from megatron_rollout.engine._sparse_backends import choose_sparse_forward
 from megatron_rollout.engine.attention_plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache_size import CacheSize
@@ -49,6 +50,8 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
     Raises:
         ValueError: That backend cannot run here.
     """
+    if architecture.indexer:
+        return choose_sparse_forward(config)
     backend = "triton" if config.true_on_policy else config.attention_backend
     if backend == "torch" or (backend == "auto" and not on_gpu()):
         return Forward
@@ -111,6 +114,7 @@ class Launched:
         routing: The tokens' places in the KV cache and their experts, if experts are recorded.
         batch: The step. Only its counts remain valid, since its arrays may be views.
         accepted: How many drafts of each decoding request were accepted, if the step had drafts.
+        selections: Like `routing`, for the keys that sparse attention has selected.
     """
 
     samples: list[Sample]
@@ -121,6 +125,7 @@ class Launched:
     done: torch.cuda.Event
     batch: Batch
     accepted: Tensor | None = None
+    selections: tuple[Tensor, Tensor] | None = None
 
     def rows(self) -> Iterable[tuple[int, Sample, int]]:
         """Return the rows of `draws` that are not after a rejected draft, each with its sample and that sample's id."""
@@ -250,13 +255,21 @@ class ModelRunner:
             self.constraints.admit(sample)
         step = Launched(samples, [sample.id for sample in samples], version, None, None, torch.cuda.Event(), batch)
         self._sample(step, hidden)
-        if self.forward.routing is not None:
-            experts = self.forward.routing[: len(batch.tokens)].clone()
-            if self.groups.pp.size() > 1:  # Each pipeline stage has recorded only its own layers.
-                dist.all_reduce(experts, group=self.groups.pp)
-            step.routing = to_host(self.forward.inputs["places"][: len(batch.tokens)].clone()), to_host(experts)
+        step.routing = self._recorded(self.forward.routing, len(batch.tokens))
+        step.selections = self._recorded(self.forward.selections, len(batch.tokens))
         step.done.record()
         return step
+
+    def _recorded(self, record: Tensor | None, tokens: int) -> tuple[Tensor, Tensor] | None:
+        """Start copying the tokens' places in the KV cache, and their rows of a record [tokens, layers, k], to the host."""
+        if record is None:
+            return None
+        record = record[:tokens]
+        if self.groups.pp.size() > 1:  # Each pipeline stage has recorded only its own layers.
+            record = record.clone()
+            dist.all_reduce(record, group=self.groups.pp)
+        places = self.forward.inputs["places"][:tokens]
+        return places.to("cpu", non_blocking=True, copy=True), record.to("cpu", non_blocking=True, copy=True)
 
     @_generating()
     def launch_dummy(self, shape: _StepShape) -> None:

@@ -33,6 +33,7 @@ class Sample:
         error: Why it failed.
         grammar_error: Why its grammar allows no further token. Only the cell's leader knows this.
         routing: The routed experts of its first tokens, saved when it lost their blocks.
+        selections: The same for the keys that sparse attention selected.
     """
 
     def __init__(self, request: GenerationRequest, budget: int, eos_token_ids: tuple[int, ...], streams: bool) -> None:
@@ -61,6 +62,7 @@ class Sample:
         self.hashes: list[int] = []
         self.blocks: list[int] = []
         self.routing: np.ndarray | None = None
+        self.selections: np.ndarray | None = None
 
     @property
     def output_ids(self) -> list[int]:

@@ -364,7 +364,7 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
 
 def _wants_meta_info(body: ChatRequest) -> bool:
     sampler = body.wants_mask or body.sampling_logprobs_mode or body.return_flat_raw_output_top_logprobs
-    return bool(body.return_meta_info or body.return_routed_experts or sampler)
+    return bool(body.return_meta_info or body.return_routed_experts or body.return_indexer_topk or sampler)
 
 
 def _completion(tokens: TokenText, body: CompletionRequest, sample: Sample) -> dict[str, Any]:

@@ -67,10 +67,11 @@ class SGLangSampling(SamplingFields):
 
 
 class RoutingReplayFields(RequestModel):
-    """The fields of routing replay. Recorded experts are returned by default, as sglang-router 0.3.2 drops the field."""
+    """The fields of routing and indexer replay. Records are returned by default, as sglang-router 0.3.2 drops these."""
 
     return_routed_experts: bool | None = None
     routed_experts_start_len: int = 0
+    return_indexer_topk: bool | None = None
 
 
 class PromptFields(RoutingReplayFields, LogprobFields):
@@ -252,7 +253,7 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     """Build the `meta_info` of a running or finished sample.
 
     `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
-    routed_experts_start_len, layers, top_k], with zeros for dense layers.
+    routed_experts_start_len, layers, top_k], with zeros for dense layers. `indexer_topk` is alike, but starts at 0.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
     meta: dict[str, Any] = {
@@ -273,6 +274,9 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
         meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
+    if output is not None and output.indexer_topk is not None and asked.return_indexer_topk is not False:
+        meta["indexer_topk"] = Base64(sliced(output.indexer_topk, 0))
+        meta["indexer_topk_num_layers"] = frontend.client.architecture.num_layers
     if output is not None and output.drafts.steps:
         meta |= _speculation_fields(output.drafts, len(sample.ids))
     return meta | _logprob_fields(frontend, sample, asked)
@@ -319,10 +323,12 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
 
 
 def check_experts(frontend: Frontend, asked: RoutingReplayFields, prompt_length: int) -> None:
-    """Raise RequestError 400 if a request asks for routed experts that are not recorded."""
+    """Raise RequestError 400 if a request asks for routed experts or selected keys that are not recorded."""
     start, noted = asked.routed_experts_start_len, frontend.client.spec.engine.return_routed_experts
     if asked.return_routed_experts and not noted:
         raise bad_field("return_routed_experts", "this cell does not record them; use --use-rollout-routing-replay")
+    if asked.return_indexer_topk and not frontend.client.spec.engine.return_indexer_topk:
+        raise bad_field("return_indexer_topk", "this cell does not record them; use --use-rollout-indexer-replay")
     if noted and not 0 <= start <= prompt_length:
         raise bad_field("routed_experts_start_len", f"{start} is outside the prompt of {prompt_length} tokens")
 

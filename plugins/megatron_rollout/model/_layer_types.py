@@ -71,6 +71,7 @@ def layer_problems(resolved: Config, stated: Config, family: Family) -> Iterator
     """Yield what is unsupported about the layers' types, windows, RoPE and numbers of KV heads."""
     config = {**stated, **resolved}
     supported = {FULL, *["linear_attention"] * bool(family.delta), *[SLIDING] * family.windows}
+    supported = {"indexed_attention"} if family.indexer else supported
     if others := set(config.get("layer_types") or ()) - supported:
         yield f"layer_types {sorted(others)} are not supported, only {sorted(supported)}"
     window = config.get("sliding_window")

@@ -72,6 +72,9 @@ def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
         table["mlp_bda.scale"] = Mapping({f"{at}layer_scalar": (1,)})
     if a.latent is not None:
         table |= _latent_attention(a, a.latent, at)
+        if indexer := a.indexer_of(number):
+            for name, shape in indexer.tensors(hidden, a.latent.q_lora_rank or hidden).items():
+                table[f"self_attention.indexer.{name}"] = Mapping({f"{at}self_attn.indexer.{name}": shape})
     elif a.delta is not None and number in a.delta.layers:
         table |= _gated_delta(a.delta, a.family.delta, hidden, f"{at}linear_attn.")
     else:

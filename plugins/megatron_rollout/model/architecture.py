@@ -8,6 +8,7 @@ from typing import Any
 
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model._activation import SILU, Activation
+from megatron_rollout.model._indexer_config import IndexerConfig, starting_with_indexers
 from megatron_rollout.model.families import ExpertNames, Family
 
 
@@ -132,6 +133,7 @@ class Architecture:
         fp8: Whether matrices are stored in FP8, except those of the Hugging Face modules in `fp8_excluded`.
         kv_copies: The number of TP ranks that hold the same KV head (see `over`).
         rotary_scale: A further factor on the rotated dimensions' part of a score (YaRN with partial RoPE).
+        indexer: The indexer, if MLA is sparse.
         attention_layers: Each layer's attention, or nothing if all have plain attention of the sizes above. Read it
             through `attention`.
         output_bias: Whether the output projection of attention has a bias.
@@ -165,6 +167,7 @@ class Architecture:
     fp8: bool = False
     fp8_excluded: frozenset[str] = frozenset()
     attention_layers: tuple[AttentionConfig, ...] = ()
+    indexer: IndexerConfig | None = None
     output_bias: bool = False
     activation: Activation = SILU
     logit_cap: float | None = None
@@ -193,6 +196,10 @@ class Architecture:
             return self.attention_layers[layer]
         scale = self.attention_scale * self.head_dim**-0.5
         return AttentionConfig(self.num_kv_heads, self.head_dim, scale, kv_copies=self.kv_copies)
+
+    def indexer_of(self, layer: int) -> IndexerConfig | None:
+        """Return the indexer of the layer with this index, if it has its own. The MTP head of a sparse model has."""
+        return None if self.indexer is None or layer in self.indexer.shared else self.indexer
 
     @property
     def active_ffn_size(self) -> int:
@@ -231,6 +238,10 @@ class Architecture:
                 )
         if self.num_layers < pp:
             problems.append(f"{option_prefix}pipeline-model-parallel-size {pp}: the model has {self.num_layers} layers")
+        elif self.indexer and any(stage.start in self.indexer.shared for stage in self.stages(pp)):
+            problems.append(
+                f"{option_prefix}pipeline-model-parallel-size {pp} separates layers that share an indexer; lower it"
+            )
         if problems:
             raise ValueError("; ".join(problems))
 
@@ -241,6 +252,8 @@ class Architecture:
             middle = min(sizes[0] + 1, (self.num_layers - 2) // max(1, pp - 2))
             ends = self.num_layers - middle * (pp - 2)
             sizes = [ends - ends // 2, *[middle] * (pp - 2), ends // 2]
+        if self.indexer:
+            sizes = list(starting_with_indexers(tuple(sizes), self.indexer.shared))
         return [range(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
 
     def check_context(self, option: str, length: int | None) -> None:

@@ -32,6 +32,7 @@ from megatron_rollout.model.layers._normed_attention import (
     WideNormAttention,
 )
 from megatron_rollout.model.layers._parallel_mlp import ParallelMLP
+from megatron_rollout.model.layers._sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
 from megatron_rollout.model.layers.attention import (
     CoreAttention,
     GatedAttention,
@@ -102,7 +103,7 @@ def transformer_config(
         apply_rope_fusion=False,
         attention_softmax_in_fp32=True,
     )
-    if a.num_layers % pp:
+    if len(set(map(len, a.stages(pp)))) > 1:
         first, *_, last = map(len, a.stages(pp))
         fields.update(num_layers_in_first_pipeline_stage=first, num_layers_in_last_pipeline_stage=last)
     fields.update(overrides)
@@ -164,6 +165,8 @@ def build_model(
     for module in model.modules():
         if isinstance(module, Attention):
             module.softmax_scale = config.softmax_scale  # The inference path reads the scale from here.
+    if architecture.indexer:
+        share_selections(model.decoder.layers)
     if invariant:
         make_invariant(model)
     return model.to(device())
@@ -196,6 +199,9 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
         attention.submodules.linear_qkv = KeysAsValues
     if a.output_bias:
         attention.submodules.linear_proj = BiasedProjection
+    if a.indexer is not None:
+        attention.module, attention.submodules.core_attention = SparseLatentAttention, SelectedAttention
+        attention.params |= {"indexer": a.indexer_of(number), "rotary_scale": a.rotary_scale}
     if a.family.interleaved_rope:
         attention.module, attention.params["rotated"] = PairedAttention, int(a.head_dim * a.rotary_share)
     if a.rotary_scale != 1:

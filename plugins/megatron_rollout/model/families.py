@@ -82,6 +82,7 @@ class Family:
         partial_rotary: Whether the family reads `partial_rotary_factor`.
         config_type: The `model_type` whose config class in transformers applies, if it is not the family's own.
         mtp: The names of the MTP head, if the family's checkpoints may have one.
+        indexer, interleaved_indexer: Whether MLA is sparse, and whether its indexer's RoPE is interleaved.
         norms: The names of a layer's norms.
         wide_qk_norm: Whether one norm spans all query heads and another all key heads.
         value_norm: Whether values are normalized, without a weight.
@@ -110,6 +111,8 @@ class Family:
     partial_rotary: bool = False
     config_type: str = ""
     mtp: MTPNames | None = None
+    indexer: bool = False
+    interleaved_indexer: bool = False
     norms: _NormNames = _NormNames()
     output_bias: bool | str = False
     wide_qk_norm: bool = False
@@ -188,6 +191,8 @@ FAMILIES = {
     ),
     "glm4_moe_lite": _MLA,
     "deepseek_v3": _MLA,
+    "deepseek_v32": replace(_MLA, indexer=True),
+    "glm_moe_dsa": replace(_MLA, indexer=True, interleaved_indexer=True),
     "joyai_llm_flash": replace(_MLA, config_type="deepseek_v3"),
     "kimi_k2": replace(_MLA, config_type="deepseek_v3"),
     "kimi_k25": replace(

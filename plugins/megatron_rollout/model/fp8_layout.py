@@ -30,6 +30,7 @@ _CANDIDATES = (
     *(f"{mlp}.linear_fc{number}.weight" for mlp in ("mlp", "mlp.shared") for number in (1, 2)),
     _DELTA_INPUT,
     "self_attention.out_proj.weight",
+    "self_attention.indexer.wq_b.weight",
     *_EXPERTS,
 )
 #: Exclusion lists that were written for SGLang or vLLM name their fused modules.

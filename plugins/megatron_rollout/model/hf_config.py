@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.model._activation import Activation
+from megatron_rollout.model._indexer_config import indexer_problems, read_indexer
 from megatron_rollout.model._layer_types import (
     PER_LAYER,
     attention_layers,
@@ -49,7 +50,7 @@ _FIXED: dict[str, tuple[Any, ...]] = {
 #: Keys that switch on something that we do not implement, except in the families that list them in `reads`.
 _UNSUPPORTED = (
     "mlp_bias", "attention_chunk_size", "attn_logit_softcapping", "clip_qkv",
-    "final_logit_softcapping", "attention_multiplier", "no_rope_layers", "index_topk", "swiglu_limit", "llama_4_scaling",
+    "final_logit_softcapping", "attention_multiplier", "no_rope_layers",  "swiglu_limit", "llama_4_scaling",
     "per_layer_config", "rope_interleaved",
 )  # fmt: skip
 
@@ -132,6 +133,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         rotary_scale=rotary_scale,
         experts=_experts(resolved, family, names) if names else None,
         latent=latent,
+        indexer=read_indexer(resolved, family),
         delta=_delta(resolved) if family.delta else None,
         family=family,
         attention_layers=attention_layers(resolved, family),
@@ -263,6 +265,7 @@ def _problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Fa
     yield from config_problems(stated)
     yield from layer_problems(resolved, stated, family)
     yield from _attention_problems(config, family)
+    yield from indexer_problems(resolved, stated, family)
     if _expert_names(resolved, family):
         yield from _moe_problems(resolved, family)
     elif not family.experts:

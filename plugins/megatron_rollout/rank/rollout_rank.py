@@ -76,6 +76,8 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self.shares_model = model is not None
         if spec.engine.return_routed_experts and self.architecture.experts is None:
             raise ValueError(f"return_routed_experts: the model of {spec.hf_checkpoint} has no experts")
+        if spec.engine.return_indexer_topk and self.architecture.indexer is None:
+            raise ValueError(f"return_indexer_topk: the model of {spec.hf_checkpoint} has no sparse attention")
         if model is None:
             self.architecture = with_fp8(self.architecture, spec.hf_checkpoint, spec.engine)
         self._require_same_settings(tokenizer)

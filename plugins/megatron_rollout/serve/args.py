@@ -125,6 +125,12 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="return each token's MoE experts, for routing replay",
     )
+    add(
+        "--enable-return-indexer-topk",
+        "--use-rollout-indexer-replay",
+        action="store_true",
+        help="return the keys that sparse attention selects for each token, for indexer replay",
+    )
     add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
     add(
         "--tool-call-parser",
@@ -345,6 +351,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         kv_cache_dtype="fp8_e4m3" if args.kv_cache_dtype == "fp8_e4m3" else "auto",
         deterministic=args.deterministic,
         return_routed_experts=args.enable_return_routed_experts,
+        return_indexer_topk=args.enable_return_indexer_topk,
         max_requests=_attention_dp.requests_per_group(args.max_running_requests, groups),
         buffer_size_gb=kv_cache_gb,
         speculative_algorithm=drafting.speculative_algorithm,

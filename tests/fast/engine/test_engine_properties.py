@@ -42,6 +42,19 @@ def test_the_same_with_other_layers(one_rank, checkpoints, family):
     assert set(seen) >= EVENTS
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "options"),
+    [
+        ("glm_moe_dsa", dict(max_tokens=100, kv_cache_management_mode="offload")),
+        ("deepseek_v32", dict(max_tokens=BLOCK + 1, kv_cache_management_mode="recompute")),
+    ],
+)
+def test_requests_do_not_affect_each_others_selected_keys(one_rank, checkpoints, family, options):
+    (seen,) = one_rank.run(_lives, str(checkpoints[family]), (0, 1, 5), options)
+    assert set(seen) >= EVENTS
+
+
 @pytest.mark.e2e
 def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
     family, options = CASES[2]  # This family has MLA, routed experts and a shared expert.

@@ -170,6 +170,13 @@ def test_unsupported_rollout_options_are_rejected_together(checkpoints, monkeypa
     assert slime.problems(host_args(checkpoints["qwen3"])) == []
 
 
+def test_indexer_replay_needs_a_model_with_sparse_attention(checkpoints, monkeypatch):
+    monkeypatch.setattr("trainer_hooks.frameworks.miles.options.has_rollout_manager", lambda: True)
+    assert miles.problems(host_args(checkpoints["glm_moe_dsa"], use_rollout_indexer_replay=True)) == []
+    (problem,) = miles.problems(host_args(checkpoints["deepseek_v3"], use_rollout_indexer_replay=True))
+    assert problem.startswith("--use-rollout-indexer-replay") and "has no sparse attention" in problem
+
+
 def test_unsupported_sglang_settings_are_rejected_if_given_explicitly(checkpoints, monkeypatch, caplog):
     """Only the command line counts, because the frameworks add their own values to the parsed options."""
     argv = "train.py --sglang-quantization fp8 --sglang-cuda-graph-max-bs=8 --sglang-mem-fraction-static 0.7"

@@ -266,6 +266,7 @@ BAD = [
     ({"text": "x", "image_data": ["u"]}, "image_data: images are not supported"),
     ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
     ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
+    ({"text": "x", "return_indexer_topk": True}, "return_indexer_topk: this cell does not record them"),
     ({"input_ids": [5] * 257}, "input_ids: the prompt has 257 tokens, more than the context length of 256"),
 ]
 

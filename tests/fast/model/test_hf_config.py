@@ -98,6 +98,7 @@ MAY_BE_REJECTED = {
         "n_group",
         "topk_group",
         "v_head_dim",
+        "qk_rope_head_dim",
         "linear_num_key_heads",
         "hidden_size_per_layer_input",
         "num_experts",

@@ -25,6 +25,7 @@ HEADS = {
     "glm4_moe": ("model.layers.2.", *_DEEPSEEK),
     "deepseek_v3": ("model.layers.2.", *_DEEPSEEK),
     "glm4_moe_lite": ("model.layers.3.", *_DEEPSEEK),
+    "deepseek_v32": ("model.layers.2.", *_DEEPSEEK),
     "qwen3_5_text": _QWEN,
     "qwen3_next": _QWEN,
 }

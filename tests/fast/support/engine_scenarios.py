@@ -14,7 +14,7 @@ BLOCK = EngineConfig().block_size_tokens
 
 def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     """Build a float32 engine with a GPU's block size, asynchronous scheduling, a real context and `blocks` KV blocks."""
-    from megatron_rollout.engine.cache_size import kv_bytes_per_token, state_bytes
+    from megatron_rollout.engine.cache_size import _selection_bytes, kv_bytes_per_token, state_bytes
     from megatron_rollout.model.hf_config import read_architecture
 
     architecture, layout = (
@@ -29,6 +29,10 @@ def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     )
     if state := state_bytes(architecture, **layout):
         size = (size + (options["max_requests"] + 1) * state) * 8 / 7
+    if architecture.indexer:
+        options["return_indexer_topk"] = True
+        step = EngineConfig(max_requests=1, max_tokens=options.get("max_tokens"), return_indexer_topk=True)
+        size += _selection_bytes(architecture, step)
     options |= dict(buffer_size_gb=size / 2**30, return_routed_experts=architecture.experts is not None)
     return build_rank(checkpoint, tp=tp, pp=pp, **options).engine
 
@@ -73,12 +77,11 @@ def _check(request, output, expected, tolerance):
         assert abs(found - alone) <= tolerance, (found, alone)
     for found, alone in zip(output.top_logprobs, expected.top_logprobs[len(request.output_ids) : count], strict=True):
         assert abs(found[0][1] - alone[0][1]) <= tolerance, (found, alone)
-    if expected.routed_experts and count > len(request.output_ids):
-        per_token = len(expected.routed_experts) // (len(request.prompt_ids) + len(whole) - 1)
-        assert output.routed_experts is not None, "no experts"
-        assert output.routed_experts == expected.routed_experts[: per_token * (len(request.prompt_ids) + count - 1)], (
-            "experts"
-        )
+    for name in ("routed_experts", "indexer_topk"):
+        if (record := getattr(expected, name)) and count > len(request.output_ids):
+            per_token = len(record) // (len(request.prompt_ids) + len(whole) - 1)
+            assert getattr(output, name) is not None, f"no {name}"
+            assert getattr(output, name) == record[: per_token * (len(request.prompt_ids) + count - 1)], name
 
 
 def live(engine, reference, seed, count=24, tolerance=1e-5, answers=None):

@@ -27,7 +27,7 @@ MODELS = {
     | dict(num_experts=4, shared_expert_intermediate_size=128, head_dim=64, linear_value_head_dim=64),
 }
 #: The tensors that slime and Miles quantize.
-_QUANTIZED = re.compile(r"(_proj|_mqa|in_proj_(qkv|z|qkvz))\.weight$")
+_QUANTIZED = re.compile(r"((?<!weights)_proj|_mqa|wq_b|wk|in_proj_(qkv|z|qkvz))\.weight$")
 
 
 def in_blocks(weight, rows=128):
@@ -40,9 +40,9 @@ def in_blocks(weight, rows=128):
     return values, scale, values.float() * each
 
 
-def make_checkpoints(family, directory, seed=0):
+def make_checkpoints(family, directory, seed=0, sizes=None):
     """Write a random model to `directory`/original, its FP8 form to /fp8, and that dequantized to /plain."""
-    original = make_model(family, directory / "original", seed=seed, **_SIZES | MODELS[family])
+    original = make_model(family, directory / "original", seed=seed, **_SIZES | (sizes or MODELS[family]))
     plain = load_file(original / "model.safetensors")
     fp8 = dict(plain)
     for name in filter(_QUANTIZED.search, plain):

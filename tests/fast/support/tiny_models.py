@@ -21,6 +21,8 @@ OTHERS = (
     "glm4-yarn",
     "deepseek_v3-mscale",
     "deepseek_v3-yarn",
+    "deepseek_v32",
+    "glm_moe_dsa",
     "olmo3",
     "gpt_oss",
     "gemma4_text",
@@ -105,6 +107,11 @@ OPTIONS["glm4-yarn"] = OPTIONS["glm4"] | dict(rope_parameters=dict(_YARN))
 OPTIONS["deepseek_v3-mscale"] = OPTIONS["deepseek_v3"] | dict(
     rope_parameters=_YARN | dict(mscale=1.0, mscale_all_dim=0.5)
 )
+# transformers breaks ties arbitrarily. Few heads, or a padding token's zero embedding, would make many scores exactly 0.
+_INDEXER = dict(index_n_heads=24, index_head_dim=16, index_topk=8, q_lora_rank=40, pad_token_id=None)
+OPTIONS["deepseek_v32"] = OPTIONS["deepseek_v3-mscale"] | _INDEXER
+# Layers 0 and 1 have indexers, and layers 2 and 3 reuse the second. So two pipeline stages get one layer and three.
+OPTIONS["glm_moe_dsa"] = OPTIONS["glm4_moe_lite"] | _INDEXER | dict(num_hidden_layers=4, index_topk_freq=4)
 VOCAB = 128
 
 
@@ -141,6 +148,8 @@ def make_model(
                 tensor.normal_(0, 0.2)
             elif family in ("qwen3_5_text", "qwen3_5_moe_text", "qwen3_next") and name.endswith("norm.weight"):
                 tensor.add_(torch.randn_like(tensor), alpha=0.2)
+            elif ".indexer.k_norm." in name:
+                tensor.add_(torch.randn_like(tensor), alpha=0.3)
     model.save_pretrained(directory)
     return directory
 

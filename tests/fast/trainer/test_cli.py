@@ -98,6 +98,11 @@ def test_an_unknown_model_type_is_named(capsys: pytest.CaptureFixture[str], prom
     assert "mamba" in line and "config.json" in line
 
 
+def test_sparse_attention_is_rejected(checkpoints, capsys, prompts):
+    (line,) = refuse(capsys, "--hf-checkpoint", str(checkpoints["deepseek_v32"]), "--prompt-data", str(prompts))
+    assert "cannot train the sparse attention of deepseek_v32" in line
+
+
 def test_a_layout_that_does_not_divide_the_model_is_rejected(
     checkpoints: dict[str, Path], capsys: pytest.CaptureFixture[str], prompts: Path
 ) -> None:

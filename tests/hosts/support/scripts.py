@@ -48,6 +48,7 @@ WORDS = {
     "-profile.sh": "broadcast 0 10.0.0.1",
     "disaggregated-multi-node.sh": "broadcast 0",
     "run-glm47-flash-agentic-async.py": "--num-nodes 2",
+    "run_deepseek_v32.py": "--actor-num-nodes 8 --rollout-num-gpus 8",
     "run_deepseek_v4.py": "--model-name DeepSeek-V4-Flash-FP8-4layer --hf-checkpoint /root/DeepSeek-V4-Flash-FP8",
     "run_nemotron_3_ultra_550b_a55b.py": "--model-name NVIDIA-Nemotron-3-Ultra-550B-A55B-BF16-4layer",
 }
@@ -238,6 +239,8 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
         found = {"n_group": 1, "topk_group": 1, "n_routed_experts": found["num_experts"], "q_lora_rank": None} | found
         if FAMILIES[kind].latent:
             found.pop("head_dim", None)
+    if name.upper().startswith("GLM-5.2"):  # No training option says which layers have an indexer.
+        found |= {"index_topk_freq": 4, "index_skip_topk_offset": 3}
     if kind.startswith(("qwen3_next", "qwen3_5")):
         found |= {"shared_expert_intermediate_size": shared} if shared else {}
         found |= DELTA

@@ -33,7 +33,8 @@ class MTPDrafter:
 
     def __init__(self, head: MTPHead, target: Forward, sampler: RequestSampler, *, blocks: int) -> None:
         self._head, self._target, self._sampler, self._graphs = head, target, sampler, CudaGraphs()
-        config, a = replace(target.config, return_routed_experts=False), target.architecture
+        config = replace(target.config, return_routed_experts=False, return_indexer_topk=False)
+        a = target.architecture
         rows = config.max_decode_tokens
         self._forward = type(target)(head, a, target.cache, config, blocks=blocks, max_tokens=rows)
         hidden = functools.partial(torch.zeros, dtype=head.config.params_dtype, device=device())

@@ -53,9 +53,15 @@ class LatentAttention(Attention):
 
     def project_query(self, hidden_states: torch.Tensor) -> torch.Tensor:
         """Return the queries [s, b, heads, qk_nope_head_dim + qk_rope_head_dim] before RoPE, in the checkpoint's order."""
-        if self.q_layernorm is not None:
-            hidden_states = self.q_layernorm(self.linear_q_down_proj(hidden_states))
-        return self.linear_q_up_proj(hidden_states)[0].unflatten(-1, (-1, self.latent.key))
+        return self.expand_query(self.compress_query(hidden_states))
+
+    def compress_query(self, hidden_states: torch.Tensor) -> torch.Tensor:
+        """Return the input of the queries' up projection."""
+        return hidden_states if self.q_layernorm is None else self.q_layernorm(self.linear_q_down_proj(hidden_states))
+
+    def expand_query(self, compressed: torch.Tensor) -> torch.Tensor:
+        """Apply the queries' up projection."""
+        return self.linear_q_up_proj(compressed)[0].unflatten(-1, (-1, self.latent.key))
 
     def kv_up_weight(self) -> torch.Tensor:
         """Return the projection from the latent to keys and values, which generation absorbs into queries and outputs."""
