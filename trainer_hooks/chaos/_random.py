@@ -120,6 +120,8 @@ def forking(slime: Slime) -> Iterator[ForkingSlime]:
         wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         wrapper.chmod(0o755)
         log = stack.enter_context(open(Path(directory, "log"), "w+"))
+        # Ray reads these only once. A worker without a job takes that of its first task, and it ends with its proxy.
+        read_on_import = {"RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid())}
         servers = []
         for python, modules in ((slime.python, _SLIME_MODULES), (sys.executable, _SERVER_MODULES)):
             server = subprocess.Popen(
@@ -127,7 +129,7 @@ def forking(slime: Slime) -> Iterator[ForkingSlime]:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env=os.environ | variables,
+                env=os.environ | variables | read_on_import,
                 start_new_session=True,
                 preexec_fn=partial(end_with_parent, signal.SIGKILL),
             )
@@ -151,13 +153,16 @@ class RandomChaos(SlimeChaos):
         super().__init__(slime, directory, seed, extra, deadline_s, longest=SETTLED_ROLLOUT + 1)
 
     def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
-        baseline = self.baseline()
+        try:
+            baseline = self.baseline()
+        except SessionFailed as error:  # This is no attempt at any seed.
+            raise SystemExit(f"error: the fault-free baseline failed: {error}") from error
         return [Verdict(one, self._problem(one.seed, baseline), None) for one in trials if isinstance(one, RandomTrial)]
 
     def _problem(self, seed: int, baseline: Path) -> str:
         schedule = draw(seed)
         output = self._next_output()
-        options = ["--schedule", str(seed), "--rollout-python", str(self.slime.rollout_python), "--check-weights"]
+        options = ["--schedule", str(seed), "--rollout-python", str(self.slime.rollout_python)]
         options += ["--save", str(output / "checkpoints"), "--save-interval", "1"]
         options += ["--save-hf", str(output / "weights-{rollout_id}"), *self.extra]
         try:

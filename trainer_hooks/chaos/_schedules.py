@@ -83,7 +83,7 @@ class Schedule:
         options = f"""--num-trainer-cells {CELLS} {_IN_CELL[self.parallelism]} --num-rollout {self.rollouts}
             --rollout-num-gpus {self.servers * self.server_tp} --rollout-num-gpus-per-engine {self.server_tp}""".split()
         options += ["--use-dynamic-batch-size", "--max-tokens-per-gpu", "64"] * self.dynamic_batches
-        return options + ["--colocate"] * self.colocated
+        return [*options, "--colocate" if self.colocated else "--check-weights"]  # Only broadcasts have checksums.
 
     def cells_hit(self, *kinds: str) -> set[int]:
         """Return the trainer cells that the faults of these kinds hit."""

@@ -237,7 +237,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             if options.budget is not None and time.monotonic() - began > options.budget * 60:
                 console.print(f"the budget of {options.budget:g} minutes is used up; skipping {setup} and later runs")
                 break
-            console.print(group[0].name if options.random else f"{setup}: {len(group)} trials", highlight=False)
+            print(group[0].name if options.random else f"{setup}: {len(group)} trials", flush=True)
             started = time.monotonic()
             found = chaos.session(setup, group)
             verdicts += found

@@ -145,8 +145,9 @@ def _run(request: _Request) -> None:
     os.chdir(request["directory"])
     os.environ.clear()
     os.environ.update(request["environment"])
-    if hook := sys.modules.get("ray._private.auto_init_hook"):  # Ray reads this variable when it is imported.
-        hook.enable_auto_connect = os.environ.get("RAY_ENABLE_AUTO_CONNECT") != "0"  # type: ignore[attr-defined]
+    if ray := sys.modules.get("ray"):  # Ray has read its variables when it was imported.
+        ray._config.initialize("")
+        ray._private.auto_init_hook.enable_auto_connect = os.environ.get("RAY_ENABLE_AUTO_CONNECT") != "0"
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     kind, *words = request["command"]
     sys.orig_argv = [sys.executable, kind, *words]
