@@ -339,10 +339,17 @@ class RequestSampler:
 
     def commit(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
         """Count as generated the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
-        counts = counts[self._slots]
-        self._tables["draw"][self._slots] += counts  # The rows of a request all write the same value.
+        self.advance(self._slots, counts[self._slots])
+        self.penalize_kept(tokens, chains, counts)
+
+    def advance(self, slots: torch.Tensor, counts: torch.Tensor) -> None:
+        """Do the part of `commit` that fits into a CUDA graph: move the generators of `slots` on by `counts`."""
+        self._tables["draw"][slots] += counts  # A slot that is named several times moves once.
+
+    def penalize_kept(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
+        """Do the rest of `commit`: count the tokens for the penalties."""
         if self._penalized:
-            kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[:, None]
+            kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[self._slots, None]
             self.penalties.count(tokens[chains.siblings], kept)
 
     def _truncate(self, logits: torch.Tensor, slots: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:

@@ -120,7 +120,8 @@ class SpeculativeRunner(ModelRunner):
         _, slots = self._decoding_slots(requests)
         sampled, chain = (x[: requests * width].view(-1, width) for x in (self._sampled, self.forward.inputs["tokens"]))
         self._accepted[:requests] = accepted = self.matches(sampled[:, :-1], chain[:, 1:]).cumprod(1).sum(1)
-        self._gained[:requests] = self._counts[slots] = accepted + 1
+        self._gained[:requests] = self._counts[slots] = counts = accepted + 1
+        self.sampler.advance(slots, counts)
         self._last[:requests] = self._rows[:requests] * width + accepted
         self._newest[slots] = sampled.gather(1, accepted[:, None])[:, 0]
 
@@ -144,8 +145,9 @@ class SpeculativeRunner(ModelRunner):
         if batch.sampling > n:
             last[n:] = first[n:]
             self._counts[slots[n:]] = counts[n:].fill_(1)
+            self.sampler.advance(slots[n:], counts[n:])
             self._newest[slots[n:]] = tokens[batch.decode_tokens :]
-        self.sampler.commit(tokens, chains, self._counts)
+        self.sampler.penalize_kept(tokens, chains, self._counts)
         self.drafter.observe(Verified(batch, step.samples, slots, hidden, tokens, last, counts, logits))
         if self.cache.recurrent:
             self._commit_states(batch, counts[:n])
