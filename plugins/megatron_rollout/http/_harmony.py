@@ -38,11 +38,14 @@ class _HarmonyReader(MessageReader):
     A message to a recipient is held until it ends. Unless it is a valid call, it then joins the content with its header.
     """
 
-    #: The header of the message that is being read, or None between two messages.
-    _header: str | None = None
+    _in_message = False
 
     def _scan(self, text: str, end: bool) -> None:
-        while self._header is not None or (text := self._read_header(text, end)) and self._header is not None:
+        while True:
+            if not self._in_message:
+                text = self._read_header(text, end)
+            if not self._in_message:
+                break
             found = _END.search(text)
             decided = found.start() if found else len(text) - (0 if end else partial_match_length(text, _ENDS))
             self._add_text(text[:decided])
@@ -50,21 +53,19 @@ class _HarmonyReader(MessageReader):
             if not found:
                 break
             self._parse_held(truncated=False)
-            self._header, self._thinking = None, False
+            self._in_message = self._thinking = False
         self._pending = text
 
     def _read_header(self, text: str, end: bool) -> str:
         """Begin a message if `text` holds all of its header, and return what is left of `text`."""
-        if not text.startswith(_HEADER_STARTS):
-            if text and (end or not any(start.startswith(text) for start in _HEADER_STARTS)):
-                self._header = ""
-            return text
         header, found, rest = text.partition(_MESSAGE)
-        if not found:
-            if end and not text.startswith("<|"):
-                self._header = ""
-            return "" if end and self._header is None else text  # The response may end within a header.
-        self._header, self._thinking = header, False
+        if not text.startswith(_HEADER_STARTS):
+            self._in_message = (end and bool(text)) or not any(start.startswith(text) for start in _HEADER_STARTS)
+            return text
+        if not found:  # A response that ends within a header loses it, unless it may be plain text.
+            self._in_message = end and not text.startswith("<|")
+            return text
+        self._in_message, self._thinking = True, False
         if _RECIPIENT.search(header):
             self._held.append(header + _MESSAGE)
         else:

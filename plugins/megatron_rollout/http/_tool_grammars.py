@@ -230,7 +230,8 @@ class _Rules:
         if not (layout.joiner and found):
             return " ".join(rule + optional for rule, optional in found)
         # Any parameter up to the first required one may come first, and only the later ones follow a joiner.
-        rest, choices = "", []
+        rest = ""
+        choices: list[str] = []
         for rule, optional in reversed(found):
             choices = [f"{rule} {rest}", *(choices if optional else ())]
             rest = self.add(f"({self.text(layout.joiner)} {rule}){optional} {rest}")

@@ -39,6 +39,7 @@ WRITERS = WRITERS | {
         "<|channel|>commentary to=functions.{} <|constrain|>json<|message|>{}"
     ),
 }
+IN_CI = ("minimax-m2", "gemma4", "olmo3", "mistral", _MISTRAL_ARGS, "gpt-oss")  # Each grammar takes a second.
 
 
 def compiled(name, as_tokens, **options):
@@ -69,7 +70,7 @@ def random_response(rng, matcher):
 
 
 @pytest.mark.parametrize("as_tokens", [True, False])
-@pytest.mark.parametrize("name", _LAYOUTS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.e2e] * (name in IN_CI)) for name in _LAYOUTS])
 def test_the_grammar_and_the_parser_agree(name, as_tokens):
     tokenizer, matcher = compiled(name, as_tokens, parallel=True)
     layout, rng, counts = _LAYOUTS[name], random.Random(0), set()
