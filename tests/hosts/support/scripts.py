@@ -95,6 +95,10 @@ GEMMA4 = dict(
     hidden_size_per_layer_input=0,
     sliding_window=1024,
     rope_theta=None,
+    rope_parameters={  # Miles compares --rotary-base with the first entry.
+        "full_attention": dict(rope_type="proportional", partial_rotary_factor=0.25, rope_theta=1000000.0),
+        "sliding_attention": dict(rope_type="default", rope_theta=10000.0),
+    },
 )
 #: The checkpoints that use YaRN.
 YARN = re.compile("DeepSeek|Kimi-K2")
