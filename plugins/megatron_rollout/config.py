@@ -292,7 +292,7 @@ class EngineConfig:
         cpu: dict[str, Any] = dict(
             max_sequence_length=1024,
             max_requests=64,
-            block_size_tokens=16,
+            block_size_tokens=INVARIANT_TILE if overrides.get("true_on_policy") else 16,
             buffer_size_gb=0.25,
             dtype="float32",
         )

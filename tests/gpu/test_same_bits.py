@@ -1,71 +1,89 @@
-"""With --true-on-policy on a GPU, rollout and training logprobs are bitwise equal."""
+"""With --true-on-policy on a GPU, rollout and training logprobs are bitwise equal in bfloat16."""
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 from engine_support import finish, prompts
+from gpu_ranks import rank_pool
+from megatron_ranks import build_rank
+from shapes import SHAPES, write_checkpoint
+from value_model_support import batch, build, gradients, relative
 
-from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
+from megatron_rollout.types import GenerationRequest, SamplingParams
 
-TEMPERATURES = (1.0, 0.7, 1.3)
+TEMPERATURE = 0.7
+CUTS = ({"use_dynamic_batch_size": True, "max_tokens_per_gpu": 8192}, {"micro_batch_size": 3, "qkv_format": "bshd"})
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(world: None, tmp_path: Path) -> None:
-    """One model trains and generates. Requests arrive in waves, and the trainer batches them differently."""
-    from shapes import write_checkpoint
+def test_kernels_depend_neither_on_the_batch_nor_on_the_shards():
+    import exact_kernels
 
-    from megatron_rollout.config import EngineConfig
-    from megatron_rollout.rank.rollout_rank import RolloutRank
-    from megatron_rollout.types import RolloutSpec
-    from trainer_hooks.trainer.step.driver import TrainSpec
-    from trainer_hooks.trainer.step.training_rank import TrainerRank
+    new = exact_kernels.Numbers(0, "cuda", torch.bfloat16)
+    for tokens, width, length in ((4096, 2560, 9728), (600, 896, 896), (200, 1024, 4096)):
+        exact_kernels.check_products(new, tokens, width, length)
+    exact_kernels.check_experts(new, 2048, 16, 2048, 768)
+    for width in (64, 128):
+        exact_kernels.check_attention(new, 3000, width)
+    exact_kernels.check_logprobs(new, 151936)
 
-    checkpoint = str(write_checkpoint("0.5b", tmp_path))
-    trainer = TrainerRank(TrainSpec(checkpoint, dtype="bfloat16", max_sequence_length=1024, true_on_policy=True))
-    config = EngineConfig.for_device(
-        "cuda", max_sequence_length=1024, max_requests=64, buffer_size_gb=4.0, num_cuda_graphs=4, true_on_policy=True
-    )
-    rank = RolloutRank(RolloutSpec(checkpoint, config), model=trainer.model)
-    texts, sent = prompts(96, rank.architecture.vocab_size, longest=400), 0
-    outputs: dict[str, GenerationOutput] = {}
-    began = time.monotonic()
-    for wave in (1, 40, 7, 48):
-        for text in texts[sent : sent + wave]:
-            sampling = SamplingParams(
-                temperature=TEMPERATURES[sent % 3], max_new_tokens=60 + sent, ignore_eos=True, seed=sent
-            )
-            rank.engine.add(GenerationRequest(str(sent), text, sampling))
-            sent += 1
-        for _ in range(20):
-            outputs |= {o.request_id: o for o in rank.engine.step().finished}
-    outputs |= finish(rank.engine)
-    seconds = time.monotonic() - began
-    rank.engine.suspend()
-    tokens = sum(len(o.output_ids) for o in outputs.values())
-    print(f"{tokens} tokens, {tokens / seconds:.0f} tokens/s")
-    assert tokens >= 10_000
 
-    spec = trainer.spec
-    cuts: list[dict[str, Any]] = [
-        {"use_dynamic_batch_size": True, "max_tokens_per_gpu": 8192},
-        {"micro_batch_size": 5, "qkv_format": "bshd"},
-    ]
-    for t, temperature in enumerate(TEMPERATURES):
-        mine = [outputs[str(i)] for i in range(t, sent, 3)]
-        shard = {
-            "tokens": [[*o.prompt_ids, *o.output_ids] for o in mine],
-            "response_lengths": [len(o.output_ids) for o in mine],
-        }
-        for cut in cuts:
-            trainer.spec = replace(spec, temperature=temperature, **cut)
-            for output, recomputed in zip(mine, trainer.logprobs(shard), strict=True):
-                difference = (torch.tensor(output.logprobs) - recomputed).abs().max()
-                assert float(difference) == 0.0, (temperature, cut, output.request_id)
+def _generate(rank, world, checkpoint, vocabulary, drafts):
+    """Five answers of 2,048 tokens, and many short ones that arrive in waves, with chunked prefills and CUDA graphs."""
+    sizes = dict(max_sequence_length=3072, max_requests=64, max_tokens=1024, buffer_size_gb=4.0, num_cuda_graphs=4)
+    options = dict(dtype="bfloat16", true_on_policy=True, speculative_algorithm="ngram" if drafts else None)
+    engine, outputs = build_rank(checkpoint, tp=world, **sizes, **options).engine, {}
+    texts = prompts(30, vocabulary, longest=900)
+    for number in range(60):
+        length = 2048 if number % 12 == 0 else 20 + number
+        sampling = SamplingParams(temperature=TEMPERATURE, max_new_tokens=length, ignore_eos=True, seed=number)
+        engine.add(GenerationRequest(str(number), texts[number % 30], sampling))
+        for _ in range(20 * (number in (0, 30, 37))):
+            outputs |= {output.request_id: output for output in engine.step().finished}
+    return [(o.prompt_ids, o.output_ids, o.logprobs) for o in (outputs | finish(engine)).values()]
+
+
+def _largest_differences(rank, world, checkpoint, samples):
+    options = dict(dtype="bfloat16", max_sequence_length=3072, true_on_policy=True, temperature=TEMPERATURE)
+    trainer = build(checkpoint, "actor", tp=world, sequence_parallel=world > 1, **options)
+    shard = {"tokens": [[*p, *o] for p, o, _ in samples], "response_lengths": [len(o) for _, o, _ in samples]}
+    rollout, spec, found = torch.tensor([x for *_, row in samples for x in row]), trainer.spec, []
+    for cut in CUTS:
+        trainer.spec = replace(spec, **cut)
+        found.append(float((torch.cat(trainer.logprobs(shard)) - rollout).abs().max()))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("model", "server", "trainer", "drafts"),
+    [
+        ("0.5b", 1, 1, False),
+        pytest.param("0.5b", 2, 1, True, marks=pytest.mark.gpus(2)),
+        pytest.param("mixture", 1, 2, False, marks=pytest.mark.gpus(2)),
+    ],
+)
+def test_logprobs_of_ten_thousand_tokens_are_bitwise_equal(tmp_path, model, server, trainer, drafts):
+    checkpoint = str(write_checkpoint(model, tmp_path))
+    with rank_pool(server) as pool:
+        samples = pool.run(_generate, checkpoint, SHAPES[model]["vocab_size"], drafts)[0]
+    assert sum(len(output) for _, output, _ in samples) >= 10_000
+    with rank_pool(trainer) as pool:
+        assert pool.run(_largest_differences, checkpoint, samples)[0] == [0.0, 0.0]
+
+
+def _gradient_error(rank, world, checkpoint):
+    found = []
+    for exact in (True, False):
+        trainer = build(checkpoint, "actor", dtype="bfloat16", true_on_policy=exact, micro_batch_size=4)
+        trainer.forward_backward({name: column for name, column in batch().items() if name != "log_probs"})
+        found.append(gradients(trainer))
+    return relative(*found)
+
+
+def test_the_option_changes_gradients_only_by_rounding(tmp_path):
+    with rank_pool(1) as pool:
+        assert pool.run(_gradient_error, str(write_checkpoint("small-cpu", tmp_path)))[0] < 0.05

@@ -17,6 +17,7 @@ from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
 from megatron_rollout.device import runs_triton
+from megatron_rollout.model._exact.coverage import exact_problems
 from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.hf_config import read_architecture
@@ -247,7 +248,7 @@ def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
     add("--num-rollout-cells", count, "Number of servers (default: from the GPUs, or one per trainer cell).")
     transports = ("reshard", "broadcast", "disk")
     add("--refit-transport", transports, "Weight transport to servers that are not colocated.", "reshard")
-    add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs, TP 1).", needs=ours)
+    add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs only).", needs=ours)
     add = option_group(parser, "Advanced: servers")
     add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
     add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
@@ -379,10 +380,9 @@ def model_problems(args: argparse.Namespace) -> Iterator[str]:
                 architecture.check_context("--rollout-max-context-len", args.rollout_max_context_len)
                 if args.use_rollout_routing_replay and architecture.experts is None:
                     yield f"--use-rollout-routing-replay: the model of {path} has no experts"
-                if args.true_on_policy and architecture.experts is not None:
-                    yield "--true-on-policy: MoE layers are not batch-invariant; remove the option"
-                if args.true_on_policy and architecture.delta is not None:
-                    yield "--true-on-policy: Gated DeltaNet layers are not batch-invariant; remove the option"
+                if args.true_on_policy:
+                    sizes_used = args.tensor_model_parallel_size, args.rollout_tensor_model_parallel_size
+                    yield from dict.fromkeys(line for tp in sizes_used for line in exact_problems(architecture, tp=tp))
                 for prefix, sizes in layouts.items():
                     architecture.check_parallel(**sizes, option_prefix=prefix)
         except (OSError, ValueError, KeyError, SafetensorError) as error:
@@ -475,8 +475,10 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
         elif not args.colocate and transport != "disk":
             yield f"{sharing} needs --colocate or --refit-transport disk: NCCL needs one GPU per rank"
     if args.true_on_policy:
-        if max(tp, pp, *(getattr(args, name) for name in _LAYOUT[:3])) > 1:
-            yield "--true-on-policy needs TP, PP and CP 1 on both sides: all-reduces are not batch-invariant"
+        if args.context_parallel_size > 1:
+            yield "--true-on-policy does not cover context parallelism; set --context-parallel-size 1"
+        elif args.use_rollout_routing_replay:
+            yield "--true-on-policy chooses the rollout's experts without --use-rollout-routing-replay; leave that out"
         elif args.rollout_attention_backend not in ("auto", "triton"):
             yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
         elif not runs_triton():

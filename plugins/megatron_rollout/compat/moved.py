@@ -150,6 +150,7 @@ NAMES = {
         "SparseMLP": "megatron_rollout.model.layers.moe",
         "record_experts": "megatron_rollout.compat.frozen.dynamic_engine",
     },
+    "megatron_rollout.engine.forward_fused": {"InvariantForward": "megatron_rollout.engine._exact_forward"},
     "megatron_rollout.model.checkpoint": {
         "PACKED": "megatron_rollout.model.quantization",
         "SCALES": "megatron_rollout.model.quantization",

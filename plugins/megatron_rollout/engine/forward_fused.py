@@ -17,8 +17,6 @@ from megatron_rollout.engine.attention_plan import plan_chunked
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.forward import Forward
-from megatron_rollout.engine.step_inputs import padded
-from megatron_rollout.kernels.attention import invariant_attention
 from megatron_rollout.kernels.fused import add_rms_norm, swiglu
 from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
 from megatron_rollout.kernels.kv_append import append_kv, append_latent
@@ -27,29 +25,11 @@ from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.layers.attention import GatedAttention
 
 
-class _KernelForward(Forward):
-    """The base class of the fused and the batch-invariant forward pass."""
-
-    name = "triton"
-    captures_decode = True
-
-    def _rows(self, tokens: int) -> int:
-        """Return the maximum number of requests in a step of `tokens` tokens."""
-        return min(tokens, self.config.max_requests)
-
-    def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
-        qkv = q.unflatten(1, (k.shape[1], -1)), k, v
-        return self._append_kv(qkv, cache)
-
-    def _append_kv(self, qkv: tuple[Tensor, Tensor, Tensor], cache: tuple[Tensor, Tensor], *norms: Any) -> Tensor:
-        positions, places = self.inputs["positions"], self.paging["places"]
-        return append_kv(qkv, cache, self.rope, positions, places, *norms, scales=self.cache_scales)
-
-
-class FusedForward(_KernelForward):
+class FusedForward(Forward):
     """Fused Triton kernels between the model's matrix products."""
 
-    captures_prefill = True
+    name = "triton"
+    captures_decode = captures_prefill = True
     decodes_by_length = False
     _chunked: Sequence[Sequence[int]] = ()
 
@@ -76,6 +56,18 @@ class FusedForward(_KernelForward):
             )
             kinds[kind] = AttentionKind(kernel, self.config, self.table_width, number)
         return kinds
+
+    def _rows(self, tokens: int) -> int:
+        """Return the maximum number of requests in a step of `tokens` tokens."""
+        return min(tokens, self.config.max_requests)
+
+    def _append(self, q: Tensor, k: Tensor, v: Tensor, cache: tuple[Tensor, Tensor]) -> Tensor:
+        qkv = q.unflatten(1, (k.shape[1], -1)), k, v
+        return self._append_kv(qkv, cache)
+
+    def _append_kv(self, qkv: tuple[Tensor, Tensor, Tensor], cache: tuple[Tensor, Tensor], *norms: Any) -> Tensor:
+        positions, places = self.inputs["positions"], self.paging["places"]
+        return append_kv(qkv, cache, self.rope, positions, places, *norms, scales=self.cache_scales)
 
     def _capacities(self, tokens: int) -> dict[str, int]:
         sizes = super()._capacities(tokens)
@@ -185,22 +177,3 @@ class FlashForward(FusedForward):
             kernel.decode(q, keys, values, out, plan, batch.decode_tokens)
         out[len(batch.tokens) :] = 0
         return out
-
-
-class InvariantForward(_KernelForward):
-    """For `--true-on-policy`: the batch-invariant kernels that the training forward uses too, and no split-KV."""
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.captures_decode = not self.cache.recurrent  # Gated DeltaNet uses the torch path here.
-
-    def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        arrays = super()._arrays(batch, size)
-        arrays["bounds"] = padded(arrays["bounds"], self._rows(size) + 1, len(batch.tokens))
-        return arrays
-
-    def _attend(self, q: Tensor, keys: Tensor, values: Tensor) -> Tensor:
-        rows = len(self.batch.slots) if self.batch.has_prefill else self._rows(len(q))
-        longest = int(self.batch.counts.max())
-        bounds, lengths = self.inputs["bounds"], self.inputs["lengths"][:rows]
-        return invariant_attention(q, keys, values, bounds, lengths, self._table, longest, self.scale)

@@ -66,9 +66,11 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
         raise ValueError("kv_cache_dtype 'fp8_e4m3' needs a GPU of compute capability 8.9 or later; use 'auto'")
     from megatron.core.transformer.attention import HAVE_FA4
 
-    from megatron_rollout.engine.forward_fused import FlashForward, FusedForward, InvariantForward
+    from megatron_rollout.engine.forward_fused import FlashForward, FusedForward
 
     if config.true_on_policy:
+        from megatron_rollout.engine._exact_forward import InvariantForward
+
         return InvariantForward
     if (
         backend != "triton"

@@ -78,6 +78,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],
         "backend": "megatron",
         "nccl_version": nccl_version(),
+        "true_on_policy": frontend.client.fingerprint if spec.engine.true_on_policy else None,
     }
     return JSONReply(known)
 

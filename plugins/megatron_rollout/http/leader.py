@@ -62,6 +62,7 @@ class LeaderClient:
         rollout = loop.rank
         self.spec, self.architecture = rollout.spec, rollout.architecture
         self.tokenizer = rollout.engine.tokenizer
+        self.fingerprint = rollout.fingerprint if rollout.spec.engine.true_on_policy else None
         self.cell = cell
         self.expected_version = 0  # A cell with older weights is stale.
         self._loop, self._rollout = loop, rollout

@@ -6,39 +6,10 @@ import torch
 import triton
 import triton.language as tl
 
+from megatron_rollout.kernels._exact.logprobs import exact_logprobs
+
 #: The number of logits that a program loads at once.
 VOCAB_CHUNK = 4096
-
-
-# torch picks its reduction order by the tensor's shape. `logprobs` uses a fixed order, so it is batch-invariant.
-
-#: The fixed-point scale for sums between 1 and the vocabulary size. It is finer than float32 and fits in 64 bits.
-_FIXED_POINT = 2.0**40
-
-
-@triton.jit
-def _logprob(
-    LOGITS, TOKEN, TEMPERATURE, OUT, row_stride, VOCAB: tl.constexpr, CHUNK: tl.constexpr, FIXED_POINT: tl.constexpr
-):  # fmt: skip
-    row = tl.program_id(0).to(tl.int64)
-    temperature = tl.load(TEMPERATURE + row)
-    top = tl.full([CHUNK], -float("inf"), tl.float32)
-    for start in range(0, VOCAB, CHUNK):
-        column = start + tl.arange(0, CHUNK)
-        x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
-        # The integer sum below would lose a NaN, so it counts as infinity, which reaches the result.
-        top = tl.maximum(top, tl.where(x == x, tl.div_rn(x, temperature), float("inf")))
-    largest = tl.max(top, 0)
-    total = tl.zeros([CHUNK], tl.float32)
-    for start in range(0, VOCAB, CHUNK):
-        column = start + tl.arange(0, CHUNK)
-        x = tl.load(LOGITS + row * row_stride + column, mask=column < VOCAB, other=-float("inf")).to(tl.float32)
-        total += tl.exp(tl.div_rn(x, temperature) - largest)
-    # Integer sums do not depend on their order. That order varies with the logits' dtype, which can differ between
-    # rollout and training.
-    whole = tl.sum((total * FIXED_POINT).to(tl.int64), 0).to(tl.float32) / FIXED_POINT
-    chosen = tl.load(LOGITS + row * row_stride + tl.load(TOKEN + row)).to(tl.float32)
-    tl.store(OUT + row, tl.div_rn(chosen, temperature) - largest - tl.log(whole))
 
 
 def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tensor, vocab_size: int) -> torch.Tensor:
@@ -50,13 +21,7 @@ def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tens
         temperature: float32 [n].
         vocab_size: Columns beyond it are padding.
     """
-    out = torch.empty(tokens.shape[0], dtype=torch.float32, device=logits.device)
-    if out.numel():
-        _logprob[(out.numel(),)](
-            logits, tokens, temperature, out, logits.stride(0),
-            VOCAB=vocab_size, CHUNK=VOCAB_CHUNK, FIXED_POINT=_FIXED_POINT, enable_fp_fusion=False,
-        )  # fmt: skip
-    return out
+    return exact_logprobs(logits, tokens, temperature, vocab_size)
 
 
 # Training reads the logits once in the forward pass and once in the backward pass (`trainer_hooks.trainer.step.logprobs`).

@@ -167,9 +167,11 @@ def build_model(
             module.softmax_scale = config.softmax_scale  # The inference path reads the scale from here.
     if architecture.indexer:
         share_selections(model.decoder.layers)
+    model.architecture = architecture
+    model.to(device())
     if invariant:
         make_invariant(model)
-    return model.to(device())
+    return model
 
 
 class _Fp8Layer(TransformerLayer):

@@ -17,6 +17,7 @@ from megatron_rollout.engine._attention_dp.engine import GroupedEngine
 from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.engine.speculation.support import without_unusable_drafts
+from megatron_rollout.model._exact.agreement import compare_in_job, require_same_bits
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
 from megatron_rollout.model.checkpoint import HFReader
@@ -124,6 +125,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             vision=self.vision,
             mtp=self.mtp,
         )
+        self.fingerprint = self._shared_fingerprint() if spec.engine.true_on_policy else None
         if spec.initial_version:
             self.engine.set_version(spec.initial_version)
         self.updates = WeightUpdates(
@@ -140,6 +142,17 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         self._trainer = trainer
         self._trace: tuple[torch.profiler.profile, Path] | None = None
         self._start_wire()
+
+    def _shared_fingerprint(self) -> dict[str, str]:
+        """Return what the exact kernels give for a fixed batch. Raise RuntimeError if another process disagrees."""
+        from megatron_rollout.model._exact.probe import fingerprint
+
+        found: list[Any] = [None] * self.cell_group.size()
+        dist.all_gather_object(found, fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
+        for rank, theirs in enumerate(found):
+            require_same_bits("the server's rank 0", found[0], f"its rank {rank}", theirs)
+        compare_in_job("a rollout server", found[0])
+        return found[0]
 
     def _require_same_settings(self, tokenizer: Any) -> None:
         settings = vars(self.spec) | vars(self.spec.engine)

@@ -332,6 +332,8 @@ class SGLangUpdates:
     @_update_call
     def _load_adapter(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
         with self._received(receive) as tensors:
+            if self.engine.config.true_on_policy:
+                raise ValueError("--true-on-policy does not cover LoRA; start the server without it")
             if self.shares_model:
                 raise ValueError("an adapter cannot be loaded into a model that is shared with the trainer")
             if self.updates.lacking and self.updates.missing != set():

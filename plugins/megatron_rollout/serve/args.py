@@ -18,10 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags
+from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache_size import default_max_requests
 from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
+from megatron_rollout.model._exact.coverage import exact_problems
 from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
@@ -106,6 +107,7 @@ def parser() -> argparse.ArgumentParser:
         help="Whether an FP8 checkpoint stays in FP8 or is dequantized to bfloat16 (default: keep it on Hopper GPUs).",
     )
     add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
+    add("--true-on-policy", action="store_true", help="give the same logprobs, to the bit, as a trainer with this flag")
     add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
     add("--enable-memory-saver", action="store_true", help="allow releasing and restoring the weights' memory")
     add(
@@ -239,6 +241,7 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
     asked = tp, pp = args.tp_size, args.pp_size
     args.attention_dp = groups = args.dp_size
     reason = _attention_dp.obstacle(architecture, tp=tp, pp=pp, groups=groups, deterministic=args.deterministic)
+    reason = reason or ("--true-on-policy does not cover it" if args.true_on_policy else None)
     if groups != 1 and reason:
         _attention_dp.warn_ignored(groups, reason)
         args.attention_dp = 1
@@ -319,7 +322,8 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     from megatron_rollout.model.fp8_layout import with_fp8
 
     architecture = read_architecture(args.model_path)
-    architecture = with_fp8(architecture, args.model_path, EngineConfig(fp8_weights=args.rollout_fp8_weights))
+    precision = EngineConfig(fp8_weights=args.rollout_fp8_weights, true_on_policy=args.true_on_policy)
+    architecture = with_fp8(architecture, args.model_path, precision)
     spec = _attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
     if device.on_gpu():
         architecture = architecture.with_attention_dp(spec.attention_dp)
@@ -350,6 +354,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         fp8_weights=args.rollout_fp8_weights,
         kv_cache_dtype="fp8_e4m3" if args.kv_cache_dtype == "fp8_e4m3" else "auto",
         deterministic=args.deterministic,
+        true_on_policy=args.true_on_policy,
         return_routed_experts=args.enable_return_routed_experts,
         return_indexer_topk=args.enable_return_indexer_topk,
         max_requests=_attention_dp.requests_per_group(args.max_running_requests, groups),
@@ -357,7 +362,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
         sampling_noise=drafting.sampling_noise,
-        one_shot_all_reduce=args.enable_torch_symm_mem and not args.deterministic,
+        one_shot_all_reduce=args.enable_torch_symm_mem and not (args.deterministic or args.true_on_policy),
     )
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
@@ -367,6 +372,8 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
         source = f"a GPU of {total / 1e9:.0f} GB"
         room_for_cache(loaded, tp, pp, budget=total, source=source, needed=cache)
+    if args.true_on_policy:
+        raise_if(exact_problems(architecture, tp=args.tp_size, engine=engine))
     return RolloutSpec(
         hf_checkpoint=args.model_path,
         engine=engine,

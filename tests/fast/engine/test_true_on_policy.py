@@ -1,17 +1,25 @@
-"""With --true-on-policy, training and rollout logprobs are bitwise equal."""
+"""With --true-on-policy, training and rollout logprobs are bitwise equal, whatever the layouts and batches."""
 
 from __future__ import annotations
 
+import functools
 import json
 import os
-import re
+import random
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
+import tiny_models
+import torch
+import value_model_support
+from dist_utils import RankPool
+from megatron_ranks import build_rank, drain
+from true_on_policy import use_interpreter
+
+from megatron_rollout.types import GenerationRequest, SamplingParams
 
 SUPPORT = Path(__file__).parents[1] / "support"
 
@@ -31,62 +39,185 @@ def test_moe_kernels_match_torch() -> None:
     interpreted("-c", "import test_kernels as t; t.check_experts(40, 'cpu', t.torch.float32, tolerance=1e-4)")
 
 
-@pytest.mark.interpreter
-def test_training_and_rollout_logprobs_are_bitwise_equal(checkpoints: dict[str, Path]) -> None:
-    """Run the GPU kernels in Triton's interpreter, with varied batches and three temperatures, packed and padded."""
-    found = json.loads(interpreted(SUPPORT / "true_on_policy.py", checkpoints["qwen3"], "logprobs").splitlines()[-1])
-    assert found["tokens"] >= 45
-    assert found["exact"] == {"packed": True, "padded": True}
-    assert 0 < found["ordinary"] < 1e-4, "without the option the difference is rounding, but not nothing"
+TEMPERATURE = 0.7
+CUTS = ({"micro_batch_size": 3}, {"micro_batch_size": 2, "qkv_format": "bshd"})
+SHAPES = {
+    "qwen3": {"num_key_value_heads": 8},
+    "qwen3_moe": {"num_key_value_heads": 4},
+    "glm4_moe": {"n_group": 1, "topk_group": 1},
+}
+
+
+@pytest.fixture(scope="module")
+def run():
+    """Run a function in Triton's interpreter on the ranks of a layout such as `tp2-sp-pp2`."""
+    with ExitStack() as stack:
+
+        @functools.cache
+        def pool(world):
+            return stack.enter_context(RankPool(world))
+
+        def run(layout, function, *arguments):
+            words = layout.split("-")
+            sizes = {"tp": 1, "pp": 1} | {word[:2]: int(word[2:]) for word in words if word != "sp"}
+            sizes["sequence_parallel"] = "sp" in words
+            return pool(sizes["tp"] * sizes["pp"]).run(_interpreted, function, sizes, *arguments)
+
+        yield run
+
+
+def _interpreted(rank, world, function, *arguments):
+    if "TRITON_INTERPRET" not in os.environ:
+        use_interpreter()
+    from megatron_rollout.kernels._exact import attention
+
+    attention.SPLIT = 64  # Short prompts then have several splits.
+    return function(*arguments)
+
+
+@pytest.fixture(scope="module")
+def checkpoint(tmp_path_factory):
+    @functools.cache
+    def make(family):
+        directory = tmp_path_factory.mktemp(family)
+        return str(tiny_models.make_model(family, directory, num_attention_heads=8, **SHAPES.get(family, {})))
+
+    return make
+
+
+def _check_kernels(layout, seed):
+    import exact_kernels
+
+    new = exact_kernels.Numbers(seed, "cpu", torch.float32)
+    exact_kernels.attention.SPLIT = 128
+    exact_kernels.check_products(new, 72, 24, 8 * 72)
+    exact_kernels.check_experts(new, 20, 8, 32, 16)
+    exact_kernels.check_attention(new, 270, 16)
+    exact_kernels.check_logprobs(new, 5000)
 
 
 @pytest.mark.interpreter
-def test_the_option_changes_gradients_only_by_rounding(checkpoints: dict[str, Path]) -> None:
-    printed = interpreted(SUPPORT / "true_on_policy.py", checkpoints["qwen3"], "gradients")
-    assert float(printed.splitlines()[-1]) < 1e-4
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+def test_kernels_depend_neither_on_the_batch_nor_on_the_shards(run, seed):
+    run("tp1", _check_kernels, seed)
 
 
-def test_float32_is_not_rounded_to_tf32() -> None:
-    """Compile megatron-core's matmul kernel for a GPU target, which needs no GPU."""
-    import triton
-    from megatron.core.transformer.custom_layers.batch_invariant_kernels import matmul_kernel_persistent as kernel
-    from triton.backends.compiler import GPUTarget
-    from triton.compiler import ASTSource
+def _generate(layout, path, seed, exact):
+    """Requests join a running batch. The long prompts are chunked, share a cached block, and decode with two splits."""
+    rng = random.Random(seed)
+    drafts = {"speculative_algorithm": "ngram", "speculative_adaptive": False} if seed % 2 else {}
+    options = dict(block_size_tokens=64, max_tokens=48, max_requests=8, async_scheduling=True, true_on_policy=exact)
+    engine = build_rank(path, **layout, **options, **drafts).engine
+    text, outputs = rng.choices(range(120), k=rng.randint(66, 70)), {}
+    for number, prompt in enumerate((text, text[: rng.randint(1, 9)], [*text[:64], 5])):
+        sampling = SamplingParams(temperature=TEMPERATURE, max_new_tokens=3, seed=number)
+        engine.add(GenerationRequest(str(number), tuple(prompt), sampling))
+        outputs |= {output.request_id: output for output in engine.step().finished}
+    outputs |= drain(engine)
+    assert outputs["2"].cached_tokens == 64
+    return [(list(o.prompt_ids), list(o.output_ids), list(o.logprobs)) for _, o in sorted(outputs.items())]
 
+
+def _score(layout, path, samples, cut, exact):
+    trainer = value_model_support.build(path, "actor", true_on_policy=exact, temperature=TEMPERATURE, **layout, **cut)
+    shard = {"tokens": [p + o for p, o, _ in samples], "response_lengths": [len(o) for _, o, _ in samples]}
+    return [row.tolist() for row in trainer.logprobs(shard)]
+
+
+def _slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.mark.interpreter
+@pytest.mark.parametrize(
+    ("family", "server", "trainer", "seed"),
+    [
+        ("qwen3", "tp1", "tp2-sp", 0),
+        ("qwen2_moe", "tp2", "pp2", 3),
+        _slow("qwen3", "tp8", "tp2-sp-pp2", 2),
+        _slow("qwen3_moe", "tp2-sp-pp2", "tp4", 4),
+        _slow("glm4_moe", "tp4", "tp1", 1),
+        _slow("glm4-yarn", "tp1", "tp2", 6),
+        _slow("llama-llama3", "pp2", "tp1", 5),
+    ],
+)
+def test_training_and_rollout_logprobs_are_bitwise_equal(run, checkpoint, family, server, trainer, seed):
+    """Odd seeds verify drafts, and every other pair of seeds trains on padded instead of packed sequences."""
+    path = checkpoint(family)
+    samples = run(server, _generate, path, seed, True)[0]
+    assert run(trainer, _score, path, samples, CUTS[seed // 2 % 2], True)[0] == [logprobs for *_, logprobs in samples]
+    reference = tiny_models.load_reference(path)
+    for prompt, output, logprobs in samples:
+        assert logprobs == pytest.approx(tiny_models.logprobs(reference, prompt, output, TEMPERATURE), abs=2e-4)
+
+
+@pytest.mark.interpreter
+def test_without_the_option_they_differ_by_rounding(run, checkpoint):
+    samples = run("tp1", _generate, checkpoint("qwen3"), 0, False)[0]
+    trained = run("tp1", _score, checkpoint("qwen3"), samples, CUTS[0], False)[0]
+    assert 0 < (torch.tensor(trained) - torch.tensor([logprobs for *_, logprobs in samples])).abs().max() < 2e-4
+
+
+def _gradient_error(layout, path):
+    found = []
+    for exact in (True, False):
+        trainer = value_model_support.build(path, "actor", true_on_policy=exact, micro_batch_size=4, **layout)
+        trainer.forward_backward(value_model_support.batch(8))
+        found.append(value_model_support.gradients(trainer))
+    return value_model_support.relative(*found)
+
+
+@pytest.mark.interpreter
+@pytest.mark.parametrize(("family", "layout"), [("qwen2_moe", "tp2-sp"), _slow("qwen3-tied", "pp2")])
+def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, layout):
+    assert max(run(layout, _gradient_error, checkpoint(family))) < 1e-4
+
+
+def _check_guards(layout, path):
+    from megatron_rollout.config import ConfigError
+    from megatron_rollout.model._exact.agreement import require_same_bits
+    from megatron_rollout.model._exact.probe import fingerprint
     from megatron_rollout.model.batch_invariant import make_invariant
 
-    sizes = {"BLOCK_SIZE_M": 16, "BLOCK_SIZE_N": 16, "BLOCK_SIZE_K": 16, "GROUP_SIZE_M": 1, "NUM_SMS": 1}
-    constants = {**sizes, "A_LARGE": False, "B_LARGE": False, "C_LARGE": False, "HAS_BIAS": False}
-    signature = {name: "*fp32" if name.endswith("_ptr") else "i32" for name in kernel.arg_names}
-    source = ASTSource(kernel, signature | dict.fromkeys(constants, "constexpr"), constants)
-
-    def code() -> str:
-        return str(triton.compile(source, target=GPUTarget("cuda", 90, 32)).asm["ttir"])
-
-    model: Any = SimpleNamespace(config=SimpleNamespace(), modules=list)
-    with triton.knobs.language.scope():
-        assert "tf32" in code()
+    trainer = value_model_support.build(path, "actor", micro_batch_size=4)
+    model, mlp = trainer.model, trainer.model.decoder.layers[0].mlp
+    mlp.extra = torch.nn.Linear(1, 1)
+    with pytest.raises(ConfigError, match=r"the class torch.nn.modules.linear.Linear of layer 1 mlp.extra"):
         make_invariant(model)
-        assert "tt.dot" in code() and "tf32" not in code()
+    del mlp.extra
+    mlp.extra = torch.nn.Parameter(torch.ones(1))
+    with pytest.raises(ConfigError, match=r"the parameters mlp.extra of layer 1"):
+        make_invariant(model)
+    del mlp.extra
+    model.rotary_pos_emb.inv_freq *= 2
+    with pytest.raises(ConfigError, match="--rotary-base"):
+        make_invariant(model)
+    model.rotary_pos_emb.inv_freq /= 2
+
+    mlp.activation_func = mlp.config.activation_func = torch.tanh  # No list of classes or parameters shows this.
+    make_invariant(model)
+    with pytest.raises(RuntimeError, match=r"layer . differs from that of --hf-checkpoint"):
+        trainer.forward_backward(value_model_support.batch(4))
+
+    ours, other = fingerprint(trainer.architecture, torch.float32), fingerprint(trainer.architecture, torch.float16)
+    require_same_bits("one", ours, "another", ours | {"GPU": "H100"})
+    with pytest.raises(RuntimeError, match="dtype float32 against float16; GPU none against B200"):
+        require_same_bits("one", ours, "another", other | {"GPU": "B200"})
 
 
-def test_logprobs_do_not_depend_on_the_type_of_the_logits() -> None:
-    """bfloat16 and float32 logits have different thread layouts, so a float sum would round differently."""
-    import triton
-    from triton.backends.compiler import GPUTarget
-    from triton.compiler import ASTSource
+@pytest.mark.interpreter
+def test_a_trainer_that_would_compute_something_else_is_stopped(run, checkpoint):
+    run("tp1", _check_guards, checkpoint("qwen3"))
 
-    from megatron_rollout.kernels.logprobs import _FIXED_POINT, _logprob
 
-    constants = {"VOCAB": 151936, "CHUNK": 4096, "FIXED_POINT": _FIXED_POINT}
-    others = {"TOKEN": "*i64", "TEMPERATURE": "*fp32", "OUT": "*fp32", "row_stride": "i32"}
-    aligned = {(i,): [["tt.divisibility", 16]] for i in range(5)}
-    spread = set()
-    for kind in ("*bf16", "*fp32"):
-        signature = {"LOGITS": kind, **others, **dict.fromkeys(constants, "constexpr")}
-        source = ASTSource(_logprob, signature, constants, aligned)
-        code = str(triton.compile(source, target=GPUTarget("cuda", 90, 32)).asm["ttgir"])
-        spread.add(re.findall(r"sizePerThread = \[\d+\]", code)[0])
-        reductions = [part.split("tt.reduce.return")[0] for part in code.split('"tt.reduce"')[1:]]
-        assert len(reductions) == 2 and not any("addf" in reduction for reduction in reductions)
-    assert len(spread) == 2
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_kernels_compile_for_hopper_with_one_order_of_sums():
+    """Three batch sizes and two TP sizes share each kernel that reduces floats, and one tensor core instruction."""
+    ended = subprocess.run([sys.executable, SUPPORT / "exact_compiled.py", "90"], capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    binaries = json.loads(ended.stdout.splitlines()[-1])
+    assert [len(binaries[name]) for name in ("_add_norm", "_rotate", "_attend", "_choose")] == [1, 1, 1, 1]
+    for name in ("_product", "_expert_product", "_attend"):
+        assert all(binary["products"] == ["wgmma.mma_async"] for binary in binaries[name])
+    assert all(binary["shared_kb"] <= 227 for found in binaries.values() for binary in found)

@@ -37,7 +37,7 @@ def token_logprobs_and_entropy(
         targets: int64 [N].
         temperature: The sampling temperature. With 0 (greedy), the logits are not scaled.
         group: The TP group that shards the vocabulary. All its ranks must make this call and compute the same loss.
-        invariant: Use the rollout's batch-invariant kernel. This requires an unsharded vocabulary.
+        invariant: Use the rollout's batch-invariant kernel.
 
     Returns:
         (logprobs, entropy), each [N] in nats and at least float32, identical on all ranks of `group`.
@@ -45,10 +45,11 @@ def token_logprobs_and_entropy(
     divisor = temperature if temperature >= GREEDY_BELOW else 1.0
     exact = None
     if invariant:
-        from megatron_rollout.kernels import logprobs as logprobs_kernels
+        from megatron_rollout.kernels._exact.logprobs import exact_logprobs
 
+        vocab_size = logits.shape[1] * (1 if group is None else group.size())
         divisors = torch.full(targets.shape, divisor, dtype=torch.float32, device=logits.device)
-        exact = logprobs_kernels.logprobs(logits.detach(), targets, divisors, logits.shape[1])
+        exact = exact_logprobs(logits.detach(), targets, divisors, vocab_size, group=group)
     logprobs, entropy = _TokenScores.apply(logits, targets, divisor, group, exact)
     return logprobs, entropy
 

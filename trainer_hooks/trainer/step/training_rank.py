@@ -24,6 +24,7 @@ from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.device import device
+from megatron_rollout.model._exact.agreement import compare_in_job
 from megatron_rollout.model.build import build_model, transformer_config
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.layers.rope import rotate_packs_at_once
@@ -87,6 +88,10 @@ class TrainerRank:
         # megatron-core deep-copies the config, which would copy the whole trainer through a bound method.
         config.finalize_model_grads_func = lambda model, num_tokens=None, **options: self._finalize(model, **options)
         self.model = self._build(config)
+        if spec.true_on_policy and spec.role == "actor":
+            from megatron_rollout.model._exact.probe import fingerprint
+
+            compare_in_job("a trainer rank", fingerprint(self.architecture, self.dtype))
         self.weight_map = WeightMap.of(self.architecture, config, self.groups, value_head=spec.role == "critic")
         load_hf(self.model, self.weight_map, spec.hf_checkpoint)
         self.reference: torch.nn.Module | None = None

@@ -13,7 +13,6 @@ from __future__ import annotations
 import copy
 import functools
 import math
-from itertools import accumulate
 from typing import Any
 
 import torch
@@ -28,10 +27,8 @@ from megatron.core.transformer.attention import SelfAttention
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
 
-from megatron_rollout.config import INVARIANT_TILE as TILE
 from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.layers._chunked_attention import chunked_attention
-from megatron_rollout.model.layers.exact_forward import ExactForward
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.rope import deinterleave
 from megatron_rollout.packing import zigzag_indices
@@ -173,12 +170,9 @@ def padded_lengths(params: Any) -> list[int]:
 class CoreAttention(MegatronModule):
     """Causal core attention for padded or packed sequences.
 
-    It maps q [s, b, heads, d] to [s, b, heads·d], and packed q [t, heads, d] to [t, heads·d]. `make_invariant` sets
-    `invariant` for batch invariance, which excludes context parallelism. `attention` describes the layer if the
-    model's layers are not all plain.
+    It maps q [s, b, heads, d] to [s, b, heads·d], and packed q [t, heads, d] to [t, heads·d]. `attention` describes
+    the layer if the model's layers are not all plain.
     """
-
-    invariant = False
 
     def __init__(
         self,
@@ -213,14 +207,6 @@ class CoreAttention(MegatronModule):
         return self._packed(q, k, v, [s * cp] * b, cp).reshape(b, s, -1).transpose(0, 1)
 
     def _packed(self, q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], cp: int) -> torch.Tensor:
-        if self.invariant:
-            return ExactForward.apply(
-                lambda q, k, v: _paged_attention(q, k, v, lens, self.softmax_scale),
-                lambda q, k, v: varlen_attention(q, k, v, lens, lens, self.softmax_scale),
-                q,
-                k,
-                v,
-            )
         options = self.softmax_scale, self.window, self.soft_cap, self.sinks
         if cp == 1:
             return varlen_attention(q, k, v, lens, lens, *options)
@@ -306,28 +292,3 @@ def layer_spec(*, qk_layernorm: bool) -> ModuleSpec:
     if qk_layernorm:
         attention.q_layernorm = attention.k_layernorm = RMSNorm
     return layer
-
-
-def _paged_attention(
-    q: torch.Tensor, k: torch.Tensor, v: torch.Tensor, lens: list[int], scale: float | None
-) -> torch.Tensor:
-    """Run the rollout's kernel on a temporary paged cache, in which each sequence starts a new block."""
-    from megatron_rollout.kernels import attention as attention_kernels
-
-    blocks, places, table, bounds = _blocks(tuple(lens), q.device)
-    cache = k.new_zeros(2, blocks * TILE, *k.shape[1:])
-    cache[0, places], cache[1, places] = k, v
-    keys, values = cache.view(2, -1, TILE, *k.shape[1:])
-    return attention_kernels.invariant_varlen(
-        q, keys, values, bounds, bounds, max(lens), max(lens), softmax_scale=scale, block_table=table
-    )
-
-
-@functools.lru_cache(maxsize=8)  # All layers reuse the result.
-def _blocks(lens: tuple[int, ...], device: torch.device) -> tuple[int, torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Return the block count, each token's cache slot, the block table and the cumulative lengths."""
-    counts = [-(-n // TILE) for n in lens]
-    first = [0, *accumulate(counts)]
-    places = torch.cat([torch.arange(n) + block * TILE for n, block in zip(lens, first, strict=False)])
-    table = torch.tensor(first[:-1])[:, None] + torch.arange(max(counts))
-    return first[-1], places.to(device), table.int().to(device), torch.tensor([0, *accumulate(lens)]).int().to(device)

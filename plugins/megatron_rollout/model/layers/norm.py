@@ -18,8 +18,6 @@ class RMSNorm(torch.nn.Module):
     With `layernorm_zero_centered_gamma`, it multiplies by 1 + weight in float32.
     """
 
-    invariant = False  # `make_invariant` sets this.
-
     def __init__(self, config: Any, hidden_size: int, eps: float = 1e-5, **_: Any) -> None:
         super().__init__()
         self.eps, self.centred = eps, config.layernorm_zero_centered_gamma
@@ -31,7 +29,7 @@ class RMSNorm(torch.nn.Module):
 
     def _apply_norm(self, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
         # torch's RMSNorm takes twice as long for a few rows.
-        if self.invariant or (on_gpu() and InferenceMode.is_active()):
+        if on_gpu() and InferenceMode.is_active():
             return ExactForward.apply(self._norm_rows, self._norm, x, weight)
         return self._norm(x, weight)
 

@@ -1,0 +1,252 @@
+"""Matrix products with a fixed order of sums, for dense layers and experts.
+
+The weight is the left operand, with at least 64 rows per tile. A decode step of one token therefore uses the same
+tensor core instruction as a training batch.
+"""
+
+from __future__ import annotations
+
+import functools
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from megatron_rollout.kernels.moe import _PAIRS, _count, _place
+
+_INNER = tl.constexpr(64)
+#: With at most this many tokens, each slice of a product gets programs of its own, so that all SMs read weights.
+_FEW_TOKENS = 64
+
+
+@triton.jit
+def _dots(x, w, LENGTH: tl.constexpr, UP: tl.constexpr):
+    """Multiply the rows at `w` by those at `x`, giving [outputs, tokens]. With UP, apply SwiGLU with the rows at w + UP."""
+    k = tl.arange(0, _INNER)[None]
+    x, w = x[:, None] + k, w[:, None] + k
+    out = tl.zeros([w.shape[0], x.shape[0]], tl.float32)
+    up = out
+    for start in range(0, LENGTH, _INNER):
+        if (_INNER - 1) & LENGTH:  # The last tile is not full.
+            inputs = tl.trans(tl.load(x + start, mask=k < LENGTH - start, other=0.0))
+            out = tl.dot(tl.load(w + start, mask=k < LENGTH - start, other=0.0), inputs, out, input_precision="ieee")
+            if UP:
+                second = tl.load(w + UP + start, mask=k < LENGTH - start, other=0.0)
+                up = tl.dot(second, inputs, up, input_precision="ieee")
+        else:
+            inputs = tl.trans(tl.load(x + start))
+            out = tl.dot(tl.load(w + start), inputs, out, input_precision="ieee")
+            if UP:
+                up = tl.dot(tl.load(w + UP + start), inputs, up, input_precision="ieee")
+    if UP:
+        out = out * tl.sigmoid(out) * up
+    return out
+
+
+@triton.jit
+def _add(a, b):
+    return (a.to(tl.float32) + b.to(tl.float32)).to(a.dtype)
+
+
+@triton.jit
+def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr):
+    """Add the products of COUNT consecutive slices of LENGTH in pairs, rounding each product and each sum."""
+    if COUNT == 1:
+        out = _dots(x, w, LENGTH, 0).to(x.dtype.element_ty)
+    else:
+        HALF: tl.constexpr = COUNT // 2
+        out = _add(_tree(x, w, LENGTH, HALF), _tree(x + HALF * LENGTH, w + HALF * LENGTH, LENGTH, HALF))
+    return out
+
+
+@triton.jit(do_not_specialize=["tokens"])
+def _product(
+    X, WEIGHT, BIAS, OUT, tokens,
+    WIDTH: tl.constexpr, LENGTH: tl.constexpr, SLICE: tl.constexpr, SLICES: tl.constexpr, ACTIVATION: tl.constexpr,
+    OUTPUTS: tl.constexpr, TOKENS: tl.constexpr,
+):  # fmt: skip
+    # Groups of 8 token tiles go through the weight together, which keeps both operands in the L2 cache.
+    in_group: tl.constexpr = 8 * ((WIDTH + OUTPUTS - 1) // OUTPUTS)
+    first, index = tl.program_id(0) // in_group * 8, tl.program_id(0) % in_group
+    size = tl.minimum((tokens + TOKENS - 1) // TOKENS - first, 8)
+    token = ((first + index % size) * TOKENS + tl.arange(0, TOKENS)).to(tl.int64)
+    column = index // size * OUTPUTS + tl.arange(0, OUTPUTS)
+    part = tl.program_id(1)
+    x = X + tl.minimum(token, tokens - 1) * LENGTH + part * (SLICES * SLICE)
+    w = WEIGHT + tl.minimum(column, WIDTH - 1).to(tl.int64) * LENGTH + part * (SLICES * SLICE)
+    if SLICES > 1:
+        out = _tree(x, w, SLICE, SLICES)
+    else:
+        out = _dots(x, w, SLICE, WIDTH * LENGTH if ACTIVATION == "swiglu" else 0)
+    if BIAS is not None:
+        out += tl.load(BIAS + column, mask=column < WIDTH, other=0.0).to(tl.float32)[:, None]
+    if ACTIVATION == "sigmoid":
+        out = tl.sigmoid(out)
+    at = OUT + (part.to(tl.int64) * tokens + token)[None] * WIDTH + column[:, None]
+    tl.store(at, out.to(OUT.dtype.element_ty), mask=(token < tokens)[None] & (column < WIDTH)[:, None])
+
+
+@functools.cache
+def shared_memory(device: torch.device) -> int:
+    """Return the bytes of shared memory that one program may use."""
+    return torch.cuda.get_device_properties(device).shared_memory_per_block_optin if device.type == "cuda" else 1 << 20
+
+
+def _tiles(tokens: int, x: Tensor, *, weights: int = 1, tree: bool = False) -> dict[str, int]:
+    """Return the launch options for `tokens` rows like `x`, when a program reads tiles of several `weights` at once."""
+    if triton.knobs.runtime.interpret:  # The interpreter's time follows the number of programs.
+        return dict(OUTPUTS=128, TOKENS=16 if tokens <= 16 else 128)
+    if tokens <= 128 or x.dtype == torch.float32:
+        outputs, rows, warps, stages = 64, min(64, max(16, triton.next_power_of_2(tokens))), 4, 6 // weights
+    else:
+        roomy = weights == 1 and not tree and tokens > 1024 and shared_memory(x.device) > 160 * 1024
+        outputs, rows, warps, stages = 128, 256 if roomy else 128, 8, 4
+    fitting = shared_memory(x.device) // ((weights * outputs + rows) * _INNER.value * x.element_size())
+    return dict(OUTPUTS=outputs, TOKENS=rows, num_warps=warps, num_stages=min(stages, fitting))
+
+
+def _launch(x: Tensor, weight: Tensor, bias: Tensor | None, out: Tensor, activation: str, slices: int) -> None:
+    (parts, tokens, width), length = out.shape, x.shape[1]
+    tiles = _tiles(tokens, x, weights=len(weight) // width, tree=slices > parts)
+    _product[(triton.cdiv(tokens, tiles["TOKENS"]) * triton.cdiv(width, tiles["OUTPUTS"]), parts)](
+        x.contiguous(), weight.contiguous(), bias, out, tokens, WIDTH=width, LENGTH=length, SLICE=length // slices,
+        SLICES=slices // parts, ACTIVATION=activation, enable_fp_fusion=False, **tiles,
+    )  # fmt: skip
+
+
+def product(
+    x: Tensor, weight: Tensor, bias: Tensor | None = None, *, activation: str = "", out: Tensor | None = None
+) -> Tensor:
+    """Return activation(x · weightᵀ + bias) for `x` [tokens, in] and `weight` [out, in], rounded once.
+
+    `activation` is "", "sigmoid" or "swiglu". For the last, `weight` has the gate's rows and then as many more.
+    `out` must be contiguous, and may be float32.
+    """
+    if out is None:
+        out = x.new_empty(len(x), len(weight) // (2 if activation == "swiglu" else 1))
+    _launch(x, weight, bias, out[None], activation, 1)
+    return out
+
+
+def sliced_product(x: Tensor, weight: Tensor, slices: int) -> Tensor:
+    """Return x · weightᵀ as the `tree_sum` of the products of equal `slices` of the inner dimension."""
+    parts = x.new_empty(slices if len(x) <= _FEW_TOKENS else 1, len(x), len(weight))
+    _launch(x, weight, None, parts, "", slices)
+    return tree_sum(parts)
+
+
+@triton.jit
+def _load_tree(at, real, size, COUNT: tl.constexpr):
+    if COUNT == 1:
+        out = tl.load(at, mask=real)
+    else:
+        HALF: tl.constexpr = COUNT // 2
+        out = _add(_load_tree(at, real, size, HALF), _load_tree(at + HALF * size, real, size, HALF))
+    return out
+
+
+@triton.jit
+def _tree_sum(PARTS, OUT, size, COUNT: tl.constexpr, BLOCK: tl.constexpr):
+    index = tl.program_id(0).to(tl.int64) * BLOCK + tl.arange(0, BLOCK)
+    tl.store(OUT + index, _load_tree(PARTS + index, index < size, size.to(tl.int64), COUNT), mask=index < size)
+
+
+def tree_sum(parts: Tensor) -> Tensor:
+    """Add the 1, 2, 4 or 8 contiguous `parts` as ((0 + 1) + (2 + 3)) + ..., rounding each sum to their dtype."""
+    if len(parts) == 1:
+        return parts[0]
+    out = torch.empty_like(parts[0])
+    _tree_sum[(triton.cdiv(out.numel(), 2048),)](parts, out, out.numel(), COUNT=len(parts), BLOCK=2048)
+    return out
+
+
+@triton.jit
+def _expert_product(
+    X, WEIGHT, OUT, PAIR, ENDS, TILES,
+    WIDTH: tl.constexpr, LENGTH: tl.constexpr, CHOSEN: tl.constexpr, GATED: tl.constexpr, PAD: tl.constexpr,
+    OUTPUTS: tl.constexpr, TOKENS: tl.constexpr,
+):  # fmt: skip
+    """Multiply one tile of the pairs that `_place` has sorted by their expert's weight."""
+    COLUMN_TILES: tl.constexpr = (WIDTH + OUTPUTS - 1) // OUTPUTS
+    tile = tl.program_id(0) // COLUMN_TILES
+    expert = tl.sum((tl.load(TILES + tl.arange(0, PAD)) <= tile).to(tl.int32), 0)
+    if expert == PAD:  # This tile lies beyond the last expert's rows.
+        return
+    tile -= tl.load(TILES + expert - 1, mask=expert > 0, other=0)
+    row = tl.load(ENDS + expert - 1, mask=expert > 0, other=0) + tile * TOKENS + tl.arange(0, TOKENS)
+    end = tl.load(ENDS + expert)
+    pair = tl.load(PAIR + tl.minimum(row, end - 1)).to(tl.int64)
+    column = tl.program_id(0) % COLUMN_TILES * OUTPUTS + tl.arange(0, OUTPUTS)
+    w = WEIGHT + (expert.to(tl.int64) * (WIDTH + GATED * WIDTH) + tl.minimum(column, WIDTH - 1)) * LENGTH
+    out = _dots(X + pair // CHOSEN * LENGTH, w, LENGTH, GATED * WIDTH * LENGTH).to(OUT.dtype.element_ty)
+    tl.store(OUT + pair[None] * WIDTH + column[:, None], out, mask=(row < end)[None] & (column < WIDTH)[:, None])
+
+
+def expert_outputs(x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: int, among: int) -> Tensor:
+    """Return the unweighted output of each token's experts, [tokens, k, hidden]. It is undefined for absent experts.
+
+    Args:
+        x: [tokens, hidden].
+        chosen: [tokens, k], contiguous.
+        fc1, fc2: [experts, 2 F, hidden] with the gate rows first, and [experts, hidden, F].
+        first: The index of the first of these experts.
+        among: The number of experts over which `chosen` is spread.
+    """
+    (here, hidden, size), pairs = fc2.shape, chosen.numel()
+    between, out = x.new_empty(pairs, size), x.new_empty(*chosen.shape, hidden)
+    if not pairs:
+        return out
+    pad = triton.next_power_of_2(here + 1)
+    tiles = _tiles(2 * pairs // among, x, weights=2)
+    rows = tiles["TOKENS"]
+    ends, tile_ends, following = torch.empty((3, pad), dtype=torch.int32, device=x.device)
+    pair = torch.empty(pairs, dtype=torch.int32, device=x.device)
+    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))
+    _count[(1,)](
+        chosen, ends, tile_ends, following, pairs, first, EXPERTS=here, PAD=pad, ROWS=rows, PAIRS=_PAIRS, TIMES=times
+    )
+    _place[(triton.cdiv(pairs, 256),)](chosen, following, pair, pairs, first, EXPERTS=here, PAIRS=256)
+    for source, weight, target, each in ((x.contiguous(), fc1, between, chosen.shape[1]), (between, fc2, out, 1)):
+        width = target.shape[-1]
+        _expert_product[(min(pairs, pairs // rows + here) * triton.cdiv(width, tiles["OUTPUTS"]),)](
+            source, weight, target, pair, ends, tile_ends, WIDTH=width, LENGTH=source.shape[1], CHOSEN=each,
+            GATED=int(target is between), PAD=pad, enable_fp_fusion=False, **tiles,
+        )  # fmt: skip
+    return out
+
+
+@triton.jit(do_not_specialize=["tokens", "first"])
+def _weighted(
+    X, SCORE, CHOSEN, OUT, tokens, first,
+    WIDTH: tl.constexpr, COUNT: tl.constexpr, EXPERTS: tl.constexpr, RANGES: tl.constexpr, HERE: tl.constexpr,
+    TOKENS: tl.constexpr, COLUMNS: tl.constexpr,
+):  # fmt: skip
+    token = (tl.program_id(0).to(tl.int64) * TOKENS + tl.arange(0, TOKENS))[:, None, None]
+    part = tl.arange(0, HERE)[None, :, None]
+    column = (tl.program_id(1) * COLUMNS + tl.arange(0, COLUMNS))[None, None, :]
+    real = (token < tokens) & (column < WIDTH)
+    out = tl.zeros([TOKENS, HERE, COLUMNS], tl.float32)
+    for i in tl.static_range(COUNT):
+        pair = token * COUNT + i
+        own = tl.load(CHOSEN + pair, mask=token < tokens, other=0).to(tl.int32) * RANGES // EXPERTS - first
+        x = tl.load(X + pair * WIDTH + column, mask=real & (own >= 0) & (own < HERE), other=0.0).to(tl.float32)
+        out += tl.where(own == part, x * tl.load(SCORE + pair, mask=token < tokens, other=0.0), 0.0)
+    tl.store(OUT + (part.to(tl.int64) * tokens + token) * WIDTH + column, out.to(OUT.dtype.element_ty), mask=real)
+
+
+def weighted_sum(outputs: Tensor, scores: Tensor, chosen: Tensor, experts: int, here: range, ranges: int) -> Tensor:
+    """Weight `outputs` [tokens, k, hidden] by `scores`, and add them up to [tokens, hidden].
+
+    The `experts` form equal `ranges`. Within one, outputs are added in the order of `chosen`. The result is the
+    `tree_sum` of the ranges `here`.
+    """
+    tokens, count, width = outputs.shape
+    parts = outputs.new_empty(len(here), tokens, width)
+    columns = min(512, triton.next_power_of_2(width))
+    at_once = 32 if triton.knobs.runtime.interpret else 1
+    _weighted[(triton.cdiv(tokens, at_once), triton.cdiv(width, columns))](
+        outputs, scores, chosen, parts, tokens, here.start, WIDTH=width, COUNT=count, EXPERTS=experts, RANGES=ranges,
+        HERE=len(here), TOKENS=at_once, COLUMNS=columns, enable_fp_fusion=False,
+    )  # fmt: skip
+    return tree_sum(parts)

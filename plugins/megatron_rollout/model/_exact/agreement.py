@@ -1,0 +1,37 @@
+"""Compare the fingerprints of `probe` between the servers and the trainer ranks of a run. This module needs no torch."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping
+
+#: The entries of a fingerprint that can explain a difference, and those that must be equal.
+_CAUSES = ("megatron-rollout", "dtype", "GPU", "Triton", "torch")
+_RESULTS = ("RoPE", "layer", "logprobs")
+
+
+def require_same_bits(name: str, ours: Mapping[str, str], other_name: str, theirs: Mapping[str, str]) -> None:
+    """Raise RuntimeError, with the likely cause, unless two fingerprints have the same results."""
+    if differing := [result for result in _RESULTS if ours[result] != theirs[result]]:
+        causes = [f"{cause} {ours[cause]} against {theirs[cause]}" for cause in _CAUSES if ours[cause] != theirs[cause]]
+        remedy = "Use the same on both sides" if causes else "Install the same packages on both sides"
+        raise RuntimeError(
+            f"--true-on-policy: {name} and {other_name} compute other bits for a fixed batch ({', '.join(differing)}). "
+            f"They have {'; '.join(causes) or 'the same GPU type and the same Triton'}. {remedy}, or remove the option."
+        )
+
+
+def compare_in_job(name: str, ours: Mapping[str, str]) -> None:
+    """Compare a fingerprint with the first that any process of this Ray job gave for the model. Nobody waits for that.
+
+    Raises:
+        RuntimeError: They differ.
+    """
+    if (ray := sys.modules.get("ray")) is None or not ray.is_initialized():
+        return
+    from ray.experimental.internal_kv import _internal_kv_get, _internal_kv_put
+
+    key = f"true-on-policy/{ray.get_runtime_context().get_job_id()}/{ours['model']}"
+    _internal_kv_put(key, json.dumps([name, dict(ours)]), overwrite=False)
+    require_same_bits(name, ours, *json.loads(_internal_kv_get(key)))

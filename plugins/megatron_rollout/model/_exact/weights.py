@@ -1,0 +1,155 @@
+"""Find the weights of a megatron-core decoder layer, whether it is built from Transformer Engine's modules or from ours.
+
+This is an allow-list. A module of another class, or a parameter that the exact forward pass would not read, is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.model.architecture import Architecture, MoEConfig
+
+#: The known module classes, by their top-level package.
+_CLASSES = {
+    "megatron": """GPTModel LinearCrossEntropyModule
+        TransformerLayer MoETransformerLayer SelfAttention MLP MoELayer TopKRouter SequentialMLP TEGroupedMLP
+        SharedExpertMLP IdentityOp IdentityFuncOp ColumnParallelLinear RowParallelLinear TEColumnParallelLinear
+        TELayerNormColumnParallelLinear TERowParallelLinear TEColumnParallelGroupedLinear TERowParallelGroupedLinear
+        DotProductAttention TEDotProductAttention""",
+    "transformer_engine": "RMSNorm",
+    "torch": "RMSNorm ModuleList",
+    "megatron_rollout": "RMSNorm CoreAttention PairedAttention YarnAttention NormedProjection SparseMLP Router",
+    "trainer_hooks": "NormedLinear GroupedLinear Experts",  # The testbed's stand-ins for Transformer Engine.
+}
+
+
+@dataclass(frozen=True)
+class Mlp:
+    """A TP rank's part of an MLP. `fc1` has its gate rows, and then its up rows."""
+
+    fc1: Tensor
+    fc2: Tensor
+
+
+@dataclass(frozen=True)
+class Experts:
+    """A rank's part of an MoE layer. `fc1` and `fc2` are stacked, or have one matrix per expert.
+
+    `router_bias` is a function, because megatron-core replaces that buffer when it casts or loads the model.
+    """
+
+    config: MoEConfig
+    router: Tensor
+    router_bias: Callable[[], Tensor | None]
+    fc1: Tensor | Sequence[Tensor]
+    fc2: Tensor | Sequence[Tensor]
+    shared: Mlp | None = None
+    shared_gate: Tensor | None = None
+
+    def matrices(self) -> list[Tensor]:
+        """Return `fc1` and `fc2` as [experts, out, in]."""
+        return [w if isinstance(w, Tensor) else torch.stack(list(w)) for w in (self.fc1, self.fc2)]
+
+
+@dataclass(frozen=True)
+class Weights:
+    """The parameters themselves, so that optimizer steps and weight updates need no copy."""
+
+    input_norm: Tensor
+    qkv: Tensor
+    qkv_bias: Tensor | None
+    qk_norms: tuple[Tensor | None, Tensor | None]
+    projection: Tensor
+    mlp_norm: Tensor
+    mlp: Mlp | Experts
+    after_attention: Tensor | None = None
+    after_mlp: Tensor | None = None
+
+
+def check_class(module: Module, name: str) -> None:
+    """Raise ConfigError unless the exact forward pass knows what `module` computes."""
+    kind = type(module)
+    if kind.__name__ not in _CLASSES.get(kind.__module__.partition(".")[0], "").split():
+        found = f"{kind.__module__}.{kind.__name__}"
+        raise ConfigError([f"--true-on-policy does not cover the class {found} of {name}; remove the option"])
+
+
+class _Reader:
+    """Hands out each parameter of a layer once."""
+
+    def __init__(self, layer: Module) -> None:
+        self.name = f"layer {layer.layer_number}"
+        for path, module in layer.named_modules():
+            if "core_attention." not in path:  # Transformer Engine keeps its attention backends there.
+                check_class(module, f"{self.name} {path}".strip())
+        self.left = dict(layer.named_parameters())
+
+    def take(self, *names: str) -> Tensor:
+        for name in names:
+            if name in self.left:
+                return self.left.pop(name)
+        raise ConfigError([f"--true-on-policy: {self.name} lacks {' or '.join(names)}, which --hf-checkpoint has"])
+
+    def take_if(self, wanted: object, *names: str) -> Tensor | None:
+        return self.take(*names) if wanted else None
+
+    def mlp(self, prefix: str) -> Mlp:
+        return Mlp(self.take(f"{prefix}.linear_fc1.weight"), self.take(f"{prefix}.linear_fc2.weight"))
+
+    def experts(self, config: MoEConfig, mlp: Module) -> Experts:
+        ours = "mlp.fc1" in self.left
+        bias = "bias" if ours else "expert_bias"
+        self.take_if(ours and config.sigmoid, "mlp.router.bias")
+        if (getattr(mlp.router, bias) is not None) != config.sigmoid:
+            raise ConfigError(["--true-on-policy: --moe-router-enable-expert-bias does not agree with --hf-checkpoint"])
+
+        def matrices(which: str) -> Tensor | list[Tensor]:
+            if ours:
+                return self.take(f"mlp.{which}")
+            return [
+                self.take(
+                    f"mlp.experts.linear_{which}.weight{i}", f"mlp.experts.local_experts.{i}.linear_{which}.weight"
+                )
+                for i in range(mlp.num_local_experts)
+            ]
+
+        return Experts(
+            config,
+            self.take("mlp.router.weight"),
+            lambda: getattr(mlp.router, bias).float() if config.sigmoid else None,
+            matrices("fc1"),
+            matrices("fc2"),
+            self.mlp("mlp.shared" if ours else "mlp.shared_experts") if config.shared_size else None,
+            self.take_if(config.names.shared_gate, "mlp.shared_gate", "mlp.shared_experts.gate_weight"),
+        )
+
+
+def read_weights(layer: Module, a: Architecture) -> Weights:
+    """Return the weights of a decoder layer. Raise ConfigError if it is not the layer that `a` describes."""
+    read, after = _Reader(layer), a.family.norms_after
+    weights = Weights(
+        input_norm=read.take("input_layernorm.weight", "self_attention.linear_qkv.layer_norm_weight"),
+        qkv=read.take("self_attention.linear_qkv.weight"),
+        qkv_bias=read.take_if(a.qkv_bias, "self_attention.linear_qkv.bias"),
+        qk_norms=(
+            read.take_if(a.qk_norm, "self_attention.q_layernorm.weight"),
+            read.take_if(a.qk_norm, "self_attention.k_layernorm.weight"),
+        ),
+        projection=read.take("self_attention.linear_proj.weight"),
+        mlp_norm=read.take("pre_mlp_layernorm.weight", "mlp.linear_fc1.layer_norm_weight"),
+        mlp=read.experts(a.experts, layer.mlp) if a.experts and hasattr(layer.mlp, "router") else read.mlp("mlp"),
+        after_attention=read.take_if(
+            after, "self_attention.linear_proj.norm.weight", "post_self_attn_layernorm.weight"
+        ),
+        after_mlp=read.take_if(after, "mlp.linear_fc2.norm.weight", "post_mlp_layernorm.weight"),
+    )
+    if read.left:
+        names = ", ".join(list(read.left)[:4])
+        raise ConfigError([f"--true-on-policy does not cover the parameters {names} of {read.name}; remove the option"])
+    return weights

@@ -1,0 +1,90 @@
+"""Compile the layers of --true-on-policy at real sizes for a GPU, which needs none.
+
+    python exact_compiled.py CAPABILITY
+
+The last line is JSON: for each kernel, a description of each of its binaries.
+"""
+
+import json
+import re
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from types import SimpleNamespace
+
+import torch
+import triton
+from triton.backends.compiler import GPUTarget
+from triton.runtime.jit import JITFunction
+
+from megatron_rollout.kernels._exact import attention, products
+from megatron_rollout.kernels._exact.logprobs import exact_logprobs
+from megatron_rollout.model._exact.layer import ExactLayer, Step
+from megatron_rollout.model._exact.ranks import Ranks
+from megatron_rollout.model._exact.weights import Experts, Mlp, Weights
+from megatron_rollout.model.architecture import Architecture, MoEConfig
+from megatron_rollout.model.families import ExpertNames
+
+SHARED_KB = {80: 163, 89: 99, 90: 227, 100: 227}
+MOE = MoEConfig(frozenset(), 16, 8, 768, 1536, True, False, 1.0, None, ExpertNames())
+#: The sizes of Qwen3-30B-A3B, with fewer experts and a shared one.
+MODEL = Architecture(1, 2048, 6144, 32, 4, 128, 151936, 4096, 1e-6, 1e6, False, True, True, experts=MOE)
+
+
+class Alone(Ranks):
+    def sum(self, part):
+        return part
+
+
+def empty(*shape):
+    return torch.empty(shape, dtype=torch.bfloat16)
+
+
+def run_layer(tp, tokens):
+    heads, kv_heads = 32 // tp, max(1, 4 // tp)
+    rows, norm = (heads + 2 * kv_heads) * 128, empty(2048)
+    shared = Mlp(empty(2 * 1536 // tp, 2048), empty(2048, 1536 // tp))
+    matrices = empty(16 // tp, 1536, 2048), empty(16 // tp, 2048, 768)
+    mlp = Experts(MOE, empty(16, 2048), lambda: None, *matrices, shared)
+    weights = Weights(norm, empty(rows, 2048), empty(rows), (empty(128),) * 2, empty(2048, heads * 128), norm, mlp)
+    ranks, x = Alone(SimpleNamespace(size=lambda: tp, rank=lambda: tp - 1)), empty(tokens, 2048)
+    step = Step.of_sequences(MODEL, [tokens], heads // kv_heads, x)
+    step = Step(step.inputs, step.rope, decoded=min(tokens, 256), blocks=step.blocks)
+    ExactLayer(MODEL, weights, ranks)(x, x if tp > 1 else None, step)
+
+
+def describe(kernel):
+    with tempfile.NamedTemporaryFile(suffix=".cubin") as file:
+        file.write(kernel.asm["cubin"])
+        file.flush()
+        usage = subprocess.check_output([triton.knobs.nvidia.cuobjdump.path, "-res-usage", file.name], text=True)
+    return {
+        "shared_kb": kernel.metadata.shared / 1024,
+        "registers": int(re.search(r"REG:(\d+)", usage)[1]),
+        "spilled": int(re.search(r"STACK:(\d+)", usage)[1]),
+        "products": sorted(set(re.findall(r"\b(wgmma\.mma_async|mma\.sync|tcgen05\.mma)", kernel.asm["ptx"]))),
+    }
+
+
+def main(capability):
+    target, launch, binaries = GPUTarget("cuda", capability, 32), JITFunction.run, defaultdict(dict)
+    driver = SimpleNamespace(get_current_target=lambda: target, get_current_device=int, get_current_stream=int)
+    triton.runtime.driver.set_active(driver)
+    products.shared_memory = attention.shared_memory = lambda device: SHARED_KB[capability] * 1024
+
+    def compile_only(self, *args, **named):
+        kernel = launch(self, *args, **named | {"warmup": True})
+        binaries[kernel.name][kernel.hash] = kernel
+
+    JITFunction.run = compile_only
+    for tp, tokens in ((1, 2048), (1, 1), (8, 100)):
+        run_layer(tp, tokens)
+    logits, tokens = empty(3, 151936), torch.zeros(3, dtype=torch.long)
+    exact_logprobs(logits, tokens, torch.ones(3), 151936)
+    exact_logprobs(logits.float(), tokens, torch.ones(3), 151936, keep=logits > 0)
+    print(json.dumps({name: [describe(kernel) for kernel in found.values()] for name, found in binaries.items()}))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
