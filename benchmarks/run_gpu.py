@@ -101,6 +101,14 @@ STEPS = (
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
+    Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
+    # The targets of `rollout_ratio` and `training_ratio` are 0.85.
+    Step(
+        "true-on-policy-speed",
+        "benchmarks/bench_true_on_policy.py --profile --output {out}/true-on-policy-h200.json",
+        600,
+        "benchmarks/bench_true_on_policy.py --quick",
+    ),
     Step("parallel-generation", _tests("parallel_generation", "-n 3"), 540),
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
@@ -155,7 +163,6 @@ STEPS = (
         for requests in (256, 1024, 64)
     ),
     Step("job-paired", "benchmarks/bench_job.py --paired --num-rollout 4 --output {out} -- --profile", 240),
-    Step("true-on-policy", _tests("same_bits", "-s"), 240),
     Step(
         "job-true-on-policy",
         "benchmarks/bench_job.py --num-rollout 5 --output {out} -- --true-on-policy",

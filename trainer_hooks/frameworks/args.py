@@ -41,6 +41,11 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
             "(default: the trainer's)",
         )
         parser.add_argument(
+            "--true-on-policy",
+            action="store_true",
+            help="Make rollout and training logprobs bitwise equal. Requires `--rollout-backend megatron`.",
+        )
+        parser.add_argument(
             "--rollout-request-timeout",
             type=positive,
             help="Seconds without a generated token after which a rollout server aborts its calls (default: 3600)",

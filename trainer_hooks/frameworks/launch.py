@@ -32,6 +32,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.frameworks._nccl import check_nccl
+from trainer_hooks.frameworks._on_policy import use_exact_training
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
 from trainer_hooks.frameworks.resize import MoreGpus, fit_to_cluster
@@ -154,6 +155,8 @@ def install(framework: Framework) -> None:
                 raise_if(framework.problems(args))
                 check_nccl(args)
                 framework.use_servers(args)
+        if args.true_on_policy:
+            use_exact_training(framework.name, args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(framework, args)
         found = framework_version(framework)

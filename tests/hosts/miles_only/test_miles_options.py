@@ -101,7 +101,6 @@ def test_unsupported_server_options_are_rejected_in_one_error(dense: Path, tmp_p
         "judge: pp_size",
         "--recompute-logprobs-via-prefill",
         "--sglang-pp-size",
-        "--true-on-policy-mode",
         "--worker-comm-backend rpc",
         "lets Miles set --sglang-enable-prefill-only",
     ):

@@ -34,8 +34,6 @@ type _ServedModels = Callable[[argparse.Namespace], Sequence[Any]]
 #: Unsupported options, each with its error message.
 _REFUSED = {
     "rollout_external": "--rollout-external-engine-addrs: these addresses would replace the cells",
-    "true_on_policy_mode": "--true-on-policy-mode: Miles' trainer matches SGLang's kernels bit for bit, not a cell's; "
-    "use --deterministic for samples that repeat",
     "recompute_logprobs_via_prefill": "--recompute-logprobs-via-prefill: it needs SGLang's kernels; leave it out",
     "check_weight_update_allow_quant_error": "--check-weight-update-allow-quant-error: the servers compare exact checksums; "
     "leave it out, and --check-weight-update-equal with it",
@@ -78,6 +76,11 @@ def _read_with[T](
         given = copy.copy(args)
         if wants_megatron(args) and args.deterministic:  # Miles sends seeds only with SGLang's flag.
             args.sglang_enable_deterministic_inference = True
+        # Miles' own mode would round the logprobs to bfloat16. It is kept where `_REFUSED` has a better error than Miles.
+        own_mode = getattr(args, "true_on_policy_mode", False)
+        if wants_megatron(args) and own_mode and not getattr(args, "recompute_logprobs_via_prefill", False):
+            args.true_on_policy = True
+            args.true_on_policy_mode = False
         prepare(args)
         first_check(args)
 

@@ -62,6 +62,8 @@ def _refuse_fault_tolerance(args: Namespace) -> None:
 
 def _problems(args: Namespace) -> list[str]:
     found = _problems_with(args, lambda args: args.sglang.models)
+    if args.true_on_policy:
+        found.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")
     if token_of(args):
         found.append("--rollout-http-token: Miles 0.2.0 cannot send it; use Miles v0.1.0 or leave it out")
     return found

@@ -19,6 +19,7 @@ from typing import Any
 import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.model._exact.agreement import compare_in_job
 from trainer_hooks.frameworks._nccl import always_broadcasts
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers._states import EXIT_S
@@ -67,6 +68,7 @@ def server_command(args: Namespace) -> list[str]:
         command += ["--request-timeout", str(timeout)]
     command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
     command += ["--await-weights"] * getattr(args, "server_awaits_weights", False)  # The supervisor sets this.
+    command += ["--true-on-policy"] * getattr(args, "true_on_policy", False)
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 
@@ -104,6 +106,8 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
         )
+    if fingerprint := answer.json().get("true_on_policy"):
+        compare_in_job(f"the server at {url}", fingerprint)
     ours = nccl_version()
     theirs = answer.json().get("nccl_version")
     if ours and theirs and ours != theirs:
@@ -278,5 +282,7 @@ def start_server(args: Namespace, options: Any, flags: Sequence[str] = ()) -> Se
     asked["host"] = str(options.host).strip("[]")
     server = Server([*server_command(args), *flags], asked, ServerActor.standby)
     if options.node_rank == 0:
-        server.wait_until_healthy(f"http://{options.host}:{options.port}", options.api_key)
+        server.wait_until_healthy(url := f"http://{options.host}:{options.port}", options.api_key)
+        if getattr(args, "true_on_policy", False):  # A replacement may run on another type of GPU.
+            check_backend(url, options.api_key, args)
     return server
