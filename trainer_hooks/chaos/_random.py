@@ -114,7 +114,8 @@ def forking(slime: Slime) -> Iterator[ForkingSlime]:
     """Run a fork server for slime's environment and one for this one. Raises SystemExit if one does not start."""
     # The path must be short, because it holds Unix sockets.
     with tempfile.TemporaryDirectory(prefix="forks", dir="/tmp") as directory, contextlib.ExitStack() as stack:
-        variables = slime._variables() | {_forks.VARIABLE: directory, "RAY_ENABLE_AUTO_CONNECT": "0"}
+        variables = slime._variables()
+        variables |= {_forks.VARIABLE: directory, "TESTBED_GPUS_BY_NODE": "1", "RAY_ENABLE_AUTO_CONNECT": "0"}
         wrapper = Path(directory, "python")  # The launcher removes PYTHONPATH for --rollout-python.
         command = shlex.join(["env", f"PYTHONPATH={variables['PYTHONPATH']}", sys.executable])
         wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')

@@ -120,7 +120,7 @@ def _fork_for(link: socket.socket) -> _Request:
 def _watch(child: int, link: socket.socket) -> NoReturn:
     """Pass the proxy's signals to the child, and the child's status to the proxy."""
     exited = os.pidfd_open(child)
-    while exited not in select.select([exited, link], [], [])[0]:
+    while exited not in select.select([exited, link.fileno()], [], [])[0]:
         number = link.recv(1)
         os.kill(child, number[0] if number else signal.SIGKILL)
         if not number:

@@ -269,7 +269,6 @@ def main() -> int:
     command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
     command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    os.environ["TESTBED_GPUS_BY_NODE"] = "1"
     with local_nodes(CELL_SIZE) as nodes:
         try:
             Trial(schedule, nodes, command, args.output_dir).run()

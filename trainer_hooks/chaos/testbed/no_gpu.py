@@ -86,6 +86,13 @@ def train_in_float32(arguments: Any) -> None:
     _stand_in(arguments, "parse_args", parse_args)
 
 
+@wrapt.when_imported("megatron.training.arguments")
+def _allow_tensor_parallelism(arguments: Any) -> None:
+    """Megatron asks for the GPU's generation if TP > 1. From Blackwell on, it requires no CUDA settings."""
+    if not on_gpu() and hasattr(arguments, "get_device_arch_version"):
+        _stand_in(arguments, "get_device_arch_version", lambda: 10)
+
+
 @wrapt.when_imported("slime.utils.accelerator")
 def register_cpu(accelerator: Any) -> None:
     """Register the CPU as an accelerator backend of slime."""
@@ -137,12 +144,12 @@ def _sort_gpus_by_node(module: Any) -> None:
     """With $TESTBED_GPUS_BY_NODE, sort GPUs by the age of their nodes. slime sorts by address, which they share here."""
     import ray
 
+    if "TESTBED_GPUS_BY_NODE" not in os.environ:
+        return
     create = module._create_placement_group
 
     def create_sorted(count: int) -> Any:
         group, bundles, gpus = create(count)
-        if "TESTBED_GPUS_BY_NODE" not in os.environ:
-            return group, bundles, gpus
         nodes = ray.util.placement_group_table(group)["bundles_to_node_id"]
         places = sorted(zip(bundles, gpus, strict=True), key=lambda one: (_node_order(nodes[one[0]]), int(one[1])))
         return group, [bundle for bundle, _ in places], [gpu for _, gpu in places]
@@ -153,7 +160,7 @@ def _sort_gpus_by_node(module: Any) -> None:
 def _node_order(node: str) -> int:
     import ray
 
-    return int(next(one for one in ray.nodes() if one["NodeID"] == node)["Labels"]["testbed-order"])
+    return int(next(one for one in ray.nodes() if one["NodeID"] == node)["Labels"].get("testbed-order", 0))
 
 
 @wrapt.when_imported("slime.ray.rollout")
