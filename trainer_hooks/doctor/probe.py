@@ -9,8 +9,7 @@ import argparse
 import importlib
 import json
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from importlib import metadata
 from typing import TYPE_CHECKING, Any
 
@@ -50,19 +49,28 @@ def _environment() -> dict[str, Any]:
 def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
     """Probe the environment of the rollout servers and, if one is given, the model."""
     facts = _environment()
-    facts["unmet_pins"] = {}
-    for requirement in metadata.requires("megatron-rollout") or ():
-        name, _, pinned = requirement.partition("==")
-        if pinned and ";" not in requirement:
-            found = "not installed"
-            with suppress(metadata.PackageNotFoundError):
-                found = metadata.version(name)
-            if found.partition("+")[0] != pinned:
-                facts["unmet_pins"][requirement] = found
+    facts["unmet_pins"] = _unmet(metadata.requires("megatron-rollout") or ())
     facts["engine"] = _failure(_import_engine)
     if model:
         facts["model"] = _failure(_read_model, model, int(gpus))
     return facts
+
+
+def _unmet(requirements: Iterable[str]) -> dict[str, str]:
+    """Return the installed version for each bounded requirement that it does not meet. Extras are left out."""
+    from packaging.requirements import Requirement
+
+    unmet = {}
+    for requirement in map(Requirement, requirements):
+        if requirement.specifier and requirement.marker is None:
+            try:
+                found = metadata.version(requirement.name)
+            except metadata.PackageNotFoundError:
+                unmet[str(requirement)] = "not installed"
+                continue
+            if not requirement.specifier.contains(found, prereleases=True):
+                unmet[str(requirement)] = found
+    return unmet
 
 
 def _import_engine() -> None:

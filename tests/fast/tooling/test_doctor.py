@@ -63,6 +63,13 @@ def test_version(words):
     assert subprocess.check_output(command, text=True, timeout=120) == f"megatron-rollout {__version__}\n"
 
 
+def test_versions_are_checked_against_their_bounds():
+    from trainer_hooks.doctor.probe import _unmet
+
+    requirements = ["pytest>=1,<1000", "pytest<1", "absent-package>=1", "absent-package", "pytest==1; extra == 'gpu'"]
+    assert _unmet(requirements) == {"pytest<1": pytest.__version__, "absent-package>=1": "not installed"}
+
+
 def test_a_directory_in_place_of_the_interpreter_is_named_as_such(tmp_path):
     from trainer_hooks.doctor.cli import run_probe
 
