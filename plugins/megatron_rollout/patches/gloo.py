@@ -28,11 +28,13 @@ def _gloo_devices(address: str = "") -> list[Any]:
 class SharedGloo(dist.ProcessGroupGloo):
     """A gloo group on a shared device. torch creates one device and polling thread per group, and a rank has dozens."""
 
-    def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta) -> None:
+    def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta, **settings: object) -> None:
         options = self._Options()
         options._devices = _gloo_devices(_address.get())
         options._threads = 2 * len(options._devices)
         options._timeout = timeout
+        for name, value in settings.items():  # Newer torch passes `enable_reconfigure`.
+            setattr(options, name, value)
         super().__init__(store, rank, size, options)
 
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
 from dist_utils import RankPool, find_free_port
 from refit_payloads import _checksums, _payload, _said, _weights
 from refit_ranks import Layout, on_both
@@ -287,6 +288,7 @@ def test_ipc_handles_of_a_newer_torch_are_accepted_if_only_their_version_differs
 
     signature = inspect.signature(reductions.rebuild_cuda_tensor)
     monkeypatch.setattr(reductions, "rebuild_cuda_tensor", signature.bind)
+    monkeypatch.setattr(torch, "__version__", torch.torch_version.TorchVersion("2.11.0"))
 
     def opened(handle: bytes | None) -> bytes | None:
         given = dict.fromkeys(signature.parameters, 0) | {"storage_handle": handle}
