@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from megatron_rollout.patches import PatchError, patched
+from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
@@ -45,8 +46,7 @@ def run(job: Job) -> int:
             log = Path(args.output_dir) / "error.log"
             with suppress(OSError):  # The original error may be a full disk.
                 log.write_text("".join(traceback.format_exception(error)))
-            first = next(iter(str(error).strip().splitlines()), "")
-            print(f"error: {type(error).__name__}: {first} (details: {log})", file=sys.stderr)
+            print(f"error: {first_line(error)} (details: {log})", file=sys.stderr)
             return 1
     report.summary()
     return 0
