@@ -154,7 +154,7 @@ def _requests(prompts, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", MIXTURES)
+@pytest.mark.parametrize("family", [*MIXTURES, "glm_moe_dsa", "gpt_oss", "gemma4_text"])
 def test_every_moe_family_gives_the_logprobs_of_transformers(two_ranks, checkpoints, family):
     prompts, model = random_prompts(4), load_reference(checkpoints[family])
     outputs, _ = two_ranks.run(_staggered, str(checkpoints[family]), _requests(prompts), dict(attention_dp=2))
