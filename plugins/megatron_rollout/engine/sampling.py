@@ -304,6 +304,8 @@ class RequestSampler:
             if filters:
                 allowed = allowed.to(own.dtype).index_copy(0, filters.rows, own)
                 within = within.index_copy(0, filters.rows, own_within)
+            if self.invariant and not (self._penalized or filters):
+                within = self._invariant_logprobs(allowed, tokens)
             self._keep_nuclei(draws, allowed, tokens, within)
         return tokens, draws
 

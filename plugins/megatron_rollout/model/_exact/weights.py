@@ -52,9 +52,10 @@ class Experts:
     shared: Mlp | None = None
     shared_gate: Tensor | None = None
 
-    def matrices(self) -> list[Tensor]:
+    def matrices(self) -> tuple[Tensor, Tensor]:
         """Return `fc1` and `fc2` as [experts, out, in]."""
-        return [w if isinstance(w, Tensor) else torch.stack(list(w)) for w in (self.fc1, self.fc2)]
+        fc1, fc2 = (w if isinstance(w, Tensor) else torch.stack(list(w)) for w in (self.fc1, self.fc2))
+        return fc1, fc2
 
 
 @dataclass(frozen=True)
