@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from unittest import mock
 
 import attention_variants
 import pytest
@@ -12,7 +13,7 @@ from engine_scenarios import gpu_like_engine, live, run_alone
 from megatron_ranks import drain
 from tiny_models import load_reference, logprobs, random_prompts
 
-from megatron_rollout.model.hf_config import architecture_from_config
+from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 BLOCK = 16
@@ -56,7 +57,9 @@ def _long_sample(rank, world, checkpoint, tp, pp):
     return first, drain(engine)["turn"], max(held), len(keys)
 
 
-@pytest.mark.parametrize(("tp", "pp"), [(1, 1), (2, 1), pytest.param(1, 2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("tp", "pp"), [(1, 1), pytest.param(2, 1, marks=pytest.mark.e2e), pytest.param(1, 2, marks=pytest.mark.slow)]
+)
 def test_a_sample_may_be_longer_than_the_cache_of_its_windowed_layers(one_rank, two_ranks, mistral, tp, pp):
     first, turn, held, pages = (one_rank if tp * pp == 1 else two_ranks).run(_long_sample, str(mistral), tp, pp)[0]
     assert held == 3 and pages * BLOCK < 170
@@ -82,6 +85,23 @@ def test_a_prefix_that_has_lost_its_window_is_computed_and_cached_again(one_rank
     [(first, _, miss, hit)] = one_rank.run(_hits_after_an_eviction, str(mistral))
     assert (miss.cached_tokens, hit.cached_tokens) == (0, 96)
     assert miss.logprobs == pytest.approx(first.logprobs, abs=1e-5) == hit.logprobs
+
+
+def _with_a_soft_cap(rank, world, checkpoint):
+    plain = read_architecture(checkpoint)
+    capped = replace(plain, attention_layers=tuple(replace(one, soft_cap=1.0) for one in plain.attention_layers))
+    with mock.patch("megatron_rollout.rank.rollout_rank.read_architecture", return_value=capped):
+        engine = _engine(checkpoint, 8)
+    output = run_alone(engine, _request("sampled", range(50), 8))
+    scoring = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
+    return output, run_alone(engine, GenerationRequest("scored", output.prompt_ids + output.output_ids, scoring))
+
+
+def test_generation_and_training_apply_the_same_soft_cap(one_rank, mistral):
+    [(output, scored)] = one_rank.run(_with_a_soft_cap, str(mistral))
+    assert output.logprobs == pytest.approx(scored.prompt_logprobs[-8:], abs=1e-4)
+    uncapped = logprobs(load_reference(mistral), output.prompt_ids, output.output_ids)
+    assert output.logprobs != pytest.approx(uncapped, abs=0.1)
 
 
 def _random_events(rank, world, checkpoint, seed, options):

@@ -117,7 +117,7 @@ def check_fp8_append(device, dtype=torch.float32):
 
 
 def check_engine(checkpoint, **options):
-    """Generate with kernels and with torch: chunked prefill, a prefix hit, drafts, and pages that are reused."""
+    """Generate with kernels and with torch: chunked prefill, a prefix hit and drafts."""
     from megatron_ranks import build_rank, drain
 
     from megatron_rollout.types import GenerationRequest, SamplingParams
