@@ -1,6 +1,6 @@
 """What an FP8 KV cache adds to the difference between the logprobs of rollout and training, with real weights.
 
-    python benchmarks/bench_fp8_cache.py [--model HuggingFaceTB/SmolLM2-135M-Instruct] [--tokens 128]
+    python benchmarks/bench_fp8_cache.py [--model HuggingFaceTB/SmolLM2-135M-Instruct] [--tokens 64]
 
 The same questions are answered at temperature 1 with each type of cache, in float32 on a CPU and in bfloat16 on a GPU.
 The forward pass of training then scores the answers. The last line is JSON with the mean and the largest absolute
@@ -31,7 +31,7 @@ _QUESTIONS = (
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a directory or a Hub name")
-    parser.add_argument("--tokens", type=int, default=128, help="the length of each answer")
+    parser.add_argument("--tokens", type=int, default=64, help="the length of each answer")
     args = parser.parse_args()
     device.setup_process()
     from transformers import AutoTokenizer

@@ -50,6 +50,8 @@ def _compare(rank, world, configs):
             theirs = transformers.AutoConfig.from_pretrained(directory, pad_token_id=0, use_cache=False)
             if FAMILIES[config["model_type"]].latent:  # Redundant for MLA: transformers crashes on any other value.
                 theirs.num_key_value_heads, theirs.head_dim = theirs.num_attention_heads, theirs.qk_rope_head_dim
+            if theirs.model_type == "ministral":  # transformers crashes on its own default of None.
+                theirs.head_dim = theirs.head_dim or theirs.hidden_size // theirs.num_attention_heads
             if (meaning := (theirs.to_json_string(), read_architecture(directory))) in seen:
                 continue
             seen.add(meaning)
