@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,7 +28,21 @@ settings.load_profile("untimed")
 vars(httpx._config.DEFAULT_TIMEOUT_CONFIG).update(httpx.Timeout(120).as_dict())
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    config.option.loadscopereorder = False  # xdist would start the files with the fewest tests last, such as the jobs.
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Start with the whole jobs, so that no worker is left alone with one at the end."""
+    items.sort(key=lambda item: item.path.name != "test_main_job.py")
+    _leave_out_long_tests(config, items)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # Each full collection would otherwise walk torch, megatron-core and transformers.
+
+
+def _leave_out_long_tests(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the `e2e` and `interpreter` tests, unless the command has its own `-m` or names their file."""
     if config.getoption("markexpr") != "not slow":  # The default, from pyproject.toml.
         return
