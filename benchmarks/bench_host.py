@@ -1,6 +1,6 @@
 """Measure the host's work at real sizes: the real scheduler, step loop and HTTP server around a simulated GPU.
 
-    python benchmarks/bench_host.py [--before CHECKOUT] [--quick] [--only leak steps answers]
+    python benchmarks/bench_host.py [--before CHECKOUT] [--quick] [--only leak steps drafts answers]
 
 The model has the layers, experts and vocabulary of Qwen3-30B-A3B. `host_workloads.py` has the workloads, and runs in a
 new process for this source and for the one that `--before` names.
@@ -10,6 +10,7 @@ new process for this source and for the one that `--before` names.
 | `stall_ratio` | GPU idle time per finished 32k answer with routed experts, over that of `--before` | 0.05 |
 | `health_check_s` | The slowest `/health_generate` while 100 such answers end at once | 2 |
 | `long_request_ratio` | Host time per step for 1,024 requests with one of 128k tokens, over the same without it | 1.2 |
+| `drafts_ratio` | Host time per step with three n-gram drafts, over that without; the worse of 32 and 256 requests | 1.3 |
 | `bytes_per_request` | Growth of the resident memory over 50,000 requests | 16 |
 """
 
@@ -26,8 +27,14 @@ from typing import Any
 from result_file import Results
 
 HERE = Path(__file__).resolve().parent
-WORKLOADS = ("leak", "steps", "answers")
-TARGETS = {"stall_ratio": 0.05, "health_check_s": 2.0, "long_request_ratio": 1.2, "bytes_per_request": 16}
+WORKLOADS = ("leak", "steps", "drafts", "answers")
+TARGETS = {
+    "stall_ratio": 0.05,
+    "health_check_s": 2.0,
+    "long_request_ratio": 1.2,
+    "drafts_ratio": 1.3,
+    "bytes_per_request": 16,
+}
 SIZES = dict(requests=50_000, steps=64, one_by_one=8, at_once=100)
 QUICK_SIZES = dict(requests=5_000, steps=24, one_by_one=3, at_once=8)
 #: Release a5018e4 needs about 0.1 GB and 0.5 s for each answer that ends at the same time.
@@ -64,7 +71,7 @@ def main() -> None:
     figures: dict[str, Any] = {name: after[name] for name in TARGETS if name in after} | {"after": after}
     if args.before:
         fewer = sizes | {"at_once": min(sizes["at_once"], MOST_AT_ONCE_BEFORE)}
-        before = figures["before"] = measure(args.before.resolve(), workloads, fewer)
+        before = figures["before"] = measure(args.before.resolve(), [w for w in workloads if w != "drafts"], fewer)
         head = ["git", "-C", str(args.before), "rev-parse", "--short", "HEAD"]
         before["commit"] = subprocess.run(head, capture_output=True, text=True).stdout.strip()
         if "answers" in workloads:
@@ -72,7 +79,7 @@ def main() -> None:
     results.add("host", figures)
 
     for name, value in after.items():
-        print(f"{name:28}{value:>12}" + (f"   before {figures['before'][name]}" if args.before else ""))
+        print(f"{name:28}{value:>12}" + (f"   before {figures['before'].get(name, '-')}" if args.before else ""))
     for name, target in TARGETS.items():
         if name in figures:
             print(f"{name} {figures[name]} {'meets' if figures[name] <= target else 'MISSES'} the target of {target}")

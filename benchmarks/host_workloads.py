@@ -197,6 +197,12 @@ def steps(steps: int, **_: int) -> dict[str, float]:
     return {"step_ms": short, "step_ms_with_long_request": long, "long_request_ratio": round(long / short, 2)}
 
 
+def drafts(steps: int, **_: int) -> dict[str, float]:
+    import host_drafts  # Imported late, because earlier releases lack some of its imports.
+
+    return host_drafts.drafts(steps)
+
+
 def answers(one_by_one: int, at_once: int, **_: int) -> dict[str, float]:
     """End long answers with logprobs and routed experts, while another request keeps the GPU busy."""
     count = one_by_one + at_once
@@ -261,6 +267,6 @@ if __name__ == "__main__":
     parallel.init_megatron()
     figures: dict[str, Any] = {"source": megatron_rollout.__file__}
     for name in sys.argv[2:]:
-        figures |= {"leak": leak, "steps": steps, "answers": answers}[name](**json.loads(sys.argv[1]))
+        figures |= {"leak": leak, "steps": steps, "drafts": drafts, "answers": answers}[name](**json.loads(sys.argv[1]))
     print(json.dumps(figures), flush=True)
     os._exit(0)  # The step loops never end.
