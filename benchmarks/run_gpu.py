@@ -79,12 +79,19 @@ STEPS = (
         _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
         420,
     ),
-    # The targets are a `speedup` of 1.5 and a `worst` of 0.97.
+    # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
+    Step(
+        "drafts",
+        "benchmarks/bench_speculation.py speed --figures math worst --output {out}/speculation.json",
+        360,
+        "benchmarks/bench_speculation.py speed --figures math worst --quick",
+    ),
+    # The target is a `speedup` of 1.5.
     Step(
         "speculation",
-        "benchmarks/bench_speculation.py speed --output {out}/speculation.json",
-        300,
-        "benchmarks/bench_speculation.py speed --quick",
+        "benchmarks/bench_speculation.py speed --figures speedup --output {out}/speculation.json",
+        240,
+        "benchmarks/bench_speculation.py speed --figures speedup --quick",
     ),
     # The targets for the ratios are 1.05 for Qwen3.5, 1.0 for FP8, and 1.1 for the shapes of one rank.
     Step(

@@ -42,10 +42,24 @@ def test_true_on_policy_gives_the_same_bits(make_rank):
     assert finish(engine) == expected and engine.draft_counts.tokens_per_step > 1.5
 
 
+def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank):
+    """A repeated request finds its own records, so its drafts are right only if both sides have the same noise."""
+    shared = dict(true_on_policy=True, sampling_noise="gumbel")
+    choices = ({}, NGRAM, dict(speculative_algorithm="ngram"))
+    plain, fixed, timed = (make_rank("small-cpu", **shared, **options).engine for options in choices)
+    runs = []
+    for engine in (plain, fixed, fixed, timed, timed):
+        add_all(engine, prompts(12, 8000), lambda i: SamplingParams(max_new_tokens=200, ignore_eos=True, seed=i))
+        runs.append({name: (out.output_ids, out.logprobs) for name, out in finish(engine).items()})
+        engine.drop_prefix_cache()
+    assert all(run == runs[0] for run in runs)
+    assert fixed.draft_counts.tokens_per_step > 1.5 and timed.draft_counts.accepted
+
+
 @pytest.mark.parametrize("model", ["0.5b", "latent", "delta"])
 def test_verification_in_bfloat16_is_as_accurate_as_the_plain_forward(make_rank, model):
     """Greedy random models repeat themselves, so n-gram drafts are often right. No step may synchronize."""
-    rank = make_rank(model, max_sequence_length=8192, max_tokens=4096, **NGRAM)
+    rank = make_rank(model, max_sequence_length=8192, max_tokens=4096, sampling_noise="gumbel", **NGRAM)
     texts = [text for text in prompts(3, 8000, shortest=2500, longest=5000) for _ in range(3)]
     for _ in range(2):
         rank.engine.drop_prefix_cache()
