@@ -77,7 +77,8 @@ class SparseForward(Forward):
         keys = self._cache_index_keys(module, x, *rope)
         selected = self._select(indexer.queries(compressed, *rope)[:, 0], indexer.weights_proj(x)[:, 0], keys)
         blocks = self._table[self.inputs["table_rows"][: len(x), None], selected // block]
-        self._selected, self._places = selected, torch.where(selected < 0, -1, blocks * block + selected % block)
+        self._selected = selected
+        self._places = (blocks * block + selected % block).masked_fill_(selected < 0, -1)
 
     def _select(self, queries: Tensor, weights: Tensor, keys: Tensor) -> Tensor:
         """Return `_selected` for queries [tokens, heads, width], weights [tokens, heads] and the indexer's cache."""
