@@ -170,6 +170,7 @@ class FakeEngine:
             max_sequence_length=self.max_context_length,
             dtype="float32",
             return_routed_experts=self.return_routed_experts,
+            return_indexer_topk=False,
         )
         return RolloutSpec("fake-model", limits, tp=2, releasable_weights=True)
 
