@@ -26,13 +26,17 @@ def mend_interpreter() -> None:
     """Patch Triton's interpreter so that it runs our kernels.
 
     - Triton 3.6 calls int() on one-element arrays, which numpy 2.4 rejects.
-    - It patches its language again for each launch, which takes longer than the kernels.
+    - It patches its language again for each launch, and computes overflow checks that it then ignores. Both take longer
+      than the kernels.
     - On some CPUs, numpy's float32 matmul rounds a row differently depending on its position in the tile. Tensor cores
       do not, so the product is computed in double precision.
     - So are exponentials and logarithms, which in float32 may depend on numpy's version.
     """
     import numpy as np
+    from triton.language.semantic import TritonSemantic
     from triton.runtime import interpreter
+
+    TritonSemantic.binary_op_sanitize_overflow_impl = lambda *_: None
 
     def dot(self: Any, a: Any, b: Any, d: Any, *_: Any) -> Any:
         product = np.matmul(a.data, b.data, dtype=np.float64).astype(d.data.dtype)
