@@ -165,6 +165,7 @@ class FakeEngine:
     @property
     def spec(self):
         limits = SimpleNamespace(
+            true_on_policy=False,
             max_requests=64,
             draft_tokens=0,
             max_sequence_length=self.max_context_length,
