@@ -151,6 +151,30 @@ def test_training_and_rollout_logprobs_are_bitwise_equal(run, checkpoint, family
         assert logprobs == pytest.approx(tiny_models.logprobs(reference, prompt, output, TEMPERATURE), abs=2e-4)
 
 
+def _with_mtp_and_preemption(layout, path):
+    options = dict(speculative_algorithm="mtp", speculative_adaptive=False, max_requests=2, true_on_policy=True)
+    engine = build_rank(path, **options).engine
+    for number in range(2):
+        sampling = SamplingParams(temperature=TEMPERATURE, max_new_tokens=6, seed=number)
+        engine.add(GenerationRequest(str(number), tuple(range(1 + number, 63)), sampling))
+    engine.step()
+    engine.step()
+    engine.retract()
+    outputs = drain(engine).values()
+    assert engine.draft_counts.proposed and len(outputs) == 2
+    return [(list(o.prompt_ids), list(o.output_ids), list(o.logprobs)) for o in outputs]
+
+
+@pytest.mark.interpreter
+@pytest.mark.slow
+def test_mtp_drafts_and_preemption_change_no_bit(run, tmp_path):
+    from drafts import ModelWithHead
+
+    path = str(ModelWithHead("mimo", tmp_path).path)
+    samples = run("tp1", _with_mtp_and_preemption, path)[0]
+    assert run("tp1", _score, path, samples, CUTS[0], True)[0] == [logprobs for *_, logprobs in samples]
+
+
 @pytest.mark.interpreter
 def test_without_the_option_they_differ_by_rounding(run, checkpoint):
     samples = run("tp1", _generate, checkpoint("qwen3"), 0, False)[0]

@@ -1,10 +1,13 @@
 """--true-on-policy rejects by name whatever it does not know."""
 
 import dataclasses
+import sys
+from types import SimpleNamespace
 
 import pytest
 
 from megatron_rollout.config import EngineConfig
+from megatron_rollout.model._exact.agreement import compare_in_job
 from megatron_rollout.model._exact.coverage import exact_problems
 from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.hf_config import read_architecture
@@ -20,10 +23,19 @@ def test_covered_models(checkpoints, family):
 
 @pytest.mark.parametrize(
     ("family", "name"),
-    [("deepseek_v3", "MLA"), ("qwen3_next", "Gated DeltaNet"), ("glm4_moe", "group-limited routing")],
+    [
+        ("deepseek_v3", "MLA"),
+        ("deepseek_v32", "sparse attention"),
+        ("qwen3_next", "Gated DeltaNet"),
+        ("glm4_moe", "group-limited routing"),
+        ("minimax_m2", "a QK-norm across heads"),
+        ("olmo3", "sliding windows"),
+        ("gpt_oss", "attention sinks"),
+        ("gemma4_text", "value_norm"),
+    ],
 )
 def test_other_models_are_rejected_by_name(checkpoints, family, name):
-    assert f"does not cover {name};" in " ".join(exact_problems(read_architecture(checkpoints[family])))
+    assert f"does not cover {name}" in " ".join(exact_problems(read_architecture(checkpoints[family])))
 
 
 def test_layouts_and_features_are_rejected_by_name(checkpoints):
@@ -47,3 +59,19 @@ def test_a_field_that_is_added_later_is_rejected_unless_it_has_its_default(check
     assert exact_problems(later(**vars(a), novelty=2.0)) == [
         "--true-on-policy does not cover novelty=2.0; remove the option"
     ]
+
+
+def test_every_process_of_a_job_is_compared_with_the_first_for_its_model(monkeypatch):
+    store = {}
+    job = SimpleNamespace(is_initialized=lambda: True, get_runtime_context=lambda: SimpleNamespace(get_job_id=str))
+    kv = SimpleNamespace(
+        _internal_kv_get=store.get, _internal_kv_put=lambda key, value, overwrite: store.setdefault(key, value)
+    )
+    monkeypatch.setitem(sys.modules, "ray", job)
+    monkeypatch.setitem(sys.modules, "ray.experimental.internal_kv", kv)
+    first = dict.fromkeys(("model", "megatron-rollout", "dtype", "GPU", "torch", "RoPE", "layer", "logprobs"), "a")
+    compare_in_job("a server", first | {"Triton": "3.6"})
+    compare_in_job("rank 0", first | {"Triton": "3.5"})  # Only the results must be equal.
+    compare_in_job("another model", first | {"Triton": "3.6", "model": "b", "layer": "b"})
+    with pytest.raises(RuntimeError, match=r"rank 1 and a server .* \(layer\)\. They have Triton 3\.5 against 3\.6"):
+        compare_in_job("rank 1", first | {"Triton": "3.5", "layer": "b"})

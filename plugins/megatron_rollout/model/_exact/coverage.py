@@ -37,6 +37,10 @@ _NAMES = {
     "delta": "Gated DeltaNet",
     "fp8": "FP8 weights",
     "groups": "group-limited routing",
+    "indexer": "sparse attention",
+    "sinks": "attention sinks",
+    "logit_cap": "soft-capping",
+    "wide_qk_norm": "a QK-norm across heads",
     "attention_dp": "attention DP",
     "attention_layers": "sliding windows, attention sinks, soft-capping or heads that differ between layers",
 }
