@@ -55,7 +55,9 @@ CASES = [
     ("model", "options"), [CASES[0], *(pytest.param(*case, marks=pytest.mark.slow) for case in CASES[1:])]
 )
 def test_four_ranks_equal_one(one_rank, four_ranks, models, model, options):
-    _check_lives(one_rank, four_ranks, models[model], [1], options)
+    # Without drafts, it takes more scenarios until four groups decode different numbers of tokens.
+    seeds = [1] if options["attention_dp"] == 2 or "speculative_algorithm" in options else [0, 1, 5]
+    _check_lives(one_rank, four_ranks, models[model], seeds, options)
 
 
 @pytest.mark.slow
