@@ -159,9 +159,15 @@ def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
 
     Where layers differ, these are the first one's. The further key "layers" has the keys `PER_LAYER` of each.
     """
-    from transformers import CONFIG_MAPPING  # Imports torch.
+    import transformers
+    from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES  # Imports torch.
 
-    config_class = CONFIG_MAPPING[config_type]
+    # CONFIG_MAPPING may hold a framework's class instead: Miles registers DeepSeek-V3's for deepseek_v32.
+    if config_type not in CONFIG_MAPPING_NAMES:
+        raise ValueError(
+            f"transformers {transformers.__version__} does not know the model type {config_type}; upgrade it"
+        )
+    config_class = getattr(transformers, CONFIG_MAPPING_NAMES[config_type])
     arguments = {key: deepcopy(value) for key, value in stated.items() if key != "model_type"}
     for field in fields(config_class):
         if isinstance(field.default, float) and isinstance(arguments.get(field.name), int):

@@ -255,6 +255,14 @@ def test_a_record_that_the_host_cannot_hold_is_rejected():
         SelectedKeys(10**8, architecture_from_config(GLM_5_2), EngineConfig())
 
 
+def test_a_config_class_that_a_framework_registers_is_not_used(monkeypatch):
+    import transformers
+
+    monkeypatch.setitem(transformers.CONFIG_MAPPING._extra_content, "deepseek_v32", transformers.DeepseekV3Config)
+    sizes = dict(num_hidden_layers=61, hidden_size=7168, num_attention_heads=128, vocab_size=129280)
+    assert architecture_from_config(sizes | {"model_type": "deepseek_v32"}).indexer.top_k == 2048
+
+
 def test_pipeline_stages_begin_with_an_indexer():
     model = architecture_from_config(GLM_5_2)
     assert [list(map(len, model.stages(pp))) for pp in (2, 4)] == [[38, 40], [18, 20, 20, 20]]
