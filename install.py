@@ -45,6 +45,14 @@ def find_uv(scratch: str) -> str:
     return os.path.join(scratch, "bin", "uv")
 
 
+def _tested(*packages: str) -> list[str]:
+    """Return the requirements that pin these packages to their tested versions."""
+    import tomllib  # An older Python must get as far as the check of its version.
+
+    pins = tomllib.loads((SOURCE / "pyproject.toml").read_text())["tool"]["uv"]["constraint-dependencies"]
+    return [pin for pin in pins if pin.partition("==")[0] in packages]
+
+
 def _nccl_of(python: Path | str) -> tuple[str, str] | None:
     """Return an environment's NCCL version and major CUDA version, or None if its torch loads no NCCL."""
     isolated = [] if python == sys.executable else ["-I"]
@@ -92,7 +100,7 @@ def main() -> None:
         install = [uv, "pip", "install", "--quiet", "--reinstall-package", "megatron-rollout"]
         backend = ["--torch-backend", args.torch_backend] if args.torch_backend else []
         # Another torch build needs other CUDA libraries than the pinned ones.
-        pins = ["--no-config"] if backend else []
+        pins = ["--no-config", *_tested("torch", "megatron-core")] if backend else []
         run(*install, "--python", python, *backend, *pins, "." if args.cpu else ".[gpu]")
         _match_nccl(uv, python)
         if importlib.util.find_spec("pip"):

@@ -1,6 +1,7 @@
 """A package has one pinned version, because the environments of the frameworks are resolved under the project's pins."""
 
 import re
+import runpy
 import tomllib
 from pathlib import Path
 
@@ -17,3 +18,9 @@ def test_the_frameworks_environments_repeat_no_pin_of_the_project():
     frameworks = (ROOT / "tests/hosts/requirements.txt").read_text().splitlines()
     assert pinned(project) and pinned(frameworks)
     assert pinned(project) & pinned(frameworks) == set()
+
+
+def test_the_installer_and_the_gpu_extra_select_the_same_torch_and_megatron_core():
+    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["gpu"]
+    tested = runpy.run_path(str(ROOT / "install.py"))["_tested"]("torch", "megatron-core")
+    assert len(tested) == 2 and set(tested) <= set(extra)
