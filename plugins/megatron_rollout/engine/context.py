@@ -47,6 +47,7 @@ class PagedContext(ContextWithoutCache):
         recurrent: bool,
     ) -> None:
         lru = PrefixCachingEvictionPolicy.LRU
+        tokens = config.max_tokens or 0
         options = InferenceConfig(
             # A prompt that fills the context still gets one token.
             max_sequence_length=min(
@@ -56,7 +57,7 @@ class PagedContext(ContextWithoutCache):
             buffer_size_gb=0,
             block_size_tokens=config.block_size_tokens,
             max_requests=config.max_requests,
-            max_tokens=config.max_tokens,
+            max_tokens=tokens + -tokens % groups.tp.size(),  # megatron-core 0.21 demands a multiple.
             enable_chunked_prefill=True,
             enable_prefix_caching=config.prefix_caching,
             prefix_caching_eviction_policy=lru,
@@ -67,6 +68,7 @@ class PagedContext(ContextWithoutCache):
             **INFERENCE_OPTIONS,
         )
         super().__init__(model_config, options)
+        self.max_tokens = tokens
         self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
         # megatron-core keeps this on the GPU, where each write would wait for the running step.
         self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)

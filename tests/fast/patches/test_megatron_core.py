@@ -126,3 +126,13 @@ def _first_batch(rank, world, checkpoint):
 @pytest.mark.parametrize(("family", "admitted"), [("qwen3", "a0 a1 a2 b0 b1 c0"), ("qwen3_5_text", "a0")])
 def test_no_request_overtakes_one_that_waits_for_its_prefix(one_rank, checkpoints, family, admitted):
     assert one_rank.run(_first_batch, str(checkpoints[family])) == [admitted.split()]
+
+
+def _first_chunk(rank, world, checkpoint):
+    engine = gpu_like_engine(checkpoint, 16, tp=world, max_tokens=37)
+    engine.add(GenerationRequest("long", (1,) * 100, SamplingParams(max_new_tokens=4)))
+    return len(engine.scheduler.next_batch()[0].tokens)
+
+
+def test_the_token_budget_need_not_be_a_multiple_of_tp(two_ranks, checkpoints):
+    assert two_ranks.run(_first_chunk, str(checkpoints["qwen3"])) == [37, 37]
