@@ -31,6 +31,13 @@ CASES = [
     Case("disk", "glm4", F32, Layout(tp=2), Layout()),
     Case("broadcast", "glm", F32, Layout(), Layout(tp=2)),
 ]
+SLOW_CASES = [
+    Case("reshard", "gpt_oss", F32, Layout(tp=2), Layout()),
+    Case("broadcast", "gpt_oss", BF16, Layout(), Layout(tp=2)),
+    Case("disk", "gemma4_text", F32, Layout(), Layout(tp=2)),
+    Case("reshard", "gemma4_text", CAST, Layout(), Layout(pp=2)),
+    Case("reshard", "olmo3", F32, Layout(), Layout(tp=2)),
+]
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +45,9 @@ def store() -> Any:
     return loopback_store()
 
 
-@pytest.mark.parametrize("case", CASES, ids=str)
+@pytest.mark.parametrize(
+    "case", [*CASES, *(pytest.param(case, marks=pytest.mark.slow) for case in SLOW_CASES)], ids=str
+)
 def test_a_refit_is_exact(
     case: Case, one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], store: Any, tmp_path: Path
 ) -> None:
