@@ -69,8 +69,15 @@ def random_response(rng, matcher):
         ids.append(token)
 
 
-@pytest.mark.parametrize("as_tokens", [True, False])
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.e2e] * (name in IN_CI)) for name in _LAYOUTS])
+@pytest.mark.parametrize(
+    ("name", "as_tokens"),
+    [
+        pytest.param(name, as_tokens, marks=[pytest.mark.e2e] * (name in IN_CI))
+        for name, layout in _LAYOUTS.items()
+        for as_tokens in (True, False)
+        if as_tokens or not layout.thought  # Random bytes would never spell the tag that ends a thought.
+    ],
+)
 def test_the_grammar_and_the_parser_agree(name, as_tokens):
     tokenizer, matcher = compiled(name, as_tokens, parallel=True)
     layout, rng, counts = _LAYOUTS[name], random.Random(0), set()
