@@ -70,9 +70,6 @@ def indexer_problems(resolved: Mapping[str, Any], stated: Mapping[str, Any], fam
         if stated.get("index_topk"):
             yield f"index_topk={stated['index_topk']}: this family has no sparse attention"
         return
-    if missing := [key for key in _SIZES if key not in resolved]:  # Miles registers a config class without defaults.
-        yield from (f"{key} is missing" for key in missing)
-        return
     yield from (f"{key}={resolved[key]} must be at least 1" for key in _SIZES if resolved[key] < 1)
     if (width := resolved["index_head_dim"]) < (rotated := resolved["qk_rope_head_dim"]):
         yield f"index_head_dim={width} must be at least qk_rope_head_dim, {rotated}"

@@ -243,8 +243,6 @@ def config(words: list[str], checkout: Path) -> dict[str, Any]:
         found = {"n_group": 1, "topk_group": 1, "n_routed_experts": found["num_experts"], "q_lora_rank": None} | found
         if FAMILIES[kind].latent:
             found.pop("head_dim", None)
-    if kind == "deepseek_v32":  # Miles replaces the config class that has these defaults.
-        found |= {"index_n_heads": 64, "index_head_dim": 128, "index_topk": 2048}
     if name.upper().startswith("GLM-5.2"):  # No training option says which layers have an indexer.
         found |= {"index_topk_freq": 4, "index_skip_topk_offset": 3}
     if kind.startswith(("qwen3_next", "qwen3_5")):
