@@ -128,14 +128,15 @@ def _literals() -> None:
 
 def _streams() -> None:
     only = Stream()
-    for name, replacement in {
+    replacements: dict[str, Any] = {
         "Event": Event,
         "Stream": Stream,
         "current_stream": lambda *args, **kwargs: only,
         "default_stream": lambda *args, **kwargs: only,
         "is_current_stream_capturing": lambda: False,
         "stream": lambda *args, **kwargs: contextlib.nullcontext(),
-    }.items():
+    }
+    for name, replacement in replacements.items():
         patch(torch.cuda, name, replacement, reason="CPU work is synchronous, so streams and events do nothing.")
     for name in ("range_push", "range_pop"):
         patch(torch.cuda.nvtx, name, lambda *args, **kwargs: 0, reason="NVTX needs CUDA.")
