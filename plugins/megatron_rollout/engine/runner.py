@@ -50,6 +50,8 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
     Raises:
         ValueError: That backend cannot run here.
     """
+    if config.kv_cache_dtype == "fp8_e4m3" and on_gpu() and torch.cuda.get_device_capability() < (8, 9):
+        raise ValueError("kv_cache_dtype 'fp8_e4m3' needs a GPU of compute capability 8.9 or later; use 'auto'")
     if architecture.indexer:
         return choose_sparse_forward(config)
     backend = "triton" if config.true_on_policy else config.attention_backend
@@ -62,8 +64,6 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
         )
     if not runs_triton():
         raise ValueError("attention backend 'triton' needs CUDA; use 'auto'")
-    if config.kv_cache_dtype == "fp8_e4m3" and on_gpu() and torch.cuda.get_device_capability() < (8, 9):
-        raise ValueError("kv_cache_dtype 'fp8_e4m3' needs a GPU of compute capability 8.9 or later; use 'auto'")
     from megatron.core.transformer.attention import HAVE_FA4
 
     from megatron_rollout.engine.forward_fused import FlashForward, FusedForward
@@ -211,8 +211,9 @@ class ModelRunner:
             if self.forward.captures_prefill:
                 self._sizes[True] = sizes(self._max_tokens, prefill=True)
         logits = self._logits(self._decoder(self._dummy(prefill=True), self._max_tokens), self._dummy(prefill=True))
-        # Larger steps use other MoE kernels.
-        for power in range(MAX_PREFILL_GRAPH.bit_length(), (self._max_tokens - 1).bit_length()):
+        # The MoE kernels depend on the step's size, so run the sizes that no graph covers.
+        captured = MAX_PREFILL_GRAPH if self._sizes[True] else 2
+        for power in range(captured.bit_length(), (self._max_tokens - 1).bit_length()):
             self._decoder(self._dummy(prefill=True), self._padded_size(2**power, prefill=True))
         longest = min(self._max_tokens, self.forward.table_width * config.block_size_tokens)
         if self.cache.recurrent and config.attention_backend == "flash" and longest > MIN_CHUNKED:

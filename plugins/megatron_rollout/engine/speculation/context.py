@@ -8,7 +8,6 @@ because the next step overwrites their keys and values.
 from __future__ import annotations
 
 import functools
-from collections import deque
 
 import numpy as np
 import torch
@@ -49,7 +48,6 @@ class SpeculativeContext(PagedContext):
     ) -> None:
         super().__init__(model_config, config, size, groups, recurrent=architecture.delta is not None)
         self.draft_length = TimedDraftLength(config, functools.partial(_slowest, groups))
-        self._prefills: deque[bool] = deque()  # Whether each unfinished step has a prefill.
         # These count the drafts per request of the next step and of unfinished ones.
         self._drafts = self._in_flight = 0
         #: For each slot, its response's snapshot holds only block boundaries beyond this length.
@@ -66,13 +64,12 @@ class SpeculativeContext(PagedContext):
         if self._drafts:
             batch.states[: batch.decoding, 1] = -1  # Recurrent states are written after the verification.
         self._in_flight += self._drafts
-        self._prefills.append(batch.has_prefill)
         return batch
 
-    def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int) -> None:
+    def accept(self, request_ids: list[int], accepted: np.ndarray, drafts: int, *, prefill: bool = False) -> None:
         """Advance the decoding requests of a finished step by the `accepted` ones of their `drafts`, if they still run."""
         self._in_flight -= drafts
-        self.draft_length.observe(accepted, drafts, prefill=self._prefills.popleft())
+        self.draft_length.observe(accepted, drafts, prefill=prefill)
         if not drafts:
             return
         running, lengths = self.running, self.request_kv_length_offsets.numpy()

@@ -50,7 +50,7 @@ class MTPDrafter:
         most = min(config.max_requests, config.max_verified_tokens // 2)
         decode = [size for prefill, size in graphs if not prefill]
         largest = min((size for size in decode if size >= most), default=0)
-        for size in sorted({size for _, size in graphs}, reverse=True):
+        for size in sorted({size for kind, size in graphs if isinstance(kind, bool)}, reverse=True):
             self._target.load(dummy, size)
             graphs.capture(("mtp keys", size), functools.partial(self._cache_keys, self._hidden[:size]))
             if size in decode and size <= largest:
