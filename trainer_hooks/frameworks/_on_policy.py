@@ -21,6 +21,7 @@ _UNCOVERED = {
     "lora_rank": "LoRA is not covered; train all weights",
     "multi_lora": "LoRA is not covered; train all weights",
     "multimodal_keys": "images are not covered; leave it out",
+    "sglang_config": "its other models would get the policy's restrictions; serve them separately",
     "attention_dropout": "rollouts have no dropout; set it to 0",
     "hidden_dropout": "rollouts have no dropout; set it to 0",
     "moe_input_jitter_eps": "rollouts have no jitter; leave it out",
