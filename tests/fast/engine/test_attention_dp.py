@@ -67,9 +67,7 @@ def test_four_ranks_equal_one(one_rank, four_ranks, models, model, options):
         pytest.param(
             "delta",
             dict(max_tokens=100, kv_cache_management_mode="offload", max_requests=6),
-            marks=pytest.mark.xfail(
-                reason="A logprob is 2.6e-5 from one rank's. Whether that is rounding is unconfirmed."
-            ),
+            marks=pytest.mark.xfail(reason="One logprob is off by 2.6e-5. Without groups, rounding reaches 1.3e-5."),
         ),
         ("mla", dict(max_tokens=65, async_scheduling=False)),
         ("mla", dict(max_tokens=100, speculative_algorithm="mtp", **DRAFTS)),
