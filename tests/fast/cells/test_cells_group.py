@@ -58,6 +58,7 @@ def failures(members: list[Member], timeout: float = 60.0) -> list[MemberError]:
     return found
 
 
+@pytest.mark.e2e
 def test_all_reduce_of_a_tensor_in_many_pieces(members: Members) -> None:
     assert each(members.live, "reduce", elements=LARGE) == [10.0] * 4
 

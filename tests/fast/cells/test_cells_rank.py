@@ -72,6 +72,7 @@ def _abort_during_micro_batches(index, world, checkpoint, tp, pp):
     return stopped_after, torch.equal(_whole_gradient(trainer), expected)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("tp", "pp", "passes"), [(1, 1, [3, 3]), (2, 1, [2, 2]), (1, 2, [3, 2])], ids=["DP", "TP", "PP"]
 )

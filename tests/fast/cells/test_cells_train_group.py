@@ -26,6 +26,7 @@ BEFORE_THE_DECISION = MOMENTS[:4]
 HOWS = ("SIGKILL", "SIGSTOP", "exception")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(24))
 def test_random_faults_leave_weights_and_audit_correct(seed: int, tmp_path: Path) -> None:
     """In each call, up to all cells but one fail at random injection points, and sometimes a heal fails too."""

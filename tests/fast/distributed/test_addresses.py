@@ -116,6 +116,7 @@ def _namespaces_allowed() -> bool:
     return tools and subprocess.run(["unshare", "-rn", "ip", "link"], capture_output=True).returncode == 0
 
 
+@pytest.mark.e2e
 @pytest.mark.skipif(not _namespaces_allowed(), reason="this machine does not let us make network namespaces")
 def test_the_same_port_on_two_nodes_in_network_namespaces() -> None:
     run = subprocess.run(

@@ -77,8 +77,8 @@ def test_every_stage_of_a_server_has_attention():
 # With 8 stages, the fullest is one with 3 layers and the embedding.
 @pytest.mark.parametrize(("pp", "parameters"), [(1, 4.022e9), (8, 3 * 100.93e6 + 388.96e6)])
 def test_weights_and_kv_cache_take_the_static_fraction(pp, parameters):
-    args = Namespace(mem_fraction_static=0.9, tp_size=1, pp_size=pp)
-    cache = serve_args._kv_cache_gb(args, QWEN3_4B, 150 * 10**9) * 2**30
+    args = Namespace(mem_fraction_static=0.9)
+    cache = serve_args._kv_cache_gb(args, QWEN3_4B, 1, pp, 150 * 10**9) * 2**30
     assert cache + 2 * parameters == pytest.approx(135e9, rel=1e-4)
 
 

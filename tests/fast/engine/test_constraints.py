@@ -23,13 +23,14 @@ def _lives(rank, world, checkpoint, seeds, options):
     return constrained_lives(checkpoint, seeds, **options)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("pool", "options", "seeds"),
     [
         ("one_rank", {}, [0]),
         ("one_rank", DRAFTS, [1]),
-        pytest.param("two_ranks", DRAFTS | dict(tp=2), [2], marks=pytest.mark.e2e),
-        pytest.param("two_ranks", dict(pp=2), [3], marks=pytest.mark.e2e),
+        ("two_ranks", DRAFTS | dict(tp=2), [2]),
+        ("two_ranks", dict(pp=2), [3]),
         pytest.param("one_rank", DRAFTS, range(4, 24), marks=pytest.mark.slow),
         pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0], marks=pytest.mark.slow),
     ],

@@ -23,7 +23,7 @@ def _choices(rank, world):
             mock.patch("torch.cuda.get_device_capability", return_value=(major, 0)),
             mock.patch("importlib.util.find_spec"),
         ):
-            backends[major] = runner.choose_forward(EngineConfig(), SimpleNamespace(latent=None)).name
+            backends[major] = runner.choose_forward(EngineConfig(), SimpleNamespace(latent=None, indexer=None)).name
     return backends, [_tilings(128, torch.bfloat16, 228 * 1024, major)[0].occupancy for major in (9, 10)]
 
 

@@ -51,6 +51,7 @@ def test_greedy_output_matches_transformers(one_rank: RankPool, checkpoints: dic
     assert result["reasons"] == {"length"}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("family", "tp", "pp", "sp"),
     [("llama", 2, 1, False), ("qwen2", 1, 2, False), ("qwen3", 2, 1, True), ("qwen3-tied", 1, 2, False)]

@@ -23,11 +23,13 @@ def _agreement(rank, world, model):
     return head_agreement(engine, model, Script(engine, 0.6))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", HEADS)
 def test_drafts_equal_those_of_transformers(one_rank, tmp_path, family):
     assert one_rank.run(_agreement, ModelWithHead(family, tmp_path)) == [1.0]
 
 
+@pytest.mark.e2e
 def test_tensor_parallelism_shards_the_head(two_ranks, tmp_path):
     assert two_ranks.run(_agreement, ModelWithHead("glm4_moe", tmp_path)) == [1.0, 1.0]
 
@@ -46,6 +48,7 @@ def _updates(rank, world, directory):
     return [*found, head_agreement(rollout.engine, old, script), head_agreement(rollout.engine, new, script)]
 
 
+@pytest.mark.e2e
 def test_a_weight_update_may_bring_the_head_or_leave_it_out(one_rank, tmp_path):
     ((*current, outdated),) = one_rank.run(_updates, tmp_path)
     assert current == [1.0] * 3 and outdated < 0.2

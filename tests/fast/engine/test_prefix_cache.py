@@ -46,6 +46,7 @@ def _conversation(rank, world, checkpoint):
     return engine.context.lifetime_prefill_token_count
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["qwen3", "qwen3_5_text"])
 def test_a_conversation_prefills_only_what_each_turn_adds(one_rank, checkpoints, family):
     (prefilled,) = one_rank.run(_conversation, str(checkpoints[family]))
@@ -70,6 +71,7 @@ def _overflow(rank, world, checkpoint, prefix_cache):
     return (engine.context.lifetime_prefill_token_count - prompts) / generated, engine.scheduler.preemptions
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("prefix_cache", [True, False])
 def test_preemption_recomputes_little_at_four_times_the_cache_size(one_rank, checkpoints, prefix_cache):
     [(recomputed, preemptions)] = one_rank.run(_overflow, str(checkpoints["qwen3"]), prefix_cache)

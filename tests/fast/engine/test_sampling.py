@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from dist_utils import RankPool
 
 LOGPROB_TOLERANCE = 1e-4
@@ -223,6 +224,7 @@ def _distribution_case(rank: int, world: int, checkpoint: str, count: int) -> di
     }
 
 
+@pytest.mark.e2e
 def test_sampling_follows_the_distribution(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     (result,) = one_rank.run(_distribution_case, str(checkpoints["llama"]), 1500)
     # The bound is the 99.99% quantile of chi-square with n bins, in the Wilson-Hilferty approximation.

@@ -31,6 +31,7 @@ def test_a_run_that_can_work_gets_a_warning(caplog, colocate, transport):
     assert ("servers of a dead cell" in caplog.text) == colocate
 
 
+@pytest.mark.e2e
 def test_the_launcher_examines_the_servers_environment_before_it_starts_anything(monkeypatch):
     args = Namespace(rollout_python=sys.executable, colocate=False)
     message = f"NCCL 2.27.5 and --rollout-python has {dotted(nccl_version())}.* nvidia-nccl-cu1.==2.27.5"

@@ -423,6 +423,7 @@ def test_long_prompts_are_tokenized_in_a_thread():
         assert TOKENIZER.decode(ids) == f"<|im_start|>user\n{long}<|im_end|>\n<|im_start|>assistant\n"
 
 
+@pytest.mark.e2e
 def test_256_concurrent_calls_receive_all_their_tokens():
     """Nothing is lost between the engine's thread and the loop, and a call that does not stream wakes the loop once."""
     engine = FakeEngine(TOKENIZER, max_context_length=1000)

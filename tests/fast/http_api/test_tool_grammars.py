@@ -69,6 +69,7 @@ def random_response(rng, matcher):
         ids.append(token)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("name", "as_tokens"),
     [

@@ -11,6 +11,7 @@ def _rollout(rank, world, checkpoint, layout):
     return disturbed_rollout(build_rank(checkpoint, **layout, **options))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [

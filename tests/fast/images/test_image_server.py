@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
+import pytest
 from megatron_ranks import build_rank, end, start_loop
 from tiny_vlms import END, PAD, START, TAG, Reference, make_vlm, picture
 from transformers import AutoTokenizer
@@ -103,6 +104,7 @@ def _serve(rank, world, checkpoint, trained):
         end(loop)
 
 
+@pytest.mark.e2e
 def test_served_logprobs_match_transformers(two_ranks, tmp_path):
     checkpoints = (make_vlm("qwen3_5_moe", tmp_path / str(seed), seed=seed) for seed in range(2))
     difference, _ = two_ranks.run(_serve, *checkpoints)

@@ -70,5 +70,6 @@ def _cycles(rank, world, checkpoint):
     return True
 
 
+@pytest.mark.e2e
 def test_discarded_weights_take_no_host_memory_and_need_every_tensor(two_ranks, tmp_path):
     assert two_ranks.run(_cycles, str(ModelWithHead("mimo", tmp_path).path)) == [True, True]

@@ -120,6 +120,7 @@ def _adapters(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     return result
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("family", ["qwen3", "llama", "glm4", "qwen3_5_text"])  # The last two have fused projections.
 def test_adapters_are_loaded_replaced_and_unloaded(
     two_ranks: RankPool, checkpoints: dict[str, Path], family: str

@@ -94,6 +94,7 @@ def test_children_of_a_rank_are_killed_with_it() -> None:
     wait_for(lambda: not alive(sleeper))
 
 
+@pytest.mark.e2e
 def test_children_die_with_a_killed_parent() -> None:
     code = "import dist_utils, multiprocessing, time; "
     # This fork server preloads nothing.

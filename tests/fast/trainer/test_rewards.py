@@ -246,6 +246,7 @@ runpy.run_module("trainer_hooks.trainer", run_name="__main__")
 """
 
 
+@pytest.mark.e2e
 def test_an_interrupted_run_ends_although_a_reward_is_stuck_in_a_thread() -> None:
     """The reward process must exit too, because it keeps the output pipe open."""
     here = str(Path(__file__).parents[1] / "support")

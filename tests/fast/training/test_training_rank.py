@@ -67,6 +67,7 @@ def test_one_two_and_three_cells_take_the_same_step(one_rank: RankPool, checkpoi
             assert 0 in sizes, "a cell without samples takes part"
 
 
+@pytest.mark.e2e
 def test_thirteen_samples_over_every_split(one_rank: RankPool, checkpoints: dict[str, Path]) -> None:
     fixed: list[dict[str, Any]] = [{"cells": c, "micro_batch_size": m} for c in (1, 2, 3, 4) for m in (1, 2, 4)]
     capped = [
@@ -132,11 +133,12 @@ MORE_FAMILIES = [
 ]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("family", "name"),
     [("qwen3", name) for name in LAYOUTS if name != "TP2"]
     + [("qwen3_moe", "TP2"), ("qwen2_moe", "PP2")]
-    + [pytest.param(*case, marks=pytest.mark.e2e) for case in MORE_FAMILIES],
+    + list(MORE_FAMILIES),
 )
 def test_layouts_take_the_same_step(
     on_one_rank: Callable[[str], dict[str, Any]],
@@ -486,6 +488,7 @@ def _launches_case(rank: int, world: int, checkpoint: str) -> dict[str, int]:
     return dict(counting.found.most_common())
 
 
+@pytest.mark.e2e
 def test_a_packed_step_launches_few_kernels_and_never_synchronizes(one_rank: RankPool, tmp_path: Path) -> None:
     """No operation runs per sequence, and none synchronizes with the GPU.
 

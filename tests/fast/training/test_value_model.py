@@ -82,6 +82,7 @@ def one_critic(one_rank: RankPool, checkpoints: dict[str, Path]) -> dict[str, An
     return one_rank.run(measure, str(checkpoints["qwen3-tied"]), {}, [{"micro_batch_size": 12}], "critic")[0][0]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("layout", list(TWO_RANKS))
 def test_layouts_give_equal_values_and_gradients(
     one_critic: dict[str, Any], two_ranks: RankPool, checkpoints: dict[str, Path], layout: str
@@ -126,6 +127,7 @@ def one_policy(one_rank: RankPool, checkpoints: dict[str, Path]) -> dict[str, An
     return packed
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("layout", ["TP2+SP", "PP2", "CP2"])
 def test_packed_and_padded_policy_results_agree(
     one_policy: dict[str, Any], two_ranks: RankPool, checkpoints: dict[str, Path], layout: str
@@ -163,6 +165,7 @@ def _cut_case(rank: int, world: int, checkpoint: str, layout: dict[str, Any], ro
     return results
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("role", ["critic", "actor"])
 def test_the_gradient_is_independent_of_micro_batches_cp_and_cells(
     one_rank: RankPool, two_ranks: RankPool, checkpoints: dict[str, Path], role: str
@@ -306,6 +309,7 @@ def _training(rank: int, world: int, checkpoint: str, directory: str, layout: di
     }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("layout", [{"tp": 2, "sequence_parallel": True}, {"pp": 2}], ids=["TP2+SP", "PP2"])
 def test_critic_learns_resumes_and_exports(
     two_ranks: RankPool, checkpoints: dict[str, Path], tmp_path: Path, layout: dict[str, Any]
