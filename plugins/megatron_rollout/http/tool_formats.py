@@ -297,7 +297,7 @@ FORMATS = {
         rf"<\|tool_call>call:{_NAME}(?=\{{)",
         _parse_gemma,
         r"<tool_call\|>",
-        raw_value_end=rf"{_GEMMA_QUOTE}[\]}}]*\}}<tool_call\|>",
+        raw_value_end=rf"{_GEMMA_QUOTE}(?s:(?!{_GEMMA_QUOTE}).)*?\}}<tool_call\|>",  # Numbers may follow the last string.
     ),
     "glm": _GLM,
     "glm45": _GLM,

@@ -136,7 +136,15 @@ def test_well_formed_calls_parse_back_at_any_chunking(form, written, cuts):
     result = read(text)
     assert result == read(text, cuts, form) == read(text, range(len(text)))
     ambiguous = any(tag in json.dumps(written) for tag in DELIMITERS.get(form, ()))
-    assert result == ("", "", written) or (ambiguous and result == (text, "", []))
+    # Two different calls may be written alike, apart from the whitespace between tags.
+    same_text = "".join("".join(WRITERS[form](*call) for call in result[2]).split()) == "".join(text.split())
+    assert result == ("", "", written) or (ambiguous and (result == (text, "", []) or same_text))
+
+
+@pytest.mark.parametrize("value", ['<|"|>', 'a<|"|>}<tool_call|>'])
+def test_a_gemma_string_that_is_cut_short_is_noticed_before_a_number(value):
+    text = "\n".join(WRITERS["gemma4"]("save", written) for written in ({}, {"text": value, "x": 0.0}))
+    assert read(text) == (text, "", [])
 
 
 @st.composite
