@@ -22,7 +22,7 @@ import psutil
 import pytest
 import torch
 import torch.distributed as dist
-from framework_runs import LIMIT_S, PYTHON, break_in_update, breakable, running, versions, wait_until
+from framework_runs import LIMIT_S, PYTHON, break_in_update, breakable, job_processes, running, versions, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -32,13 +32,13 @@ from trainer_hooks.log import read_events
 ROLLOUTS, KILLED_AFTER = 4, 1
 
 
-def servers(run: subprocess.Popen[str]) -> list[psutil.Process]:
-    """Return the server processes that `run` has started, oldest first."""
+def servers() -> list[psutil.Process]:
+    """Return the server processes of the running job, oldest first."""
     found = []
-    for process in psutil.process_iter(["cmdline", "create_time"]):
+    for process in job_processes():
         with contextlib.suppress(psutil.NoSuchProcess):
-            ours = "megatron_rollout.serve" in (process.info["cmdline"] or ())
-            if ours and run.pid in (parent.pid for parent in process.parents()):
+            process.info = process.as_dict(["cmdline", "create_time"])
+            if "megatron_rollout.serve" in (process.info["cmdline"] or ()):
                 found.append(process)
     return sorted(found, key=lambda process: process.info["create_time"])
 
@@ -67,7 +67,7 @@ def _version(server: psutil.Process) -> int | None:
 def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: float, moment: str) -> None:
     """Kill a server after a rollout, and wait until its replacement has the weights and the run has ended."""
     wait_until((saved / f"{KILLED_AFTER}.pt").exists, run, log, deadline)
-    killed, *_ = first = servers(run)
+    killed, *_ = first = servers()
     if moment == "update":
         break_in_update(run, log, deadline)
     if FRAMEWORK == "miles":  # slime replaces the server before the next update, while Miles may do so later.
@@ -77,7 +77,7 @@ def _kill_one(run: subprocess.Popen[str], log: Path, saved: Path, deadline: floa
     newest = 0  # This is the highest weight version seen on a replacement.
     while run.poll() is None:
         assert time.monotonic() < deadline, log.read_text()[-4000:]
-        for version in map(_version, set(servers(run)) - set(first)):
+        for version in map(_version, set(servers()) - set(first)):
             if version is not None:
                 newest = max(newest, version)
                 # Miles has noticed the replacement too.
@@ -172,7 +172,7 @@ def test_a_server_that_dies_while_cells_train_is_replaced_before_weights_come_by
     options += " --on-cell-failure wait"  # Otherwise so short a run may end before the replacement has started.
     with running(tmp_path / "job", log := tmp_path / "log", *options.split()) as run:
         wait_until((tmp_path / "0.pt").exists, run, log, time.monotonic() + LIMIT_S)
-        servers(run)[0].kill()
+        servers()[0].kill()
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     assert [e["side"] for e in read_events(tmp_path / "run/events.jsonl") if e.kind == "cell_restarted"] == ["rollout"]
     assert set.union(*map(versions, torch.load(tmp_path / "2.pt", weights_only=False)["samples"])) == {"3"}

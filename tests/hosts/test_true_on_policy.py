@@ -4,10 +4,6 @@ import argparse
 import json
 import os
 import runpy
-import subprocess
-import sys
-import tempfile
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -18,8 +14,9 @@ from worlds import Harness, TrainActor, World, answers, call, distance, weights,
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos._random import _SERVER_MODULES, _SLIME_MODULES
+from trainer_hooks.chaos._random import _SERVER_MODULES
 from trainer_hooks.chaos.testbed import _forks
+from trainer_hooks.chaos.testbed._fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.frameworks._on_policy import use_exact_training
@@ -60,27 +57,19 @@ def interpret(args):
 
 
 @pytest.fixture(scope="module")
-def interpreted_servers():
-    """Run the servers' kernels in the interpreter. In slime, which has many runs, all processes fork from preloaded ones."""
-    # The path must be short, because it holds Unix sockets.
-    with tempfile.TemporaryDirectory(dir="/tmp") as name, pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
-        directory = Path(name)
-        (directory / "sitecustomize.py").write_text(SITE)
-        python, paths = directory / "python", os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
-        python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export PYTHONPATH={paths}\nexec {PYTHON} "$@"\n')
+def interpreted_servers(tmp_path_factory):
+    """Run the servers' kernels in the interpreter, which their fork server has set up."""
+    directory = tmp_path_factory.mktemp("interpreted")
+    (directory / "sitecustomize.py").write_text(SITE)
+    paths = os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
+    with (
+        fork_servers({PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        python, variables = directory / "python", f"PYTHONPATH={paths} {_forks.VARIABLE}={servers.directory}"
+        python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export {variables}\nexec {PYTHON} "$@"\n')
         python.chmod(0o755)
         patch.setattr("launched.PYTHON", python)
-        for variable, value in {_forks.VARIABLE: name, "TESTBED_GC_THRESHOLD": "100000"}.items():
-            patch.setenv(variable, value)
-        environment = os.environ | {"RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid())}  # Read on import.
-        servers = []
-        for program, modules in ((sys.executable, _SLIME_MODULES), (python, _SERVER_MODULES)) * (FRAMEWORK == "slime"):
-            server = subprocess.Popen(
-                [program, "-m", _forks.__name__, *modules], stdout=subprocess.PIPE, env=environment
-            )
-            servers.append(stack.enter_context(server))
-            stack.callback(server.kill)
-        assert all(b"ready\n" in server.stdout for server in servers)
         yield
 
 

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shlex
-import signal
-import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
-from megatron_rollout.process import end_with_parent
-from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos._schedules import CELLS, SETTLED_ROLLOUT, Schedule, draw
 from trainer_hooks.chaos.slime import DISTANCE, Slime, SlimeChaos, distance, weights
-from trainer_hooks.chaos.testbed import _forks
+from trainer_hooks.chaos.testbed._fork_servers import ForkServers, fork_servers
 from trainer_hooks.chaos.trials import SessionFailed, Setup, TrainerRun, Trial, Verdict
 from trainer_hooks.log import Event, read_events
 
@@ -82,18 +75,13 @@ def problem_of(schedule: Schedule, events: Sequence[Event]) -> str:
 class _ForkedRun(TrainerRun):
     """A run whose processes are in the sessions of the fork servers."""
 
-    def __init__(self, servers: Sequence[int], output: Path, options: Sequence[str], program: Sequence[str]) -> None:
+    def __init__(self, servers: ForkServers, output: Path, options: Sequence[str], program: Sequence[str]) -> None:
         self._servers = servers
         super().__init__(output, options, program)
 
     @property
     def pids(self) -> list[int]:
-        return super().pids + [pid for pid in _in_sessions(self._servers) if pid not in self._servers]
-
-
-def _in_sessions(sessions: Sequence[int]) -> list[int]:
-    everybody = (int(name) for name in os.listdir("/proc") if name.isdigit())
-    return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] in sessions]
+        return super().pids + self._servers.forks()
 
 
 @dataclass(frozen=True)
@@ -102,7 +90,7 @@ class ForkingSlime(Slime):
 
     variables: dict[str, str] = field(repr=False)
     rollout_python: Path = field(repr=False)
-    servers: Sequence[int] = field(repr=False)
+    servers: ForkServers = field(repr=False)
 
     def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
         program = ["env", *(f"{name}={value}" for name, value in self.variables.items()), *self._program(job, runner)]
@@ -112,35 +100,18 @@ class ForkingSlime(Slime):
 @contextlib.contextmanager
 def forking(slime: Slime) -> Iterator[ForkingSlime]:
     """Run a fork server for slime's environment and one for this one. Raises SystemExit if one does not start."""
-    # The path must be short, because it holds Unix sockets.
-    with tempfile.TemporaryDirectory(prefix="forks", dir="/tmp") as directory, contextlib.ExitStack() as stack:
-        variables = slime._variables()
-        variables |= {_forks.VARIABLE: directory, "TESTBED_GPUS_BY_NODE": "1", "RAY_ENABLE_AUTO_CONNECT": "0"}
-        wrapper = Path(directory, "python")  # The launcher removes PYTHONPATH for --rollout-python.
+    variables = slime._variables() | {"TESTBED_GPUS_BY_NODE": "1", "RAY_ENABLE_AUTO_CONNECT": "0"}
+    imports = {slime.python: _SLIME_MODULES, sys.executable: _SERVER_MODULES}
+    with contextlib.ExitStack() as stack:
+        try:
+            servers = stack.enter_context(fork_servers(imports, variables))
+        except RuntimeError as error:
+            raise SystemExit(f"error: {error}") from error
+        wrapper = servers.directory / "python"  # The launcher removes PYTHONPATH for --rollout-python.
         command = shlex.join(["env", f"PYTHONPATH={variables['PYTHONPATH']}", sys.executable])
         wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
         wrapper.chmod(0o755)
-        log = stack.enter_context(open(Path(directory, "log"), "w+"))
-        # Ray reads these only once. A worker without a job takes that of its first task, and it ends with its proxy.
-        read_on_import = {"RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid())}
-        servers = []
-        for python, modules in ((slime.python, _SLIME_MODULES), (sys.executable, _SERVER_MODULES)):
-            server = subprocess.Popen(
-                [python, "-m", _forks.__name__, *modules],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                env=os.environ | variables | read_on_import,
-                start_new_session=True,
-                preexec_fn=partial(end_with_parent, signal.SIGKILL),
-            )
-            stack.enter_context(server)
-            stack.callback(server.kill)
-            servers.append(server)
-        for server in servers:
-            if b"ready\n" not in (server.stdout or ()):
-                raise SystemExit(f"error: a fork server did not start:\n{Path(log.name).read_text()[-2000:]}")
-        yield ForkingSlime(slime.root, slime.python, variables, wrapper, [server.pid for server in servers])
+        yield ForkingSlime(slime.root, slime.python, variables | servers.variables, wrapper, servers)
 
 
 class RandomChaos(SlimeChaos):

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from framework_runs import LIMIT_S
+from framework_runs import LIMIT_S, forks
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import options
@@ -15,13 +15,15 @@ from trainer_hooks.log import read_events
 
 @pytest.mark.only("miles")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_the_launcher_resumes_after_the_last_cell_dies(dense, tmp_path):
+def test_the_launcher_resumes_after_the_last_cell_dies(dense, tmp_path, monkeypatch):
     import miles
 
     script, log = Path(next(iter(miles.__path__))).with_name("train.py"), tmp_path / "log"
     more = f"""--num-trainer-cells 1 --disable-rollout-global-dataset --save {tmp_path}/saved --save-interval 2
         --output-dir {tmp_path} --inject-fault before_vote:SIGKILL:trainer:0@2"""
     command = [sys.executable, "-m", "trainer_hooks.miles", script, *options(dense, *more.split())]
+    for name, value in forks().variables.items():
+        monkeypatch.setenv(name, value)
     with local_nodes(gpus=1) as nodes, log.open("w") as output:
         run = subprocess.run(command, env=nodes.environment, stdout=output, stderr=output, timeout=LIMIT_S)
     assert run.returncode == 0, log.read_text()[-4000:]

@@ -7,7 +7,7 @@ import httpx
 import psutil
 import pytest
 import torch
-from framework_runs import LIMIT_S, PYTHON, running, versions, wait_until
+from framework_runs import LIMIT_S, PYTHON, job_processes, running, versions, wait_until
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import make_job
@@ -16,9 +16,9 @@ from trainer_hooks.log import read_events
 ROLLOUTS = 3
 
 
-def _server(run):
+def _server():
     """Return the URL and the rank processes of the run's only server. A warm spare has no port yet."""
-    for process in psutil.Process(run.pid).children(recursive=True):
+    for process in job_processes():
         with contextlib.suppress(psutil.NoSuchProcess):
             if {"megatron_rollout.serve", "--port"} <= set(words := process.cmdline()):
                 ranks = sorted(process.children(), key=psutil.Process.create_time)
@@ -36,7 +36,7 @@ def test_the_run_survives_a_rank_of_the_second_group(tmp_path):
         --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt"""
     with running(make_job(tmp_path / "job", experts=8, rollouts=0), log, *options.split()) as run:
         wait_until((tmp_path / "generated" / "0.pt").exists, run, log, deadline)
-        url, (_, second) = _server(run)
+        url, (_, second) = _server()
         assert httpx.get(f"{url}/server_info", trust_env=False).json()["attention_dp_size"] == 2
         second.kill()
         assert run.wait(deadline - time.monotonic()) == 0, log.read_text()[-4000:]

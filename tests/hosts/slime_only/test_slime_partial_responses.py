@@ -1,6 +1,7 @@
 """In slime's own train.py, the requests of a killed server continue from their partial responses."""
 
 import asyncio
+import os
 import threading
 import time
 from array import array
@@ -51,9 +52,9 @@ def kill_a_server_in_the_middle(args):
         post(victim, "pause_generation", mode="in_place")
         saved, port = partial(victim), str(httpx.URL(victim).port)
         time.sleep(6)
-        for process in psutil.Process().parent().children(recursive=True):
-            words = process.cmdline() if process.is_running() else []
-            if "megatron_rollout.serve" in words and port in words:
+        for process in psutil.process_iter(["cmdline"]):
+            words = process.info["cmdline"] or []
+            if "megatron_rollout.serve" in words and port in words and os.getsid(process.pid) == os.getsid(0):
                 for one in (*process.children(), process):
                     one.kill()
                 break

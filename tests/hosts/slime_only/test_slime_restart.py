@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from framework_runs import LIMIT_S
+from framework_runs import LIMIT_S, forks
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, make_job, options
@@ -24,7 +24,7 @@ def generate_rollout(args, rollout_id, data_source, evaluation=False):
 
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
-def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path):
+def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path, monkeypatch):
     import slime
 
     job, log, roles = make_job(tmp_path / "job"), tmp_path / "log", tmp_path / "roles.yaml"
@@ -35,6 +35,8 @@ def test_both_roles_and_the_dataset_return_to_the_same_rollout(tmp_path):
         --output-dir {tmp_path} --inject-fault checkpoint:SIGKILL:critic:0@2"""
     script = Path(next(iter(slime.__path__))).with_name("train_async.py")
     command = [sys.executable, "-m", "trainer_hooks.slime", script, *options(job, *more.split(), generates=True)]
+    for name, value in forks().variables.items():
+        monkeypatch.setenv(name, value)
     with local_nodes(gpus=1) as nodes, log.open("w") as output:
         run = subprocess.run(command, env=nodes.environment, stdout=output, stderr=output, timeout=LIMIT_S)
     assert run.returncode == 0, log.read_text()[-4000:]

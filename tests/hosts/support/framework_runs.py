@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
+import functools
 import importlib
 import os
 import subprocess
@@ -15,12 +17,39 @@ from typing import Any
 
 import psutil
 
+from trainer_hooks.chaos.testbed._fork_servers import ForkServers, fork_servers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers.
 PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
 _PR_SET_CHILD_SUBREAPER = 36
+#: The slow imports of the driver and of Ray's workers. They still import the framework and the plugin themselves.
+_LIBRARIES = [
+    "trainer_hooks.chaos.testbed.job",
+    "ray",
+    "wandb",
+    "megatron.core",
+    "megatron.training",
+    "sglang.srt.layers.quantization.fp8_utils",
+]
+_AT_EXIT = contextlib.ExitStack()
+atexit.register(_AT_EXIT.close)
+
+
+@functools.cache
+def forks() -> ForkServers:
+    """Return the fork server of this environment, which starts on first use."""
+    return _AT_EXIT.enter_context(fork_servers({sys.executable: _LIBRARIES}, {"TESTBED_GC_THRESHOLD": "100000"}))
+
+
+def job_processes() -> list[psutil.Process]:
+    """Return the forks with their descendants, which include the rollout servers."""
+    found = []
+    for pid in forks().forks():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            found.append(psutil.Process(pid))
+    return found
 
 
 @contextlib.contextmanager
@@ -30,12 +59,12 @@ def running(job: Path, log: Path, *options: str, program: str = "train_host") ->
     Leftover processes are killed on exit, because Miles' router outlives a failed run.
     """
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
-    this = psutil.Process()
+    environment, this = os.environ | forks().variables, psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
     command = [sys.executable, "-m", f"trainer_hooks.chaos.testbed.{program}", str(job), str(checkout), *options]
     with log.open("w") as output:
-        run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True)
+        run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True, env=environment)
     try:
         yield run
     finally:

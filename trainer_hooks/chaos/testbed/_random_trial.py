@@ -26,7 +26,7 @@ from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos._schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
-from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes
+from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
 from trainer_hooks.chaos.testbed.scenarios import ScenarioFailed, expect
 from trainer_hooks.chaos.testbed.train_host import live_options
 
@@ -221,22 +221,12 @@ def _send(pid: int, number: signal.Signals) -> None:
         os.kill(pid, number)
 
 
-def _commands() -> dict[psutil.Process, list[str]]:
-    """Return the command lines in this session. Forked workers are in it, but do not descend from their nodes."""
-    found = {}
-    for pid in psutil.pids():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if (stat := process_stat(pid)) and stat[2] == os.getsid(0):
-                found[psutil.Process(pid)] = psutil.Process(pid).cmdline()
-    return found
-
-
 def _servers() -> list[psutil.Process]:
-    return [process for process, words in _commands().items() if "megatron_rollout.serve" in words]
+    return [process for process, words in session_commands().items() if "megatron_rollout.serve" in words]
 
 
 def _job_processes() -> list[str]:
-    titles = [" ".join(words) for words in _commands().values()]
+    titles = [" ".join(words) for words in session_commands().values()]
     marks = ("ray::", "sglang::", "megatron_rollout.serve")
     return [one for one in titles if any(mark in one for mark in marks) and "IDLE" not in one and "Agent" not in one]
 

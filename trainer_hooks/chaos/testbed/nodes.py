@@ -14,6 +14,7 @@ import psutil
 from ray.cluster_utils import Cluster
 
 from megatron_rollout.patches import patched
+from megatron_rollout.ray_utils import process_stat
 
 
 class Nodes:
@@ -67,12 +68,22 @@ class Nodes:
     def job_processes(self) -> list[psutil.Process]:
         """Return the processes of all actors, with their descendants."""
         found = []
-        for process in (one for node in self.cluster.list_all_nodes() for one in _processes(node)):
+        for process, words in session_commands().items():
             with contextlib.suppress(psutil.NoSuchProcess):
-                title = " ".join(process.cmdline())
+                title = " ".join(words)
                 if title.startswith("ray::") and "IDLE" not in title and "Agent" not in title:
                     found += [process, *process.children(recursive=True)]
         return found
+
+
+def session_commands() -> dict[psutil.Process, list[str]]:
+    """Return the command lines in this session. Forked workers are in it, but do not descend from their nodes."""
+    found = {}
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if (stat := process_stat(pid)) and stat[2] == os.getsid(0):
+                found[psutil.Process(pid)] = psutil.Process(pid).cmdline()
+    return found
 
 
 def _processes(node: Any) -> list[psutil.Process]:

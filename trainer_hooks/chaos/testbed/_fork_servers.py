@@ -1,0 +1,63 @@
+"""Start and stop the fork servers of `_forks.py`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from megatron_rollout.process import end_with_parent
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.chaos.testbed import _forks
+
+
+class ForkServers(NamedTuple):
+    """Running fork servers. Each leads a session, which holds all of its forks."""
+
+    directory: Path
+    pids: Sequence[int]
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment variables that make a process use these servers."""
+        return {_forks.VARIABLE: str(self.directory)}
+
+    def forks(self) -> list[int]:
+        """Return the pids of the live forks and their descendants."""
+        everybody = (int(name) for name in os.listdir("/proc") if name.isdigit() and int(name) not in self.pids)
+        return [pid for pid in everybody if (stat := process_stat(pid)) and stat[2] in self.pids]
+
+
+@contextlib.contextmanager
+def fork_servers(imports: Mapping[str, Sequence[str]], variables: Mapping[str, str]) -> Iterator[ForkServers]:
+    """Run one server per interpreter in `imports`, with its modules. Raises RuntimeError if one does not start."""
+    # The path must be short, because it holds Unix sockets.
+    with tempfile.TemporaryDirectory(prefix="forks", dir="/tmp") as directory, contextlib.ExitStack() as stack:
+        log = stack.enter_context(open(Path(directory, "log"), "w+"))
+        environment = {**os.environ, **variables, _forks.VARIABLE: directory, "RAY_ENABLE_AUTO_CONNECT": "0"}
+        # Ray reads these only once. A worker without a job takes that of its first task, and it ends with its proxy.
+        environment |= {"RAY_JOB_ID": "ffffffff", "RAY_RAYLET_PID": str(os.getpid())}
+        servers = []
+        for python, modules in imports.items():
+            server = subprocess.Popen(
+                [python, "-m", _forks.__name__, *modules],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                env=environment,
+                start_new_session=True,
+                preexec_fn=partial(end_with_parent, signal.SIGKILL),
+            )
+            stack.enter_context(server)
+            stack.callback(server.kill)
+            servers.append(server)
+        for server in servers:
+            if b"ready\n" not in (server.stdout or ()):
+                raise RuntimeError(f"a fork server did not start:\n{Path(log.name).read_text()[-2000:]}")
+        yield ForkServers(Path(directory), [server.pid for server in servers])
