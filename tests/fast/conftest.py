@@ -23,8 +23,9 @@ from hypothesis import HealthCheck, settings
 from tiny_models import FAMILIES, MIXTURES, OTHERS, make_model
 
 # By default, Hypothesis fails an example after 200 ms and httpx a request after 5 s. A busy machine exceeds both.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
+settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True)
+settings.load_profile("seeded")
 vars(httpx._config.DEFAULT_TIMEOUT_CONFIG).update(httpx.Timeout(120).as_dict())
 
 

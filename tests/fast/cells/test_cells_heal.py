@@ -22,7 +22,7 @@ from trainer_hooks.cells.state import (
 
 
 @given(st.integers(1, 70_000), st.integers(0, 8), st.integers(0, 1 << 30))
-@settings(max_examples=50, deadline=None, derandomize=True)
+@settings(max_examples=50)
 def test_a_checksum_ignores_alignment_and_detects_any_bit_flip(size, offset, bit):
     view = torch.randint(256, (offset + size,), dtype=torch.uint8, generator=torch.Generator().manual_seed(bit))[
         offset:

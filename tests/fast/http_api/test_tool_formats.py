@@ -126,7 +126,7 @@ chunkings = st.lists(st.integers(0, 300), max_size=8)
 #: A format that does not escape values is ambiguous where a value holds one of its own delimiters.
 DELIMITERS = {"qwen3_coder": ("<parameter=", "</parameter>"), "glm": ("<arg_key>", "<arg_value>", "</arg_value>")}
 DELIMITERS |= {"minimax-m2": ("<parameter name=", "</parameter>"), "gemma4": (r"<|\"|>",)}
-seeded = settings(max_examples=300, deadline=None, derandomize=True)
+seeded = settings(max_examples=300)
 
 
 @seeded

@@ -1,6 +1,6 @@
 """The audit's compact per-sample storage behaves like a dict and a list."""
 
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
@@ -8,7 +8,6 @@ from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
 IDS = st.integers(-9000, 9000) | st.integers() | st.text("01.-a", max_size=7)
 
 
-@settings(derandomize=True, deadline=None)
 @given(st.lists(IDS, unique=True))
 @example([0, "0", ".0", "1.1", "1.01", "1.4097", 4095, 4096, -1])
 def test_distinct_sample_ids_never_share_an_entry(samples):
