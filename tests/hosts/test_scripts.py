@@ -22,7 +22,7 @@ STARTER = {
 
 @pytest.mark.only("slime", "miles")
 def test_the_upstream_names_that_we_rely_on_exist() -> None:
-    assert differences(FRAMEWORK, ROOT) == [], "tests/hosts/support/names.py writes the table anew"
+    assert differences(FRAMEWORK, ROOT) == [], "tests/hosts/support/names.py --write writes the table anew"
 
 
 @pytest.mark.only("slime", "miles")

@@ -49,6 +49,8 @@ def check_framework(facts: Facts) -> Iterator[Finding]:
     yield _outcome("framework", untested, facts["version"], _VERSIONS, WARNING)
     yield _outcome("rollouts", facts["rollouts"], "the patches for --rollout-backend megatron apply", _VERSIONS)
     yield _outcome("cells", facts["cells"], "the patches for --num-trainer-cells apply", _VERSIONS)
+    if (exact := facts.get("true_on_policy")) is not None:
+        yield _outcome("on-policy", exact, "the patches for --true-on-policy apply", _VERSIONS, WARNING)
     remedy = "For --control-port, run: pip install starlette uvicorn httptools orjson prometheus-client"
     yield _outcome("dashboard", facts["dashboard"], "its dependencies are installed", remedy, WARNING)
     yield _check_driver("trainer GPUs", facts)

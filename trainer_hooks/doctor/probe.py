@@ -114,6 +114,7 @@ def framework(name: str) -> dict[str, Any]:
     if not facts["import"]:
         facts["rollouts"] = _failure(_patch_for_rollouts, adapters, args)
         facts["cells"] = _failure(_patch_for_cells, adapters, args)
+        facts["true_on_policy"] = _failure(_patch_for_exactness, name)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
     return facts
 
@@ -145,6 +146,12 @@ def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
         "slime.actor" if adapters.name == "slime" else "miles.rollout_manager.pypi" if is_package() else "miles.actor"
     )
     importlib.import_module(f"trainer_hooks.frameworks.{adapter}").install(FrameworkRank())
+
+
+def _patch_for_exactness(name: str) -> None:
+    from trainer_hooks.frameworks._on_policy_rank import try_patches
+
+    try_patches(name)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,6 @@ from torch import Tensor
 
 from megatron_rollout.device import device
 from megatron_rollout.model._exact.agreement import compare_in_job
-from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.patches import patch, require
 from megatron_rollout.types import GREEDY_BELOW
@@ -38,8 +37,16 @@ def install(args: Namespace) -> None:
     framework = args.true_on_policy_framework
     if args.given_megatron_init_path:
         importlib.import_module(f"{framework}.utils.misc").load_function(args.given_megatron_init_path)(args)
+    _patch_setup(framework)
+
+
+def try_patches(framework: str) -> None:
+    """Apply the patches without a model, for `doctor`. Raises if one does not fit the framework."""
+    _Logprobs(vocab_size=0).install(framework, _patch_setup(framework))
+
+
+def _patch_setup(framework: str) -> ModuleType:
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
-    architecture = read_architecture(args.hf_checkpoint)
 
     @functools.wraps(model.setup_model_and_optimizer)
     def setup_exact_model(args: Namespace, role: str = "actor", **options: object) -> Any:
@@ -48,10 +55,11 @@ def install(args: Namespace) -> None:
 
         built = setup(args, role, **options)
         if role == "actor":
+            architecture = read_architecture(args.hf_checkpoint)
             for chunk in unwrap_model(built[0]):
                 make_exact(chunk, architecture)
             compare_in_job(f"trainer rank {dist.get_rank()}", fingerprint(architecture, args.params_dtype))
-            _Logprobs(architecture).install(framework, model)
+            _Logprobs(architecture.vocab_size).install(framework, model)
         return built
 
     setup = patch(
@@ -61,6 +69,7 @@ def install(args: Namespace) -> None:
         reason="Give the policy the rollout's forward pass.",
         params=("args", "role"),
     )
+    return model
 
 
 def _around(ordinary: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
@@ -70,8 +79,8 @@ def _around(ordinary: Callable[..., Any], wrapper: Callable[..., Any]) -> Callab
 class _Logprobs:
     """Replaces the values of the framework's logprobs, and keeps their gradient."""
 
-    def __init__(self, architecture: Architecture) -> None:
-        self._vocab_size = architecture.vocab_size
+    def __init__(self, vocab_size: int) -> None:
+        self._vocab_size = vocab_size
         self._latest: list[Tensor] = []
         self._differences: list[Tensor] = []
 

@@ -18,6 +18,7 @@ HEALTHY = {
         "tested": True,
         "rollouts": "",
         "cells": "",
+        "true_on_policy": "",
         "dashboard": "",
     },
 }

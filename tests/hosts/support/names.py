@@ -1,16 +1,15 @@
-"""Update names.json, which lists the names and signatures of slime and Miles that this project relies on.
+"""Compare a checkout with names.json, which lists the names and signatures of slime and Miles that we rely on.
 
-    python tests/hosts/support/names.py CHECKOUT
+    python tests/hosts/support/names.py CHECKOUT [--write]
 
-It prints how the checkout differs from the table, and records the checkout. It only reads the source, so it needs no
-framework environment.
+It only reads the source, so it needs no framework environment. --write records the checkout as the launcher's `TESTED`.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import json
-import sys
 from pathlib import Path
 
 TABLE = Path(__file__).with_suffix(".json")
@@ -146,9 +145,11 @@ def differences(host: str, checkout: Path) -> list[str]:
     return gone + [f"+ {file}: {name}" for file in there for name in there[file] if name not in table.get(file, ())]
 
 
-def main(checkout: Path) -> None:
+def main(checkout: Path, write: bool) -> None:
     host = next(host for host in RELIED_ON if (checkout / host).is_dir())
     print("\n".join(differences(host, checkout)))
+    if not write:
+        return
     launcher = (TABLE.parents[3] / "trainer_hooks" / f"{host}.py").read_text()
     revision = next(line.split('"')[1] for line in launcher.splitlines() if line.startswith("TESTED = "))
     table = json.loads(TABLE.read_text()) | {host: {"revision": revision, "names": read(host, checkout)}}
@@ -156,4 +157,7 @@ def main(checkout: Path) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("--write", action="store_true")
+    main(**vars(parser.parse_args()))
