@@ -42,7 +42,6 @@ MODES = {
     "colocated": f"{_CELLS} {_QUEUED} --colocate",
     "colocated_wait": f"{_CELLS} {_QUEUED} --colocate --on-cell-failure wait",
     "one_wave": _CELLS,
-    # Without GPUs, megatron-core cannot load the optimizer state of several ranks.
     "restart": f"{_QUEUED} --use-fault-tolerance --no-warm-spares --save-interval 1 --no-save-optim --no-load-optim",
 }
 #: The fault-free run that each mode is compared with.

@@ -236,7 +236,6 @@ def test_a_run_continues_from_its_checkpoint(dense: Path, tmp_path: Path) -> Non
     )
     first = train_in_cells(dense, tmp_path / "first", *saved, rollouts=2)
     assert {path.name for path in (tmp_path / "hf-1").iterdir()} >= {"config.json", "tokenizer.json"}
-    # Without a GPU, megatron-core cannot load its optimizer state.
     resumed = ("--load", f"{tmp_path}/saved", "--no-load-optim", "--no-load-rng")
     with Harness(dense, *resumed) as host:
         world = host.start()
@@ -247,6 +246,15 @@ def test_a_run_continues_from_its_checkpoint(dense: Path, tmp_path: Path) -> Non
     run = train_in_cells(dense, tmp_path / "second", *resumed, start_rollout_id=2)
     check(run, 2)
     assert max(distance(end, found) for found in run.weights) < 1e-5 < distance(start, end)
+
+
+@slime
+def test_cells_with_dp_resume_with_their_optimizer_state(dense: Path, tmp_path: Path) -> None:
+    train_in_cells(dense, tmp_path / "first", "--save", f"{tmp_path}/saved", "--save-interval", "1", size=2, rollouts=2)
+    resumed = ("--load", f"{tmp_path}/saved", "--override-opt-param-scheduler")  # The first run had fewer rollouts.
+    run = train_in_cells(dense, tmp_path / "second", *resumed, size=2, start_rollout_id=2)
+    check(run, 2)
+    assert off(run, dense, ()) < 1e-5
 
 
 @slime

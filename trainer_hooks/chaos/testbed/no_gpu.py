@@ -181,13 +181,28 @@ def wait_for_the_router(module: Any) -> None:
 
 @wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")
 def load_checkpoints_into_torch_adam(module: Any) -> None:
-    """Fix checkpoint loading for torch's Adam, whose state starts empty and needs one step counter per parameter."""
+    """Fix checkpoint loading for torch's Adam, whose state starts empty and needs one step counter per parameter.
+
+    Those counters stay out of the sharded state, as with Transformer Engine's Adam. megatron-core would give rank 0's to
+    all ranks by position, and so mix them up with other ranks' padding.
+    """
     import torch
 
     if module.HAVE_APEX_OR_TE:
         return
     optimizer = module.DistributedOptimizer
     sharded_state_dict, load_state_dict = optimizer.sharded_state_dict, optimizer.load_state_dict
+
+    get_state, set_state = (
+        optimizer._get_main_param_and_optimizer_states,
+        optimizer._set_main_param_and_optimizer_states,
+    )
+
+    def get_without_counter(self: Any, parameter: Any) -> dict[str, Any]:
+        return {name: tensor for name, tensor in get_state(self, parameter).items() if name != "step"}
+
+    def set_without_counter(self: Any, parameter: Any, tensors: dict[str, Any]) -> None:
+        set_state(self, parameter, tensors | {"step": torch.tensor(0.0)})
 
     def with_allocated_state(self: Any, *args: Any, **kwargs: Any) -> Any:
         for parameter in (p for group in self.optimizer.param_groups for p in group["params"]):
@@ -200,6 +215,8 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
         for state in self.optimizer.state.values():
             state["step"] = torch.tensor(float(saved["optimizer"]["param_groups"][0]["step"]))
 
+    _stand_in(optimizer, "_get_main_param_and_optimizer_states", get_without_counter)
+    _stand_in(optimizer, "_set_main_param_and_optimizer_states", set_without_counter)
     _stand_in(optimizer, "sharded_state_dict", with_allocated_state)
     _stand_in(optimizer, "load_state_dict", with_separate_counters)
 
