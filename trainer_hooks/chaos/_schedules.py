@@ -73,6 +73,11 @@ class Schedule:
         return CELLS + (0 if self.colocated else self.servers * self.server_tp // CELL_SIZE)
 
     @property
+    def held_rank(self) -> int:
+        """The rank of cell 0 that waits at `point`. With DP or TP, only the first one broadcasts weights."""
+        return 0 if self.point == "refit" and self.parallelism != "pp" and not self.colocated else CELL_SIZE - 1
+
+    @property
     def rollouts(self) -> int:
         """The last rollout must run at full size. A colocated cell needs one more to start on a new node."""
         return SETTLED_ROLLOUT + 1 + (self.colocated and any(fault.kind == "node-lost" for fault in self.faults))

@@ -106,14 +106,14 @@ class Trial:
         sizes = CELLS * CELL_SIZE, self._schedule.servers
         expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
         if self._schedule.point != "generate":
-            (self._output / "stop-at").write_text(self._schedule.point)
+            (self._output / f"stop-at-{self._schedule.held_rank}").write_text(self._schedule.point)
         (self._output / "gate").unlink()
         self._tasks.append(self._threads.submit(self._inflict))
 
     def _inflict(self) -> None:
-        """The last rank of cell 0 stops itself at the schedule's point, so that the faults land exactly there."""
+        """A rank of cell 0 stops itself at the schedule's point, so that the faults land exactly there."""
         schedule = self._schedule
-        held = self._ranks[CELL_SIZE - 1]
+        held = self._ranks[schedule.held_rank]
         if schedule.point == "generate":
             time.sleep(_GENERATING_S)
         else:

@@ -31,10 +31,10 @@ def generate_rollout(args: Any, rollout_id: int, data_source: Any, evaluation: b
 def before_step(args: Any, *_: Any) -> None:
     """Delay cell 1 while the file `slow` exists, and stop it once if `pause` does.
 
-    If the file `stop-at` names an injection point, the last rank of cell 0 stops there once.
+    If the file `stop-at-RANK` names an injection point, that rank of cell 0 stops there once.
     """
-    stop_at = Path(args.output_dir, "stop-at")
-    if args.trainer_cell.index == 0 and dist.get_rank() == dist.get_world_size() - 1 and stop_at.exists():
+    stop_at = Path(args.output_dir, f"stop-at-{dist.get_rank()}")
+    if args.trainer_cell.index == 0 and stop_at.exists():
         arm_fault(stop_at.read_text(), "SIGSTOP")
         stop_at.unlink()
     if args.trainer_cell.index != 1:
