@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import glob
 import os
 import signal
 import socket
@@ -94,6 +96,20 @@ def kill_actors(actors: Sequence[Any], pids: Sequence[int], timeout_s: float = 1
         if waited > timeout_s:
             raise TimeoutError(f"processes {left} are still there {timeout_s} s after SIGKILL")
         time.sleep(0.02)
+    for pid in pids:
+        _remove_shared_memory(pid)
+
+
+def _remove_shared_memory(pid: int) -> None:
+    """Remove the files through which a dead process shared tensors. torch's own cleanup dies with a Ray worker.
+
+    Another container may use the same pid and /dev/shm, so a file stays while any process has it open or mapped.
+    """
+    for path in () if process_stat(pid) else glob.glob(f"/dev/shm/torch_{pid}_*"):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # The default, SIGIO, would end this process.
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # This fails if the file is in use.
+            os.unlink(path)
 
 
 def _family(worker: int) -> list[int]:

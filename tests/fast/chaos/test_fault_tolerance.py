@@ -7,6 +7,7 @@ weights must equal the fault-free baseline bitwise. `python -m trainer_hooks.cha
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import signal
 import subprocess
@@ -177,6 +178,22 @@ def test_a_process_counts_as_exited_only_after_its_last_thread() -> None:
     finally:
         ending.kill()
         ending.wait(30)
+
+
+def test_the_shared_memory_of_a_killed_rank_is_removed_unless_it_is_mapped() -> None:
+    with subprocess.Popen(["true"]) as rank:
+        files = [Path(f"/dev/shm/torch_{pid}_test") for pid in (rank.pid, f"{rank.pid}_mapped", os.getpid())]
+    try:
+        for file in files:
+            file.write_bytes(b"1")
+        with files[1].open("r+b") as opened:
+            mapped = mmap.mmap(opened.fileno(), 1)
+        with mapped:
+            kill_actors([], [rank.pid], 5.0)
+        assert [file.exists() for file in files] == [False, True, True]
+    finally:
+        for file in files:
+            file.unlink(missing_ok=True)
 
 
 def test_a_reused_pid_is_not_killed() -> None:
