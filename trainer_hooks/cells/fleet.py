@@ -24,6 +24,7 @@ from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells._exclusions import Exclusions
+from trainer_hooks.cells._ray_threads import RayThreads
 from trainer_hooks.cells._remote_exits import RemoteExits
 from trainer_hooks.cells.hardware import Hardware, _gpus_of
 from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
@@ -137,6 +138,7 @@ class Fleet:
         self._blocked_since: dict[int, float] = {}
         self._exclusions = Exclusions(self.hardware)
         self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
+        self._starts = RayThreads()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
         self._watcher.start()
@@ -464,9 +466,8 @@ class Fleet:
             launched = [Cell(one.index, one.incarnation + 1) for one in dead if one.retry_at <= self._clock()]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
-        for cell in launched:
-            name = f"start-{self._name}-{cell.index}"
-            threading.Thread(target=self._replace, args=(cell,), name=name, daemon=True).start()
+            for cell in launched:
+                self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
 
     def close(self) -> None:
         """Stop monitoring and replacing cells."""
@@ -477,11 +478,14 @@ class Fleet:
             self._watcher.join(10.0)
 
     def shutdown(self) -> None:
-        """Stop monitoring and kill all cells."""
+        """Stop monitoring and kill all cells, including those that are starting."""
         self.close()
+        starting = [actor for cell in self.those(State.STARTING) for actor in cell.actors]
+        ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their starts then fail, and do the rest.
         for cell in self.those(State.EMPTY, State.READY):
             self._kill(cell, self.timeouts.kill_s)
             self._set(cell, State.DEAD)
+        self._starts.join(self.timeouts.kill_s)
 
     def _set(self, cell: Cell, state: State) -> None:
         with self.changed:

@@ -86,6 +86,7 @@ class FrameworkCells:
         self._first_rollouts: dict[int, list[int]] = {}
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
+        self._ending = False
         self.next_rollout = 0
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
@@ -168,6 +169,8 @@ class FrameworkCells:
         ranks = StartingRanks()
 
         def check() -> None:
+            if self._ending:
+                raise RuntimeError("the run is ending")
             ranks.identify()
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
@@ -371,6 +374,8 @@ class FrameworkCells:
         atexit.unregister(self._end)
         self._spares.close()
         self.cells.close()
+        self._ending = True
+        self.run.may_start[self.role].set()  # A start that waits for the GPUs gives up.
         if self.role == "actor":  # The actor's group ends the run.
             if self.next_rollout == self.args.num_rollout and self.cells.live:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)

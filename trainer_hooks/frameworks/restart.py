@@ -16,6 +16,7 @@ from argparse import Namespace
 from pathlib import Path
 from typing import NoReturn
 
+from megatron_rollout.patches import require
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.train_group import StepFailed
@@ -88,7 +89,12 @@ def grow() -> NoReturn:
 
 
 def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
-    atexit._run_exitfuncs()  # Stop the cells, flush the trackers and disconnect from Ray.
+    import ray
+
+    node = require("ray._private.worker", "_global_node", reason="A restart shuts Ray down only to stop its own node.")
+    if not (node and node.is_head()):  # A shutdown can crash the process while another thread calls Ray.
+        atexit.unregister(ray.shutdown)
+    atexit._run_exitfuncs()  # Stop the cells and flush the trackers.
     sys.stdout.flush()
     sys.stderr.flush()
     for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:

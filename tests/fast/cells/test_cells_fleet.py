@@ -102,6 +102,22 @@ def test_a_dead_cell_is_replaced_by_an_empty_incarnation(make: Make, tmp_path: P
     assert kinds == [("cell_dead", 1, 1), ("cell_restarted", 1, 2)]
 
 
+def test_shutdown_waits_for_a_replacement_that_is_starting(make: Make) -> None:
+    """Ray shuts down next, which can crash the process while a start is in one of its calls."""
+    bench, ended = make(), []
+
+    def build(cell: Cell) -> None:
+        wait_for(bench.fleet._closed.is_set)
+        time.sleep(0.2)
+        ended.append(cell.incarnation)
+
+    bench.fleet.build = build
+    bench.fleet.mark_dead(bench.fleet.cells[1], KILLED)
+    wait_for(lambda: bench.fleet.cells[1].incarnation == 2 and bench.fleet.cells[1].identities)
+    bench.fleet.shutdown()
+    assert ended == [2] and not bench.fleet.those(State.EMPTY, State.READY)
+
+
 def test_restart_budget_uses_a_window_and_backoff_resets_after_useful_work(make: Make) -> None:
     bench = make(RestartPolicy(max_restarts=2, window_steps=10, backoff_s=4.0))
     fleet = bench.fleet

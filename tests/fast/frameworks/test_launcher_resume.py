@@ -327,3 +327,17 @@ def test_exclusions_outlive_a_restart_until_an_operator_lifts_them(args):
     run = host_run.Run(args.output_dir, 1, False, ())
     with run.log:
         assert run.history.excluded_gpus == {("b", 1)}
+
+
+@pytest.mark.parametrize("is_head", [False, True])
+def test_a_restart_shuts_ray_down_only_to_stop_its_own_node(monkeypatch, is_head):
+    import ray
+
+    hooks, ran = [ray.shutdown], []
+    exit_hooks = SimpleNamespace(unregister=hooks.remove, _run_exitfuncs=lambda: ran.extend(hooks))
+    monkeypatch.setattr(restart, "atexit", exit_hooks)
+    monkeypatch.setattr(ray._private.worker, "_global_node", SimpleNamespace(is_head=lambda: is_head))
+    monkeypatch.setattr(restart.os, "set_inheritable", lambda *_: None)
+    monkeypatch.setattr(restart.os, "execve", lambda program, *_: ran.append(program))
+    restart._replace_process(["python"], {})
+    assert ran == [ray.shutdown] * is_head + ["python"]

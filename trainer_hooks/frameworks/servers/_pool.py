@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 import ray
 from ray.actor import ActorHandle
 
+from trainer_hooks.cells._ray_threads import RayThreads
 from trainer_hooks.cells.hardware import Slot, SlotTable
 from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks.restart import NoLiveEngines
@@ -34,6 +35,7 @@ class ServerPool:
 
     Attributes:
         given_up: The numbers of the servers that have used up their restarts.
+        threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
     """
 
     def __init__(self, args: Namespace, manager: ActorHandle, slots: SlotTable | None, log: EventLog) -> None:
@@ -51,6 +53,7 @@ class ServerPool:
         self._deaths = 0
         self._deaths_before_try = 0
         self._closed = threading.Event()
+        self.threads = RayThreads()
 
     @functools.cached_property
     def control(self) -> ServerControl:
@@ -63,7 +66,7 @@ class ServerPool:
 
     def watch(self, rescue: Callable[[], None]) -> None:
         """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights."""
-        threading.Thread(target=self._watch, args=(rescue,), name="server-pool", daemon=True).start()
+        self.threads.start("server-pool", self._watch, rescue)
 
     def close(self) -> None:
         """Write nothing more to the log."""
@@ -84,8 +87,7 @@ class ServerPool:
                 self._closed.wait(5.0)
                 continue
             if report.needs_trainer and not rescuer.is_alive():
-                rescuer = threading.Thread(target=rescue, name="server-rescue", daemon=True)
-                rescuer.start()
+                rescuer = self.threads.start("server-rescue", rescue)
 
     def log_events(self) -> ServerReport:
         """Write the supervisor's news to the log."""

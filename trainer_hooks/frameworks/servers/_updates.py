@@ -105,3 +105,5 @@ class UpdatingCells(FrameworkCells):
         if pool := _POOLS.pop(self.run, None):
             pool.close()
         super()._end()
+        if pool:
+            pool.threads.join(self.timeouts.kill_s)
