@@ -6,7 +6,7 @@ import atexit
 import contextlib
 import ctypes
 import functools
-import importlib
+import importlib.util
 import os
 import subprocess
 import sys
@@ -28,7 +28,7 @@ _PR_SET_CHILD_SUBREAPER = 36
 _LIBRARIES = [
     "trainer_hooks.chaos.testbed.job",
     "ray",
-    "wandb",
+    *["wandb"] * bool(importlib.util.find_spec("wandb")),
     "megatron.core",
     "megatron.training",
     "sglang.srt.layers.quantization.fp8_utils",
