@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from framework_runs import LIMIT_S, PYTHON
+from framework_runs import LIMIT_S, PLAIN_PYTHON
 from launched import train
 from worlds import Harness, TrainActor, World, answers, call, distance, weights, without_failures
 
@@ -63,11 +63,11 @@ def interpreted_servers(tmp_path_factory):
     (directory / "sitecustomize.py").write_text(SITE)
     paths = os.pathsep.join(map(str, (directory, SUPPORT, ROOT / "plugins", ROOT)))
     with (
-        fork_servers({PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers,
+        fork_servers({PLAIN_PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers,
         pytest.MonkeyPatch.context() as patch,
     ):
         python, variables = directory / "python", f"PYTHONPATH={paths} {_forks.VARIABLE}={servers.directory}"
-        python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export {variables}\nexec {PYTHON} "$@"\n')
+        python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export {variables}\nexec {PLAIN_PYTHON} "$@"\n')
         python.chmod(0o755)
         patch.setattr("launched.PYTHON", python)
         yield

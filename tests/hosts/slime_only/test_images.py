@@ -1,19 +1,15 @@
 """slime's own rollout function and vision model, with images, Megatron rollout servers and a trainer cell that dies."""
 
 import json
-import os
-from pathlib import Path
 
 import pytest
 import torch
 import transformers
-from framework_runs import LIMIT_S, running
+from framework_runs import LIMIT_S, PLAIN_PYTHON, running
 from tiny_vlms import PAD, START, VIDEO, make_vlm, picture
 
 from trainer_hooks.audit import audit
 from trainer_hooks.log import iter_events
-
-PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
 
 
 def make_job(job):
@@ -34,7 +30,7 @@ def make_job(job):
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_slime_trains_on_images_while_a_cell_dies(tmp_path):
     make_job(job := tmp_path / "job")
-    options = f"""--num-rollout 2 --rollout-python {PYTHON} --num-trainer-cells 2 --heartbeat-misses 120
+    options = f"""--num-rollout 2 --rollout-python {PLAIN_PYTHON} --num-trainer-cells 2 --heartbeat-misses 120
         --multimodal-keys {{"image":"images"}} --prompt-data {job}/images.jsonl --apply-chat-template
         --spec vision_spec provider --attention-output-gate --apply-layernorm-1p --rotary-percent 0.5
         --rollout-num-gpus 1 --inject-fault before_vote:SIGKILL:trainer:1@0 --output-dir {tmp_path}/events

@@ -1,20 +1,15 @@
 """Top-p training in slime's own train.py, with speculative decoding: the trainer replays each token's nucleus."""
 
-import os
-from pathlib import Path
-
 import pytest
 import torch
-from framework_runs import LIMIT_S, running
-
-PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
+from framework_runs import LIMIT_S, PLAIN_PYTHON, running
 
 
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_trainer_and_rollouts_agree_on_renormalized_logprobs(tmp_path):
     log = tmp_path / "log"
-    options = f"""--rollout-top-p 0.7 --rollout-temperature 0.8 --num-rollout 2 --rollout-python {PYTHON}
+    options = f"""--rollout-top-p 0.7 --rollout-temperature 0.8 --num-rollout 2 --rollout-python {PLAIN_PYTHON}
         --rollout-num-gpus 1 --rollout-request-timeout 600 --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt
         --sglang-speculative-algorithm NGRAM --sglang-speculative-num-draft-tokens 3 --rollout-sampling-noise gumbel
         --save-debug-rollout-data {tmp_path}/sampled/{{rollout_id}}.pt"""

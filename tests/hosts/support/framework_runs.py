@@ -17,12 +17,14 @@ from typing import Any
 
 import psutil
 
+from trainer_hooks.chaos._random import _SERVER_MODULES
 from trainer_hooks.chaos.testbed._fork_servers import ForkServers, fork_servers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
 
 LIMIT_S = 900.0
-#: The interpreter of the rollout servers.
-PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
+#: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
+PLAIN_PYTHON = os.environ.get("ROLLOUT_PYTHON", str(Path(__file__).parents[3] / ".venv/bin/python"))
+PYTHON = str(Path(__file__).with_name("forking_python"))
 _PR_SET_CHILD_SUBREAPER = 36
 #: The slow imports of the driver and of Ray's workers. They still import the framework and the plugin themselves.
 _LIBRARIES = [
@@ -39,8 +41,9 @@ atexit.register(_AT_EXIT.close)
 
 @functools.cache
 def forks() -> ForkServers:
-    """Return the fork server of this environment, which starts on first use."""
-    return _AT_EXIT.enter_context(fork_servers({sys.executable: _LIBRARIES}, {"TESTBED_GC_THRESHOLD": "100000"}))
+    """Return the fork servers of this environment and of the rollout servers', which start on first use."""
+    imports = {sys.executable: _LIBRARIES, PYTHON: _SERVER_MODULES}
+    return _AT_EXIT.enter_context(fork_servers(imports, {"TESTBED_GC_THRESHOLD": "100000"}))
 
 
 def job_processes() -> list[psutil.Process]:
