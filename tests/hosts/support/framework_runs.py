@@ -19,7 +19,7 @@ import psutil
 
 from trainer_hooks.chaos._random import _SERVER_MODULES
 from trainer_hooks.chaos.testbed._fork_servers import ForkServers, fork_servers
-from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 
 LIMIT_S = 900.0
 #: The interpreter of the rollout servers, and a wrapper of it that saves their ranks' imports.
@@ -62,7 +62,8 @@ def running(job: Path, log: Path, *options: str, program: str = "train_host") ->
     Leftover processes are killed on exit, because Miles' router outlives a failed run.
     """
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
-    environment, this = os.environ | forks().variables, psutil.Process()
+    environment = os.environ | ({} if on_gpu() else forks().variables)  # CUDA does not survive a fork.
+    this = psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
     command = [sys.executable, "-m", f"trainer_hooks.chaos.testbed.{program}", str(job), str(checkout), *options]
