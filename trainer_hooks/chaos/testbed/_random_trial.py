@@ -26,7 +26,7 @@ from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos._schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
-from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
+from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes, session_commands
 from trainer_hooks.chaos.testbed.scenarios import ScenarioFailed, expect
 from trainer_hooks.chaos.testbed.train_host import live_options
 
@@ -184,9 +184,7 @@ class Trial:
         self._due.append((time.monotonic() + _AWAY_S, undo))
 
     def _router(self) -> psutil.Process:
-        port = httpx.URL((self._output / "router").read_text()).port
-        children = psutil.Process(self._manager).children()
-        return next(one for one in children if any(link.laddr.port == port for link in one.net_connections("tcp")))
+        return listener(httpx.URL((self._output / "router").read_text()).port)
 
     def _settle(self) -> None:
         """Wait until the faults are over, and the replacements that can start between two rollouts have."""

@@ -86,6 +86,15 @@ def session_commands() -> dict[psutil.Process, list[str]]:
     return found
 
 
+def listener(port: int | None) -> psutil.Process:
+    """Return the process of this session that listens on `port`. Raises LookupError if there is none."""
+    for process in session_commands():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if any(one.laddr.port == port and not one.raddr for one in process.net_connections("tcp")):
+                return process
+    raise LookupError(f"no process of this run listens on port {port}")
+
+
 def _processes(node: Any) -> list[psutil.Process]:
     raylet = psutil.Process(node.all_processes["raylet"][0].process.pid)
     return [raylet, *raylet.children(recursive=True)]

@@ -25,7 +25,7 @@ from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos.testbed import gates
 from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
-from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes
+from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes
 from trainer_hooks.chaos.testbed.train_host import live_options
 from trainer_hooks.log import Event, read_events
 
@@ -146,9 +146,7 @@ class Scenarios:
         self._expect_no_harm()
 
     def _router(self) -> psutil.Process:
-        port = httpx.URL((self._output / "router").read_text()).port
-        children = psutil.Process(self._manager).children()
-        return next(one for one in children if any(link.laddr.port == port for link in one.net_connections("tcp")))
+        return listener(httpx.URL((self._output / "router").read_text()).port)
 
     def _expect_no_harm(self) -> None:
         expect("restarts from a checkpoint", self._events("restored"), [])
