@@ -77,7 +77,8 @@ def drafting_engine(checkpoint: str | Path, **settings: Any) -> Any:
     """Build an engine that always verifies three drafts."""
     from megatron_rollout.rank.rollout_rank import RolloutRank
 
-    settings |= dict(speculative_adaptive=False, buffer_size_gb=2.0, max_sequence_length=1024, num_cuda_graphs=4)
+    settings |= dict(speculative_adaptive=False, max_sequence_length=1024, num_cuda_graphs=4)
+    settings["buffer_size_gb"] = max(2.0, settings.get("max_requests", 0) / 48)
     return RolloutRank(RolloutSpec(str(checkpoint), EngineConfig.for_device(device.device().type, **settings))).engine
 
 
