@@ -225,21 +225,25 @@ def goodput_within_run(run: dict[str, Any]) -> float | None:
 def summarize(runs: dict[str, Any]) -> dict[str, Any]:
     """Compute the figures for which the runs exist. A mean `back_s` is None if a victim never came back.
 
-    The top-level `goodput` and `back_s` are the worse of the separate and the colocated mode.
+    A mode's figures are means over its runs, which are named MODE/SEED. The top-level `goodput` and `back_s` are the
+    worse of the separate and the colocated mode.
     """
     modes: dict[str, Any] = {}
     for mode in MODES:
         baseline = runs.get(BASELINES[mode])
-        if mode in runs and baseline:
-            modes[mode] = {"goodput": round(runs[mode]["samples_per_s"] / baseline["samples_per_s"], 3)}
-            if mode != "restart":  # That run repeats rollouts.
-                modes[mode]["goodput_within_run"] = goodput_within_run(runs[mode])
+        own = {name: run for name, run in runs.items() if name.partition("/")[0] == mode}
+        if own and baseline:
+            ratios = {name: run["samples_per_s"] / baseline["samples_per_s"] for name, run in own.items()}
+            modes[mode] = {"goodput": round(fmean(ratios.values()), 3)}
+            modes[mode]["goodput_by_run"] = {name: round(ratio, 3) for name, ratio in ratios.items()}
+            within = [ratio for run in own.values() if (ratio := goodput_within_run(run))]
+            if within and mode != "restart":  # That run repeats rollouts.
+                modes[mode]["goodput_within_run"] = round(fmean(within), 3)
+            kills = [kill for run in own.values() for kill in run["kills"]]
             for side in ("trainer", "server"):
-                if back := [
-                    kill["back_s"] for kill in runs[mode]["kills"] if kill["side"] == side and "back_s" in kill
-                ]:
+                if back := [kill["back_s"] for kill in kills if kill["side"] == side and "back_s" in kill]:
                     modes[mode].setdefault("back_s", {})[side] = None if None in back else round(fmean(back), 2)
-            if parts := [kill["parts_s"] for kill in runs[mode]["kills"] if kill.get("parts_s")]:
+            if parts := [kill["parts_s"] for kill in kills if kill.get("parts_s")]:
                 means = {name: round(fmean(one[name] for one in parts), 2) for name in parts[0]}
                 modes[mode]["trainer_back_parts_s"] = means
     both = [modes.get(mode, {}) for mode in ("separate", "colocated")]
@@ -261,7 +265,7 @@ def main() -> None:
     parser.add_argument("--minutes", type=int, default=10, help="length of each measurement (default: 10)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the kills (default: 0)")
     parser.add_argument("--side-by-side", type=int, default=1, help="number of simultaneous runs (default: 1)")
-    parser.add_argument("--output", type=Path, help="JSON file for the results; its other runs are kept")
+    parser.add_argument("--output", type=Path, help="JSON file for the results; its other runs and seeds are kept")
     args = parser.parse_args()
     if min(args.minutes, args.side_by_side) < 1:
         parser.error("--minutes and --side-by-side must be at least 1")
@@ -275,7 +279,8 @@ def main() -> None:
         for future in as_completed(futures):
             print(futures[future], future.exception() or json.dumps(future.result()), flush=True)
             if not future.exception():
-                runs[futures[future]] = future.result()
+                name = futures[future]
+                runs[f"{name}/{args.seed}" if name in MODES else name] = future.result()
             if args.output:
                 args.output.write_text(
                     json.dumps(summarize(runs) | {"machine": machine(), "runs": runs}, indent=1) + "\n"

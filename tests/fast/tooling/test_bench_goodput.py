@@ -28,6 +28,12 @@ def test_each_top_level_figure_is_that_of_the_worse_mode():
     assert summary["modes"]["colocated"]["goodput_within_run"] == 0.9
 
 
+def test_a_mode_is_the_mean_of_its_seeds():
+    runs = {"colocated/2": run(9, server=1), "colocated/3": run(8, server=4), "colocated_wait/2": run(1)}
+    found = bench_goodput.summarize(runs | {"colocated_fault_free": run(10)})["modes"]["colocated"]
+    assert (found["goodput"], found["back_s"]) == (0.85, {"server": 2.5})
+
+
 def test_the_wait_for_the_end_of_generation_is_a_part_of_its_own():
     events = [Event("cell_restarted", 105), Event("heal", 120, start_seconds=12, seconds=0.5)]
     parts = bench_goodput.trainer_back({"at_s": 4, "number": 1}, events, 100, [(80, 94), (100, 114), (121, 135)])
