@@ -480,8 +480,8 @@ class Fleet:
     def shutdown(self) -> None:
         """Stop monitoring and kill all cells, including those that are starting."""
         self.close()
-        starting = [actor for cell in self.those(State.STARTING) for actor in cell.actors]
-        ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their starts then fail, and do the rest.
+        if starting := [actor for cell in self.those(State.STARTING) for actor in cell.actors]:
+            ray_utils.kill_actors(starting, [], self.timeouts.kill_s)  # Their starts then fail, and do the rest.
         for cell in self.those(State.EMPTY, State.READY):
             self._kill(cell, self.timeouts.kill_s)
             self._set(cell, State.DEAD)
