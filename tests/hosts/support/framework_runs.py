@@ -47,12 +47,8 @@ def forks() -> ForkServers:
 
 
 def job_processes() -> list[psutil.Process]:
-    """Return the forks with their descendants, which include the rollout servers."""
-    found = []
-    for pid in forks().forks():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            found.append(psutil.Process(pid))
-    return found
+    """Return all descendants of pytest. The job's processes descend from the fork servers, not from its driver."""
+    return psutil.Process().children(recursive=True)
 
 
 @contextlib.contextmanager
