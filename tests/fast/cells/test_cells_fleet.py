@@ -103,7 +103,7 @@ def test_a_dead_cell_is_replaced_by_an_empty_incarnation(make: Make, tmp_path: P
 
 
 def test_shutdown_waits_for_a_replacement_that_is_starting(make: Make) -> None:
-    """Ray shuts down next, which can crash the process while a start is in one of its calls."""
+    """`ray.shutdown` runs next, and can crash the driver if the thread that starts a cell is still calling Ray."""
     bench, ended = make(), []
 
     def build(cell: Cell) -> None:

@@ -77,7 +77,7 @@ class Nodes:
 
 
 def session_commands() -> dict[psutil.Process, list[str]]:
-    """Return the command lines in this session. Forked workers are in it, but do not descend from their nodes."""
+    """Return the command line of each process in this Unix session. Forked Ray workers are not children of a raylet."""
     found = {}
     for pid in psutil.pids():
         with contextlib.suppress(psutil.NoSuchProcess):
