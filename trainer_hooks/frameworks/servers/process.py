@@ -30,6 +30,14 @@ logger = logging.getLogger(__name__)
 _MODULE = "megatron_rollout.serve"
 _POLL_S = 0.05
 _CONNECT_S = 10.0
+#: The server's switches, and the option of the run that turns each on. The supervisor sets `server_awaits_weights`.
+_SWITCHES = {
+    "--rollout-drafts": "rollout_drafts",
+    "--rollout-prefix-cache": "rollout_prefix_cache",
+    "--deterministic": "deterministic",
+    "--await-weights": "server_awaits_weights",
+    "--true-on-policy": "true_on_policy",
+}
 #: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
 _NEED_A_COPY = (
     "sglang_enable_weights_cpu_backup",
@@ -59,16 +67,13 @@ def server_command(args: Namespace) -> list[str]:
     for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
         if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
             command += [option, str(value)]
-    command += ["--rollout-drafts"] * getattr(args, "rollout_drafts", False)
     if noise := getattr(args, "rollout_sampling_noise", None):
         command += ["--rollout-sampling-noise", noise]
     if (fp8 := getattr(args, "rollout_fp8_weights", "auto")) != "auto":
         command += ["--rollout-fp8-weights", fp8]
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
-    command += ["--rollout-prefix-cache"] * args.rollout_prefix_cache + ["--deterministic"] * args.deterministic
-    command += ["--await-weights"] * getattr(args, "server_awaits_weights", False)  # The supervisor sets this.
-    command += ["--true-on-policy"] * getattr(args, "true_on_policy", False)
+    command += [switch for switch, option in _SWITCHES.items() if getattr(args, option, None)]
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 
