@@ -18,6 +18,7 @@ from trainer_hooks.chaos._schedules import Mishap, Schedule, draw
 from trainer_hooks.chaos.cli import chosen
 from trainer_hooks.chaos.slime import Slime
 from trainer_hooks.chaos.testbed import _forks
+from trainer_hooks.chaos.testbed._fork_servers import fork_servers
 from trainer_hooks.log import Event
 
 
@@ -90,3 +91,14 @@ def test_a_forked_process_has_its_proxys_input_status_and_lifetime(tmp_path_fact
                 wait_for(lambda pid=fork: process_stat(pid) is None)
         finally:
             server.kill()
+
+
+@pytest.mark.parametrize(
+    ("code", "start_s", "said"),
+    [("import time; time.sleep(600)", 0.5, "not ready within 0.5 s"), ("1 / 0", 600, "ZeroDivisionError")],
+)
+def test_a_fork_server_that_hangs_or_fails_at_its_start_is_reported(code, start_s, said, tmp_path):
+    (tmp_path / "preloaded.py").write_text(code)
+    starting = fork_servers({sys.executable: ["preloaded"]}, {"PYTHONPATH": str(tmp_path)}, start_s)
+    with pytest.raises(RuntimeError, match=said), starting:
+        pass

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from megatron_rollout.process import end_with_parent
 from megatron_rollout.ray_utils import process_stat
@@ -35,8 +37,15 @@ class ForkServers(NamedTuple):
 
 
 @contextlib.contextmanager
-def fork_servers(imports: Mapping[str, Sequence[str]], variables: Mapping[str, str]) -> Iterator[ForkServers]:
-    """Run one server per interpreter in `imports`, with its modules. Raises RuntimeError if one does not start."""
+def fork_servers(
+    imports: Mapping[str, Sequence[str]], variables: Mapping[str, str], start_s: float = 600.0
+) -> Iterator[ForkServers]:
+    """Run one server per interpreter in `imports`, with its modules.
+
+    Raises:
+        RuntimeError: A server has exited, or is not ready after `start_s` seconds.
+    """
+    deadline = time.monotonic() + start_s
     # The path must be short, because it holds Unix sockets.
     with tempfile.TemporaryDirectory(prefix="forks", dir="/tmp") as directory, contextlib.ExitStack() as stack:
         log = stack.enter_context(open(Path(directory, "log"), "w+"))
@@ -58,6 +67,18 @@ def fork_servers(imports: Mapping[str, Sequence[str]], variables: Mapping[str, s
             stack.callback(server.kill)
             servers.append(server)
         for server in servers:
-            if b"ready\n" not in (server.stdout or ()):
-                raise RuntimeError(f"a fork server did not start:\n{Path(log.name).read_text()[-2000:]}")
+            assert server.stdout is not None
+            if not _says_ready(server.stdout, deadline):
+                output = Path(log.name).read_text()[-2000:]
+                raise RuntimeError(f"a fork server exited or was not ready within {start_s:g} s:\n{output}")
         yield ForkServers(Path(directory), [server.pid for server in servers])
+
+
+def _says_ready(pipe: IO[bytes], deadline: float) -> bool:
+    received = b"\n"
+    while b"\nready\n" not in received:
+        readable, _, _ = select.select([pipe], [], [], max(0.0, deadline - time.monotonic()))
+        if not readable or not (more := os.read(pipe.fileno(), 4096)):
+            return False
+        received += more
+    return True
