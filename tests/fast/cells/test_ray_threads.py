@@ -1,0 +1,41 @@
+"""A run waits for its threads that call Ray, because `ray.shutdown` can crash a process in which they still do."""
+
+import threading
+from argparse import Namespace
+from types import SimpleNamespace
+from unittest import mock
+
+from trainer_hooks.cells._ray_threads import RayThreads
+from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.frameworks.servers import _updates
+from trainer_hooks.frameworks.servers._pool import ServerPool
+
+
+def test_the_wait_for_stuck_threads_is_bounded():
+    threads, release = RayThreads(), threading.Event()
+    stuck = [threads.start("stuck", release.wait, 600) for _ in range(3)]
+    threads.join(0.05)
+    assert all(thread.is_alive() for thread in stuck)
+    release.set()
+    threads.join(600)
+    assert not any(thread.is_alive() for thread in stuck)
+
+
+def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_used_them():
+    rescuing, killed, order = threading.Event(), threading.Event(), []
+
+    def rescue():
+        rescuing.set()
+        killed.wait(600)
+        threading.Event().wait(0.2)
+        order.append("rescue ended")
+
+    pool = ServerPool(Namespace(colocate=True), mock.Mock(), None, mock.Mock())
+    pool.control = mock.Mock(report=lambda _: SimpleNamespace(entries=[], incomplete=False, needs_trainer=True))
+    cells = object.__new__(_updates.UpdatingCells)
+    cells.run, cells.timeouts = object(), SimpleNamespace(kill_s=600)
+    with mock.patch.dict(_updates._POOLS, {cells.run: pool}), mock.patch.object(FrameworkCells, "_end", killed.set):
+        pool.watch(rescue)
+        assert rescuing.wait(60)
+        cells._end()
+    assert order == ["rescue ended"]
