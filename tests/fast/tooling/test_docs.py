@@ -55,3 +55,10 @@ def test_source_files_named_in_the_developer_pages_exist():
     text = prose(ROOT / "docs/architecture.md") + prose(ROOT / "docs/contributing.md")
     paths = re.findall(r"`([\w/]+(?:\.py|/))`", text)
     assert paths and [path for path in paths if not any((root / path).exists() for root in roots)] == []
+
+
+def test_tests_and_benchmarks_named_in_the_manual_exist():
+    # The upgrade notes name files that have moved, and the script tables name the frameworks' files.
+    text = "".join(page.read_text() for page in PAGES if not page.name.startswith(("upgrading", "scripts_")))
+    paths = re.findall(r"(?<![\w/.-])(?:tests|benchmarks)/[\w./-]*\w", text)
+    assert paths and [path for path in paths if not (ROOT / path).exists()] == []
