@@ -23,7 +23,11 @@ class RayThreads:
         return thread
 
     def join(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` seconds in all for the threads that were started so far."""
+        """Wait up to `timeout_s` seconds in all for the threads, including those that start meanwhile."""
         deadline = time.monotonic() + timeout_s
-        for thread in self._threads:
-            thread.join(max(0.0, deadline - time.monotonic()))
+        while (thread := self._running()) and (left_s := deadline - time.monotonic()) > 0:
+            thread.join(left_s)
+
+    def _running(self) -> threading.Thread | None:
+        with self._lock:  # A thread runs before `start` has listed it.
+            return next((thread for thread in self._threads if thread.is_alive()), None)

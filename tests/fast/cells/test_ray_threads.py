@@ -21,6 +21,18 @@ def test_the_wait_for_stuck_threads_is_bounded():
     assert not any(thread.is_alive() for thread in stuck)
 
 
+def test_the_wait_includes_a_thread_that_starts_meanwhile():
+    threads, ended = RayThreads(), []
+
+    def after_a_while(work, *arguments):
+        threading.Event().wait(0.2)
+        work(*arguments)
+
+    threads.start("first", after_a_while, threads.start, "second", after_a_while, ended.append, "second")
+    threads.join(600)
+    assert ended == ["second"]
+
+
 def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_used_them():
     rescuing, killed, order = threading.Event(), threading.Event(), []
 
