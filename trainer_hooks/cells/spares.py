@@ -30,6 +30,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from megatron_rollout.patches import patch
 from megatron_rollout.process import CellProcess
+from trainer_hooks.cells import _background
 from trainer_hooks.cells.hardware import live_nodes
 from trainer_hooks.cells.health import first_line
 
@@ -66,12 +67,18 @@ class ActorRequest:
 
 @dataclass(frozen=True)
 class _Assignment:
-    """What Ray gave to an actor. `visible` is its CUDA_VISIBLE_DEVICES if Ray has set that."""
+    """What Ray gave to an actor.
+
+    Attributes:
+        visible: Its CUDA_VISIBLE_DEVICES if Ray has set that.
+        launcher: The command that starts a worker in the background on its node, if there is one.
+    """
 
     node: str
     gpus: list[Any]
     resources: dict[str, float]
     visible: str | None
+    launcher: str | None = None
 
 
 @dataclass
@@ -103,10 +110,12 @@ class WarmSpares:
     Args:
         enabled: If false, Ray starts every actor.
         delay_s: Spares start this long after the last actor, so that they do not slow down its start.
+        background_s: A new spare uses only idle CPU time for at most this long, where its node allows that.
     """
 
-    def __init__(self, enabled: bool = True, delay_s: float = 10.0) -> None:
+    def __init__(self, enabled: bool = True, delay_s: float = 10.0, background_s: float = 30.0) -> None:
         self._enabled, self._delay_s = enabled, delay_s
+        self._background_s = background_s
         self._ranks: dict[Hashable, _Rank] = {}
         self._idle: dict[Hashable, list[_Spare]] = defaultdict(list)
         self._classes: dict[Hashable, Any] = {}
@@ -248,6 +257,8 @@ class WarmSpares:
         if assignment.visible is not None:  # CUDA reads this variable once, possibly during an import.
             devices = {"CUDA_VISIBLE_DEVICES": assignment.visible, _KEEP_DEVICES: "1"}
             environment["env_vars"] = {**environment.get("env_vars", {}), **devices}
+        if assignment.launcher is not None and self._background_s:
+            environment["py_executable"] = f"{assignment.launcher} {self._background_s}"
         node = NodeAffinitySchedulingStrategy(assignment.node, soft=False)
         spare = self._actor_class(request, num_cpus=0, num_gpus=0, scheduling_strategy=node, runtime_env=environment)
         return spare.remote(*request.args, spare=True, **request.kwargs)
@@ -275,11 +286,14 @@ def _deferrable(cls: Any) -> type:
             gc.freeze()  # The frameworks collect garbage often, which would otherwise walk all imported modules.
             if not spare:
                 super().__init__(*args, **kwargs)
-            elif hasattr(cls, "stand_by"):
+                return
+            if hasattr(cls, "stand_by"):
                 cls.stand_by(*args, **kwargs)
+            _background.leave(children=False)  # It must answer its checks, while its children may still be importing.
 
         def take_over(self, assignment: Any, *args: Any, **kwargs: Any) -> None:
             try:
+                _background.leave()
                 _adopt(assignment)
                 super().__init__(*args, **kwargs)
             except Exception:  # As in Ray, an actor dies if its constructor fails.
@@ -299,7 +313,8 @@ def _deferrable(cls: Any) -> type:
 def _own_assignment() -> _Assignment:
     context, gpus = ray.get_runtime_context(), list(ray.get_gpu_ids())
     visible = os.environ.get("CUDA_VISIBLE_DEVICES") if gpus and os.environ.get(_KEEP_DEVICES, "0") == "0" else None
-    return _Assignment(context.get_node_id(), gpus, context.get_assigned_resources(), visible)
+    launcher = _background.launcher(context.runtime_env)
+    return _Assignment(context.get_node_id(), gpus, context.get_assigned_resources(), visible, launcher)
 
 
 def _adopt(assignment: _Assignment) -> None:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import subprocess
 
 import pytest
 import ray
@@ -10,6 +11,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import kill_actors, process_stat
+from trainer_hooks.cells import _background
 from trainer_hooks.cells.spares import ActorRequest, WarmSpares
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -76,6 +78,30 @@ def test_one_spare_per_node_adopts_the_gpu_of_whichever_rank_dies(cluster):
             assert ask(spares, "facts") == facts[bundle]
         (idle,) = ask(spares := job.warm(1), "pid")
     wait_for(lambda: process_stat(idle) is None)
+
+
+def test_a_spare_imports_in_the_background_and_takes_over_with_the_usual_priority(cluster):
+    with Job([{"GPU": 1}], ALL_VISIBLE) as job:
+
+        class Server(job.cls):
+            @staticmethod
+            def stand_by(name):
+                Server.child = subprocess.Popen(["sleep", "100"])
+                Server.began_with = os.sched_getscheduler(0)
+
+            def policies(self):
+                return self.began_with, os.sched_getscheduler(0), os.sched_getscheduler(self.child.pid)
+
+        job.cls = Server
+        job.spares.close()
+        job.spares = WarmSpares(delay_s=0.1, background_s=100)
+        cell = job.start(0)
+        spares = wait_for(job.spares.warm, 200)
+        lowered = os.SCHED_IDLE if _background.launcher({}) else os.SCHED_OTHER
+        assert ask(spares, "policies") == [(lowered, os.SCHED_OTHER, lowered)]
+        kill(cell)
+        assert job.start(0) == spares
+        assert ask(spares, "policies") == [(lowered, os.SCHED_OTHER, os.SCHED_OTHER)]
 
 
 def test_ranks_that_see_only_their_gpu_use_all_of_their_spares_or_none(cluster):
