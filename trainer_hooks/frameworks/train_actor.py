@@ -127,6 +127,8 @@ class FrameworkRank(CellRank):
     #: Whether this attempt resumes a rollout that already has committed steps.
     _resumes_rollout = False
     _awake = True
+    #: Whether the framework has asked this replacement to offload, which it does only after its heal.
+    _sleeps_after_heal = False
     _must_be_finite = False
 
     @staticmethod
@@ -289,7 +291,8 @@ class FrameworkRank(CellRank):
 
     def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
-        if not self._awake:
+        self._sleeps_after_heal = self.awaits_heal  # The heal would onload it again, and comes before the GPUs are due.
+        if self._sleeps_after_heal or not self._awake:
             return None
         if self.cells is not None:
             self.cells.close()
@@ -309,7 +312,7 @@ class FrameworkRank(CellRank):
 
     def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
         """Heal, then offload again, except in the middle of a rollout, when the current weights have no backup."""
-        slept = not self._awake
+        slept = self._sleeps_after_heal or not self._awake
         try:
             return super().heal(store, number, rank, transfer)
         finally:

@@ -16,6 +16,7 @@ from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
 from slime.utils.tensor_backper import TensorBackuper
 
+from megatron_rollout.device import preload
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
@@ -78,6 +79,12 @@ class SlimeRank(FrameworkRank):
     install = install
     #: The IDs of the engines that this cell's updater is connected to.
     _holds: tuple[str, ...] = ()
+
+    @staticmethod
+    def preload() -> None:
+        """Also import the rollout manager's class, which Ray needs to pass this rank the manager's handle."""
+        FrameworkRank.preload()
+        preload("trainer_hooks.frameworks.slime.manager")
 
     def init(self, args: Namespace, role: str, **options: object) -> Any:
         start = super().init(args, role, **options)
