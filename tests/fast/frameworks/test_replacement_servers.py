@@ -1,6 +1,7 @@
 """Only the servers that the supervisor starts wait for their first weights."""
 
 import argparse
+import ssl
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ from megatron_rollout.serve.args import make_settings, parser
 from trainer_hooks.cells.hardware import Slot
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.servers._actors import ActorServer, GroupLayout
-from trainer_hooks.frameworks.servers.process import server_command
+from trainer_hooks.frameworks.servers.process import _client, server_command
 
 
 @dataclass
@@ -39,3 +40,12 @@ def test_a_replacement_awaits_weights_unless_the_run_sends_none(gets_updates):
     server = ActorServer(SimpleNamespace(layout=GroupLayout()), group, slice(0, 1), [], joined=False)
     assert awaits_weights(server._group_on([Slot("group", 0, gpu=0)]).args) == gets_updates
     assert not awaits_weights(group.args)
+
+
+def test_a_client_for_a_server_of_the_run_loads_no_certificates(monkeypatch):
+    """The supervisor makes one for every reading of a weight version, and loading them takes about 0.1 s of CPU time."""
+    loads = []
+    monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", lambda *given, **named: loads.append(given))
+    with _client("http://127.0.0.1:1", "secret", 1.0) as client:
+        assert client.headers["Authorization"] == "Bearer secret"
+    assert not loads

@@ -23,6 +23,7 @@ from trainer_hooks.cells.health import first_line
 from trainer_hooks.frameworks._server_protocols import HealthMonitor, ServedModel, ServerGroup
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.servers._states import Memory, Probe, ServerProcess
+from trainer_hooks.frameworks.servers.process import _client
 
 #: Timeouts in seconds for a short command, and for each stage of copying the weights from another server.
 _COMMAND_S = 30.0
@@ -214,11 +215,8 @@ class ActorServer:
         """Ask a Megatron server. SGLang's route for this differs between its versions."""
         if self._is_megatron and self._address:
             token = token_of(self._group.args)
-            headers = {"Authorization": f"Bearer {token}"} if token else {}
-            with contextlib.suppress(httpx.HTTPError):
-                url = f"{self._address}/get_weight_version"
-                reply = httpx.get(url, headers=headers, timeout=2.0, trust_env=False)
-                return str(reply.raise_for_status().json()["weight_version"])
+            with contextlib.suppress(httpx.HTTPError), _client(self._address, token, 2.0) as client:
+                return str(client.get("/get_weight_version").raise_for_status().json()["weight_version"])
         return None
 
     def can_copy_from(self, source: ServerProcess) -> bool:

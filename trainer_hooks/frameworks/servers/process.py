@@ -9,6 +9,7 @@ import logging
 import os
 import shlex
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -30,6 +31,8 @@ logger = logging.getLogger(__name__)
 _MODULE = "megatron_rollout.serve"
 _POLL_S = 0.05
 _CONNECT_S = 10.0
+#: For clients of our own servers, which speak plain HTTP. By default, each client loads all certificates, in about 0.1 s.
+_NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 #: The server's switches, and the option of the run that turns each on. The supervisor sets `server_awaits_weights`.
 _SWITCHES = {
     "--rollout-drafts": "rollout_drafts",
@@ -94,6 +97,12 @@ def replace_sglang(launch_command: Callable[..., str], command: Sequence[str], *
             f"--rollout-backend megatron: the framework starts no sglang.launch_server but {shlex.join(words)}"
         )
     return shlex.join([*command, *words[words.index("sglang.launch_server") + 1 :]])
+
+
+def _client(url: str, token: str | None, timeout_s: float) -> httpx.Client:
+    """Return a client for a server that this run has started."""
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    return httpx.Client(base_url=url, headers=headers, timeout=timeout_s, trust_env=False, verify=_NO_CERTIFICATES)
 
 
 def check_backend(url: str, api_key: str | None = None, args: Namespace | None = None) -> None:
@@ -206,8 +215,7 @@ class Server:
 
     def wait_until_healthy(self, url: str, api_key: str | None) -> None:
         """Wait until the server generates. Raise RuntimeError if it exits first, as it does after its startup timeout."""
-        headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
-        with httpx.Client(base_url=url, headers=headers, timeout=30.0, trust_env=False) as client:
+        with _client(url, api_key, 30.0) as client:
             while self.is_alive():
                 try:
                     if client.get("/health_generate").status_code == httpx.codes.OK:

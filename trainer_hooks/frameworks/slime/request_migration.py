@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 _REQUEST_S = 5.0
 _POLL_S = 0.05
 #: Seconds between two polls of the partial responses: at least the first, and the second per running request.
-_SAVE_S = 2.0
+_SAVE_S = 1.0
 _SAVE_PER_REQUEST_S = 5e-4
 #: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings and penalties
 #: do not. A seed asks for samples that repeat, and a new prefill would round their logits differently.
