@@ -8,6 +8,7 @@ It must import only the standard library, because the worker has not received th
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import runpy
 import shlex
@@ -88,6 +89,7 @@ def _run(seconds: str, script: str, *arguments: str) -> None:
     threading.Thread(target=limit, name="background-limit", daemon=True).start()  # It keeps the usual priority.
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     lowered.set()
+    gc.disable()  # Imports leave little garbage, but trigger many collections. The spare's constructor turns it on.
     sys.argv = [script, *arguments]
     sys.path[0] = os.path.dirname(script)
     runpy.run_path(script, run_name="__main__")

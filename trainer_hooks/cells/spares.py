@@ -287,6 +287,7 @@ def _deferrable(cls: Any) -> type:
             if not spare:
                 super().__init__(*args, **kwargs)
                 return
+            gc.enable()
             if hasattr(cls, "stand_by"):
                 cls.stand_by(*args, **kwargs)
             _background.leave(children=False)  # It must answer its checks, while its children may still be importing.

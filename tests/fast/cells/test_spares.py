@@ -1,5 +1,6 @@
 """Warm spares on two Ray nodes with simulated GPUs."""
 
+import gc
 import os
 import signal
 import subprocess
@@ -92,6 +93,9 @@ def test_a_spare_imports_in_the_background_and_takes_over_with_the_usual_priorit
             def policies(self):
                 return self.began_with, os.sched_getscheduler(0), os.sched_getscheduler(self.child.pid)
 
+            def collects(self):
+                return gc.isenabled()
+
         job.cls = Server
         job.spares.close()
         job.spares = WarmSpares(delay_s=0.1, background_s=100)
@@ -102,6 +106,7 @@ def test_a_spare_imports_in_the_background_and_takes_over_with_the_usual_priorit
         kill(cell)
         assert job.start(0) == spares
         assert ask(spares, "policies") == [(lowered, os.SCHED_OTHER, os.SCHED_OTHER)]
+        assert ask(spares, "collects") == [True]
 
 
 def test_ranks_that_see_only_their_gpu_use_all_of_their_spares_or_none(cluster):
