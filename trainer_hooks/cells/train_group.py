@@ -75,7 +75,7 @@ class TrainGroup(Membership):
         make_actors: Creates the `CellRank` actors of a cell.
         split: `split(data, cells)` returns one `Share` per cell.
         rebalance: Let measured speeds change the shares. Stragglers get smaller ones, whose relative sizes `split` gets
-            as a third argument, and a batch starts over with a replacement if it then ends sooner.
+            as a third argument, and a batch waits for a replacement or starts over with one if it then ends sooner.
         **fleet: See `Membership`, which also describes the other arguments, and `Fleet`.
 
     Attributes:
@@ -105,6 +105,8 @@ class TrainGroup(Membership):
         #: The start time and the shares of an attempt that may still start over with more cells.
         self._may_start_over: tuple[float, list[Share]] | None = None
         self._started_over = False
+        #: Since when a batch could have used a replacement that has not come up yet.
+        self._missed_since: float | None = None
         self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
         self._rotation = 0
         self._attempts = 0
@@ -150,9 +152,13 @@ class TrainGroup(Membership):
         left = list(steps)
         seen: Counter[tuple[int, str]] = Counter()
         cause, self._started_over = "", False
+        waited = False
         for _ in range(_ATTEMPTS + len(steps)):
             self.form_quorum()
             shares = self.split(data)
+            if len(left) == len(steps) and not waited and (waited := self._await_replacements(shares)):
+                self.form_quorum()
+                shares = self.split(data)
             self.on_split()
             taken, answers, cause = self._attempt(left, shares, work, first=steps[0].step_index)
             del left[:taken]
@@ -213,6 +219,22 @@ class TrainGroup(Membership):
             self._report_stragglers(tokens, seconds)
         return len(steps), answers, ""
 
+    def _await_replacements(self, shares: Mapping[int, tuple[Share, Any]]) -> bool:
+        """Wait briefly for the replacements that are starting if the batch then ends sooner. Return whether it may."""
+        with self.changed:
+            if not self._rebalance or self._missed_since is not None:  # An earlier attempt has waited in vain.
+                return False
+            if coming := self.coming(soon=True):
+                self._missed_since = time.monotonic()
+            patience_s = self._rejoin.patience_s(
+                tokens=sum(share.tokens for share, _ in shares.values()),
+                cells=len(shares),
+                joining=len(coming) + len(self.those(State.EMPTY)),
+            )
+            if patience_s:
+                self.changed.wait_for(lambda: not self.coming(soon=True), patience_s)
+            return bool(patience_s)
+
     @contextmanager
     def _open_to_replacements(self, shares: list[Share]) -> Iterator[None]:
         """Let a replacement make the running attempt start over. Once per batch bounds the cost of one that keeps dying."""
@@ -226,6 +248,10 @@ class TrainGroup(Membership):
                 self._may_start_over = None
 
     def up(self, cell: Cell) -> None:
+        with self.changed:
+            if self._missed_since is not None:
+                self._rejoin.observe_arrival(time.monotonic() - self._missed_since)
+                self._missed_since = None
         self._start_over_if_faster()
 
     def _start_over_if_faster(self) -> None:

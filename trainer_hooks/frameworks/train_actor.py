@@ -127,7 +127,7 @@ class FrameworkRank(CellRank):
     #: Whether this attempt resumes a rollout that already has committed steps.
     _resumes_rollout = False
     _awake = True
-    #: Whether the framework has asked this replacement to offload, which it does only after its heal.
+    #: Whether this rank offloads at the end of its heal. A replacement puts off its first offload until then.
     _sleeps_after_heal = False
     _must_be_finite = False
 
@@ -311,12 +311,16 @@ class FrameworkRank(CellRank):
         return work()
 
     def heal(self, store: str, number: int, rank: int, transfer: Callable[[CrossCellGroup], int]) -> int:
-        """Heal, then offload again, except in the middle of a rollout, when the current weights have no backup."""
-        slept = self._sleeps_after_heal or not self._awake
+        """Heal, and leave both sides offloaded if the source was.
+
+        In the middle of a rollout they stay on the GPU, because the current weights have no backup.
+        """
+        self._sleeps_after_heal |= not self._awake
         try:
             return super().heal(store, number, rank, transfer)
         finally:
-            if slept and not self._unfinished:
+            sleeps, self._sleeps_after_heal = self._sleeps_after_heal, False
+            if sleeps and not self._unfinished:
                 self.sleep()
 
     def state(self) -> dict[str, Any]:
@@ -332,6 +336,7 @@ class FrameworkRank(CellRank):
             "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
             "random_cuda": torch.cuda.get_rng_state(),
             "unfinished": self._unfinished,
+            "sleeps": self._sleeps_after_heal,
         }
         state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
         if self.role == "actor":
@@ -358,6 +363,7 @@ class FrameworkRank(CellRank):
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         self._unfinished = state["unfinished"]
+        self._sleeps_after_heal = state.get("sleeps", self._sleeps_after_heal)
         if "actor" not in state["backups"]:
             self.weights_backuper.backup("actor")
         for tag, saved in state["backups"].items():

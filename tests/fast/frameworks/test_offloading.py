@@ -1,0 +1,83 @@
+"""When a rank with --offload-train moves its model. Each move of a large model takes seconds."""
+
+import contextlib
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from trainer_hooks.cells.collectives import GroupError
+from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.frameworks import train_actor
+from trainer_hooks.frameworks.train_actor import FrameworkRank, cell_actor
+
+
+class Framework:
+    def sleep(self):
+        self.moves.append("offload")
+
+    def wake_up(self):
+        self.moves.append("onload")
+
+
+@pytest.fixture
+def start(monkeypatch):
+    monkeypatch.setattr(CellRank, "heal", lambda self, store, number, rank, transfer: self.in_order(transfer))
+
+    def start(*, replacement):
+        rank = object.__new__(cell_actor(FrameworkRank, Framework))
+        rank.moves, rank.cells, rank.awaits_heal = [], None, replacement
+        rank.sleep()  # The frameworks end their `init` with this.
+        rank.awaits_heal = False
+        return rank
+
+    return start
+
+
+def test_a_first_rank_offloads_at_its_start_and_again_after_sending_its_state(start):
+    rank = start(replacement=False)
+    rank.heal("", 1, 0, lambda: 0)
+    assert rank.moves == ["offload", "onload", "offload"]
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_replacement_offloads_once_after_its_heal_however_that_ends(start, fails):
+    def transfer():
+        assert rank.moves == []
+        if fails:
+            raise GroupError("the source died")
+
+    rank = start(replacement=True)
+    with pytest.raises(GroupError) if fails else contextlib.nullcontext():
+        rank.heal("", 1, 1, transfer)
+    assert rank.moves == ["offload"]
+    rank.wake_up()
+    rank.heal("", 2, 0, lambda: 0)
+    assert rank.moves == ["offload", "onload"]
+
+
+def test_a_replacement_that_joins_a_running_rollout_first_offloads_after_it(start):
+    rank = start(replacement=True)
+    rank.heal("", 1, 1, lambda: setattr(rank, "_unfinished", True))
+    rank.wake_up()
+    assert rank.moves == []
+    rank.sleep()
+    assert rank.moves == ["offload"]
+
+
+@pytest.mark.parametrize("source_is_awake", [False, True])
+def test_a_replacement_ends_its_heal_like_its_source(start, source_is_awake, monkeypatch):
+    for name in ("live_optimizer_state", "load_optimizer_state", "random_states", "load_random_states"):
+        monkeypatch.setattr(train_actor, name, Mock())
+    for name in ("get_rng_state", "set_rng_state"):
+        monkeypatch.setattr(torch.cuda, name, Mock())
+    source, replacement, sent = start(replacement=False), start(replacement=True), {}
+    for rank in (source, replacement):
+        rank.model, rank.role, rank.weights_backuper = [], "critic", Mock(backup_tags=[])
+        rank.optimizer, rank.opt_param_scheduler = Mock(), Mock()
+    if source_is_awake:
+        source.wake_up()
+    source.heal("", 1, 0, lambda: sent.update(source.state()))
+    replacement.heal("", 1, 1, lambda: replacement.load_state(sent))
+    last = [] if source_is_awake else ["offload"]
+    assert (source.moves, replacement.moves) == (["offload", "onload", *last], last)
