@@ -84,6 +84,7 @@ def _run(seconds: str, script: str, *arguments: str) -> None:
     def limit() -> None:
         lowered.wait()
         time.sleep(float(seconds))
+        leave(children=False)  # The search for children is slow while a starved thread can hold the GIL.
         leave()
 
     threading.Thread(target=limit, name="background-limit", daemon=True).start()  # It keeps the usual priority.
