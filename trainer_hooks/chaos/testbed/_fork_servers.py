@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from multiprocessing.connection import wait
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -77,7 +77,7 @@ def fork_servers(
 def _says_ready(pipe: IO[bytes], deadline: float) -> bool:
     received = b"\n"
     while b"\nready\n" not in received:
-        readable, _, _ = select.select([pipe], [], [], max(0.0, deadline - time.monotonic()))
+        readable = wait([pipe.fileno()], max(0.0, deadline - time.monotonic()))  # `select` stops at descriptor 1023.
         if not readable or not (more := os.read(pipe.fileno(), 4096)):
             return False
         received += more
