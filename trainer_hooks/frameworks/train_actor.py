@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import socket
 from argparse import Namespace
@@ -129,6 +130,8 @@ class FrameworkRank(CellRank):
     _awake = True
     #: Whether this rank offloads at the end of its heal. A replacement puts off its first offload until then.
     _sleeps_after_heal = False
+    #: Whether a replacement skips the offloads around its heal. Over NCCL this is opt-in, as it has not run on GPUs.
+    _defers_offload = True
     _must_be_finite = False
 
     @staticmethod
@@ -151,6 +154,7 @@ class FrameworkRank(CellRank):
         survive_peer_failures()
         outwait_other_cells(args, place.timeouts)
         type(self).install(self)
+        self._defers_offload = not place.over_nccl or os.environ.get("MEGATRON_ROLLOUT_DEFER_OFFLOAD") == "1"
         self.awaits_heal = place.is_replacement
         start = super().init(args, role, **options)  # type: ignore[misc]
         self.awaits_heal = False
@@ -291,7 +295,8 @@ class FrameworkRank(CellRank):
 
     def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
-        self._sleeps_after_heal = self.awaits_heal  # The heal would onload it again, and comes before the GPUs are due.
+        # The heal would onload a replacement again, and comes before the GPUs are due.
+        self._sleeps_after_heal = self.awaits_heal and self._defers_offload
         if self._sleeps_after_heal or not self._awake:
             return None
         if self.cells is not None:
@@ -363,7 +368,8 @@ class FrameworkRank(CellRank):
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         self._unfinished = state["unfinished"]
-        self._sleeps_after_heal = state.get("sleeps", self._sleeps_after_heal)
+        if self._defers_offload:
+            self._sleeps_after_heal = state.get("sleeps", self._sleeps_after_heal)
         if "actor" not in state["backups"]:
             self.weights_backuper.backup("actor")
         for tag, saved in state["backups"].items():

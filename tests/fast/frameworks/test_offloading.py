@@ -24,9 +24,10 @@ class Framework:
 def start(monkeypatch):
     monkeypatch.setattr(CellRank, "heal", lambda self, store, number, rank, transfer: self.in_order(transfer))
 
-    def start(*, replacement):
+    def start(*, replacement, defers=True):
         rank = object.__new__(cell_actor(FrameworkRank, Framework))
         rank.moves, rank.cells, rank.awaits_heal = [], None, replacement
+        rank._defers_offload = defers
         rank.sleep()  # The frameworks end their `init` with this.
         rank.awaits_heal = False
         return rank
@@ -34,8 +35,9 @@ def start(monkeypatch):
     return start
 
 
-def test_a_first_rank_offloads_at_its_start_and_again_after_sending_its_state(start):
-    rank = start(replacement=False)
+@pytest.mark.parametrize("replacement", [False, True])
+def test_other_ranks_offload_at_their_start_and_again_after_a_heal(start, replacement):
+    rank = start(replacement=replacement, defers=not replacement)
     rank.heal("", 1, 0, lambda: 0)
     assert rank.moves == ["offload", "onload", "offload"]
 
