@@ -57,6 +57,11 @@ class FusedForward(Forward):
             kinds[kind] = AttentionKind(kernel, self.config, self.table_width, number)
         return kinds
 
+    @property
+    def attention(self) -> PlannedAttention | None:
+        """The kernels of the first attention layer, or None in a pipeline stage with only Gated DeltaNet layers."""
+        return next((kind.kernel for kind in self._attention_kinds.values()), None)
+
     def _rows(self, tokens: int) -> int:
         """Return the maximum number of requests in a step of `tokens` tokens."""
         return min(tokens, self.config.max_requests)

@@ -1,20 +1,17 @@
 """Record the public API of a release: `python api_snapshot.py CHECKOUT > api_COMMIT.json`.
 
 The script only parses the source, so it needs neither the release's dependencies nor an RL framework.
+`broken_calls` compares the installed code with such a record.
 """
 
 import ast
+import inspect
 import json
+import pkgutil
 import re
 import sys
 from pathlib import Path
 
-USER_FACING = {
-    *(f"megatron_rollout.{name}" for name in "config generation nemo_rl packing placement sharding types".split()),  # noqa: SIM905
-    *(f"trainer_hooks.{name}" for name in ("arguments", "audit", "log", "trainer.data")),
-}
-#: Modules of b584427 that defined parts of the above, and where its users imported their names from.
-DEFINED_ELSEWHERE = r"megatron_rollout\.(sharding(?=\.)|(?:requests|refit_calls|lifecycle_calls|policy_config)$)"
 #: Modules with a leading underscore, and frozen code, which is public only under the paths of its own release.
 PRIVATE = r"\._(?!_)|\.compat\.frozen"
 
@@ -33,11 +30,11 @@ def defined_names(tree):
     return sorted(name for name in names if not name.startswith("_") and name != "logger")
 
 
-def parameters(args):
+def parameters(args, is_class_method):
     """Describe parameters as words: `a b= * c=`, where `=` marks a default and `*` starts the keyword-only ones."""
     positional = args.posonlyargs + args.args
     required = len(positional) - len(args.defaults)
-    words = [arg.arg + "=" * (i >= required) for i, arg in enumerate(positional) if arg.arg != "cls"]
+    words = [arg.arg + "=" * (i >= required) for i, arg in enumerate(positional)][is_class_method:]
     keywords = [arg.arg + "=" * bool(default) for arg, default in zip(args.kwonlyargs, args.kw_defaults, strict=True)]
     return " ".join(words + ["*"] * bool(keywords) + keywords)
 
@@ -48,19 +45,25 @@ def has_default(field):
 
 
 def signatures(body, prefix=""):
-    """Yield (qualified name, parameters) for public functions, methods and dataclasses. Properties have None."""
+    """Yield (qualified name, parameters) for public functions, methods and dataclasses.
+
+    Properties, kernels and functions with `*args` have None.
+    """
     for node in body:
-        name = getattr(node, "name", "_")
+        name = "_" if isinstance(node, ast.TypeAlias) else getattr(node, "name", "_")
         if name.startswith("_") and name != "__init__":
             continue
         decorators = " ".join(map(ast.unparse, node.decorator_list))
         if not isinstance(node, ast.ClassDef):
-            yield prefix + name, None if re.search("property|setter", decorators) else parameters(node.args)
+            is_called = not (re.search("property|setter|triton", decorators) or node.args.vararg)
+            yield prefix + name, parameters(node.args, "classmethod" in decorators) if is_called else None
             continue
         if "dataclass" in decorators and not node.bases:
             fields = [f for f in node.body if isinstance(f, ast.AnnAssign)]
             fields = [f for f in fields if not re.search("ClassVar|init=False", ast.unparse(f))]
             words = ["*" if f.target.id == "_" else f.target.id + "=" * has_default(f) for f in fields]  # `_: KW_ONLY`
+            if keywords := [word for word, f in zip(words, fields, strict=True) if "kw_only=True" in ast.unparse(f)]:
+                words = [word for word in words if word not in keywords] + ["*"] * ("*" not in words) + keywords
             yield name, " ".join(["*"] * ("kw_only" in decorators) + words)
         yield from signatures(node.body, f"{name}.")
 
@@ -78,13 +81,41 @@ def snapshot(checkout):
             api["class_paths"] += re.findall(r'"((?:trainer_hooks|megatron_rollout)[\w.]*\.[A-Z]\w+)"', source)
             if '\nif __name__ == "__main__":' in source:
                 api["commands"].append(module.removesuffix(".__main__"))
-            if module in USER_FACING:
-                api["signatures"][module] = dict(signatures(tree.body))
-            elif match := re.match(DEFINED_ELSEWHERE, module):
-                exported = api["modules"][match[0]].split()
-                found = {name: words for name, words in signatures(tree.body) if name.split(".")[0] in exported}
-                api["signatures"].setdefault(match[0], {}).update(found)
+            if found := dict(signatures(tree.body)):
+                api["signatures"][module] = found
     return api
+
+
+def binds(target, words):
+    """Check that a call with all released parameters binds, and so does one with only the required ones."""
+    signature = inspect.signature(target)
+    positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
+    try:
+        required = words.split()
+        signature.bind(*(w for w in positional if w in required), **{w: w for w in keywords if w in required})
+        bound = signature.bind(*positional, **{word: word for word in keywords})
+    except TypeError:
+        return False
+    return all(value == name for name, value in bound.arguments.items() if isinstance(value, str))
+
+
+def takes_host(target, words):
+    """Check a function of the launcher, whose decorator passes `host=` on as `framework=`."""
+    return hasattr(target, "__wrapped__") and binds(target, words.replace("host", "framework"))
+
+
+def broken_calls(module, recorded):
+    """List the recorded functions and members of a module that are gone, or no longer take the recorded arguments."""
+    broken = []
+    for name, words in recorded.items():
+        try:
+            target = pkgutil.resolve_name(f"{module}:{name}")
+        except AttributeError:
+            broken.append(f"{name} is gone")
+            continue
+        if words is not None and not (binds(target, words) or takes_host(target, words)):
+            broken.append(f"{name}({words})")
+    return broken
 
 
 if __name__ == "__main__":

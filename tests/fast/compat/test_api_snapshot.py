@@ -3,7 +3,6 @@
 import ast
 import importlib
 import importlib.util
-import inspect
 import json
 import pkgutil
 import tomllib
@@ -12,7 +11,7 @@ from pathlib import Path
 
 import interface_snapshot
 import pytest
-from api_snapshot import defined_names
+from api_snapshot import binds, broken_calls, defined_names
 
 from megatron_rollout.compat import first_release as rollout_tables
 from megatron_rollout.compat.http import _ALSO_BY_GET
@@ -20,9 +19,10 @@ from trainer_hooks.compat import first_release as trainer_tables
 from trainer_hooks.compat import moved
 
 HERE = Path(__file__).parent
-RELEASES = ["b584427", "e1b3eb7", "a5018e4"]
+RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3"]
 APIS = {release: json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES}
 FIRST = APIS[RELEASES[0]]
+FRAMEWORK_PACKAGES = ("slime", "miles", "sglang", "wrapt", "psutil")
 #: b584427 neither documented these modules nor gave them an `__all__`.
 INTERNAL_THEN = {"megatron_rollout.packing", "trainer_hooks.trainer.data"}
 #: Adapters that take the old arguments at run time, which a signature does not show. test_adapters.py calls each of them.
@@ -47,7 +47,7 @@ def has_name(module, name):
     try:
         return hasattr(importlib.import_module(module), name)
     except ModuleNotFoundError as error:
-        if error.name.partition(".")[0] not in ("slime", "miles", "sglang", "wrapt", "psutil"):
+        if error.name.partition(".")[0] not in FRAMEWORK_PACKAGES:
             raise
     module = moved.MODULES.get(module, module)
     if target := moved.NAMES.get(module, {}).get(name):
@@ -76,24 +76,17 @@ def test_released_commands_have_an_entry_point(command):
     assert 'if __name__ == "__main__":' in source_of(f"{command}.__main__" if is_package else command)
 
 
-def binds(target, words):
-    """Check that a call with all released parameters binds, and so does one with only the required ones."""
-    signature = inspect.signature(target)
-    positional, _, keywords = (part.replace("=", "").split() for part in words.partition("*"))
-    try:
-        required = words.split()
-        signature.bind(*(w for w in positional if w in required), **{w: w for w in keywords if w in required})
-        bound = signature.bind(*positional, **{word: word for word in keywords})
-    except TypeError:
-        return False
-    return bound.arguments == {word: word for word in positional + keywords}
-
-
-@pytest.mark.parametrize(("release", "module"), released("signatures"))
-def test_released_calls_still_bind(release, module):
-    for name, words in APIS[release]["signatures"][module].items():
-        target = pkgutil.resolve_name(f"{module}:{name}")
-        assert words is None or binds(target, words), name
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_released_members_exist_and_released_calls_still_bind(release):
+    """tests/hosts/test_released_adapters.py checks the modules that need a framework."""
+    broken = {}
+    for module, recorded in APIS[release]["signatures"].items():
+        if ".testbed" not in module:
+            try:
+                broken[module] = broken_calls(module, recorded)
+            except ModuleNotFoundError as error:
+                assert error.name.partition(".")[0] in FRAMEWORK_PACKAGES
+    assert {module: calls for module, calls in broken.items() if calls} == {}
 
 
 @pytest.mark.parametrize("module", sorted(FIRST["signatures"].keys() - INTERNAL_THEN))

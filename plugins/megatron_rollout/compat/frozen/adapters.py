@@ -11,7 +11,7 @@ from megatron_rollout.compat._adapters import OldOrder, adapted, old_arguments
 from megatron_rollout.compat.deprecation import warn
 
 
-def adapt(module: ModuleType) -> None:
+def adapt(*module: ModuleType, **by_keyword: ModuleType) -> None:
     """Do nothing, because today's modules have their adapters from their definition."""
 
 
