@@ -29,7 +29,7 @@ from starlette.routing import Route
 from megatron_rollout.distributed.ports import bind_socket, is_loopback
 from megatron_rollout.http.app import serve
 from megatron_rollout.http.protocol import read_json_object
-from trainer_hooks.cells.fleet import Cell, Fleet
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import SIDES
 from trainer_hooks.view import require_token, routes

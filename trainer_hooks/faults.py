@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from megatron_rollout.fault_injection import HOWS
-from trainer_hooks.cells.fleet import Cell
+from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.log import Event, EventLog
 
 #: Points before the vote. An exception there discards the step without killing the cell.

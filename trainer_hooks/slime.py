@@ -17,9 +17,9 @@ from typing import Any
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import common_problems, group_problems
-from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.launch import Framework, derive_actor, launch
-from trainer_hooks.frameworks.slime._rollouts import adapt_options, with_megatron_servers
+from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 from trainer_hooks.frameworks.slime.version import is_v0_4
 
 #: THUDM/slime, 2026-08-21
@@ -32,7 +32,7 @@ def use_servers(args: argparse.Namespace) -> None:
     if importlib.util.find_spec("slime.backends.sglang_utils.server_control") is None:
         derive_actor("slime.ray.rollout", "RolloutManager", with_megatron_servers)  # An older commit.
         return
-    from trainer_hooks.frameworks.slime._watching import with_watch
+    from trainer_hooks.frameworks.slime.watching import with_watch
 
     derive_actor("slime.ray.rollout", "RolloutManager", lambda base: with_megatron_servers(with_watch(base)))
     if getattr(args, "use_fault_tolerance", False):

@@ -20,9 +20,9 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout._partitioning import differencing, longest_first
 from megatron_rollout.compat._adapters import adapted, old_arguments
 from megatron_rollout.compat._adapters import sharding as _old
+from megatron_rollout.partitioning import differencing, longest_first
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ from dataclasses import KW_ONLY, dataclass, field
 from numbers import Integral
 from typing import Any
 
-from megatron_rollout._seeds import derive_seed
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.compat._adapters import old_arguments, old_members
+from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6

@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from trainer_hooks.audit._staleness import StalenessRules
 from trainer_hooks.audit.faults import FaultRules
 from trainer_hooks.audit.membership import MembershipRules
 from trainer_hooks.audit.rules import RunRules
+from trainer_hooks.audit.staleness import StalenessRules
 from trainer_hooks.audit.steps import StepRules
 from trainer_hooks.audit.weights import WeightRules
 from trainer_hooks.log import Event

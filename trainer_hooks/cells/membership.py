@@ -12,12 +12,12 @@ from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells._writes import await_writes
-from trainer_hooks.cells.calls import Call, Failed, Requests, collect
-from trainer_hooks.cells.fleet import Cell, Fleet, State
-from trainer_hooks.cells.health import _HELD_UP, DeathCause, DeathKind, death_of, first_line
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.cells.restarts import _is_gpu_fault
+from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
+from trainer_hooks.cells.supervision.health import _HELD_UP, DeathCause, DeathKind, death_of, first_line
+from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
+from trainer_hooks.cells.supervision.writes import await_writes
 
 logger = logging.getLogger(__name__)
 

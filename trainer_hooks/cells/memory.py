@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from trainer_hooks.cells.state import named_tensors, optimizer_parts, parameters_of, raw_tensor, torch_optimizers
+from trainer_hooks.cells.ranks.state import named_tensors, optimizer_parts, parameters_of, raw_tensor, torch_optimizers
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from typing import Any
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.fleet import Cell
-from trainer_hooks.cells.health import DeathKind, answers_of, death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.health import DeathKind, answers_of, death_of, first_line
 from trainer_hooks.cells.train_group import TrainGroup
 
 # Ranks have this many seconds to return after their transfer times out or is aborted.

@@ -22,17 +22,17 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from trainer_hooks.cells.calls import Call as Call
-from trainer_hooks.cells.calls import Failed as Failed
-from trainer_hooks.cells.calls import Requests, collect
-from trainer_hooks.cells.fleet import Cell, State
-from trainer_hooks.cells.health import DeathCause, DeathKind
 from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.rejoin import Rejoin
-from trainer_hooks.cells.restarts import _is_gpu_fault
 from trainer_hooks.cells.stragglers import Stragglers
+from trainer_hooks.cells.supervision.calls import Call as Call
+from trainer_hooks.cells.supervision.calls import Failed as Failed
+from trainer_hooks.cells.supervision.calls import Requests, collect
+from trainer_hooks.cells.supervision.fleet import Cell, State
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
 
 logger = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ from rich.console import Console
 from rich.table import Table
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos._random import RandomChaos, forking, random_trials
 from trainer_hooks.chaos.cluster import ClusterChaos, cluster_sessions, cluster_trials
+from trainer_hooks.chaos.random_trials import RandomChaos, forking, random_trials
 from trainer_hooks.chaos.slime import SERVER_TRIALS, Slime, SlimeChaos, framework_trials
 from trainer_hooks.chaos.trials import (
     Chaos,

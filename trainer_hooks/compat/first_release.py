@@ -10,10 +10,12 @@ ADAPTERS: dict[str, str] = {}
 
 NAMES = {
     "trainer_hooks.arguments": {"add_rollout_backend_arguments": "trainer_hooks.compat.frozen.arguments"},
-    "trainer_hooks.cells.collectives": dict.fromkeys(_GROUP_ERRORS, "trainer_hooks.cells.collectives:GroupError"),
-    "trainer_hooks.cells.state": {
+    "trainer_hooks.cells.ranks.collectives": dict.fromkeys(
+        _GROUP_ERRORS, "trainer_hooks.cells.ranks.collectives:GroupError"
+    ),
+    "trainer_hooks.cells.ranks.state": {
         **dict.fromkeys(_CELL_STATES.split(), "trainer_hooks.compat.frozen.cell_states"),
-        "DeathKind": "trainer_hooks.cells.health",
+        "DeathKind": "trainer_hooks.cells.supervision.health",
     },
     "trainer_hooks.slime": {"MegatronEngine": "trainer_hooks.compat.frozen.host_engine.frameworks:SlimeEngine"},
     "trainer_hooks.miles": {
@@ -43,7 +45,7 @@ SPLIT_MODULES = {
     "trainer_hooks.trainer.sample": ["trainer_hooks.trainer.data"],
     "trainer_hooks.trainer.specs": ["trainer_hooks.trainer.setup"],
     "trainer_hooks.trainer.timeline": ["trainer_hooks.trainer.profiling"],
-    "trainer_hooks.training.optimizer_state": ["trainer_hooks.cells.state"],
-    "trainer_hooks.training.random_state": ["trainer_hooks.cells.state"],
+    "trainer_hooks.training.optimizer_state": ["trainer_hooks.cells.ranks.state"],
+    "trainer_hooks.training.random_state": ["trainer_hooks.cells.ranks.state"],
     "trainer_hooks.training.spec": ["trainer_hooks.trainer.step.driver"],
 }

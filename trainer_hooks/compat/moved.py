@@ -3,19 +3,57 @@
 #: The modules that a5018e4 had directly in `compat`.
 _FROZEN = """arguments cell_states miles sample host_engine host_engine.clients host_engine.engine
     host_engine.frameworks host_engine.options host_engine.versions"""
+#: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
+_UNDERSCORED = """audit._staleness chaos._schedules chaos.testbed._fork_servers chaos.testbed._forks
+    chaos.testbed._random_trial chaos.testbed._server_imports frameworks._critic_values frameworks._nccl
+    frameworks._on_policy frameworks._on_policy_rank frameworks._rank_process frameworks._server_protocols
+    frameworks._trainer_protocols frameworks.servers._actors frameworks.servers._control frameworks.servers._link
+    frameworks.servers._manager frameworks.servers._pool frameworks.servers._router frameworks.servers._routing
+    frameworks.servers._service frameworks.servers._staleness frameworks.servers._states
+    frameworks.servers._supervisor frameworks.servers._updates frameworks.slime._batches frameworks.slime._push
+    frameworks.slime._rollouts frameworks.slime._v0_4_cells frameworks.slime._watching trainer._prompt_tables"""
 _OLD_ADAPTERS = "megatron_rollout.compat.frozen.adapters"
 
 #: Old module path -> current module path.
 MODULES = {
     **{f"trainer_hooks.compat.{name}": f"trainer_hooks.compat.frozen.{name}" for name in _FROZEN.split()},
+    **{f"trainer_hooks.{name}": f"trainer_hooks.{name}".replace("._", ".") for name in _UNDERSCORED.split()},
+    "trainer_hooks.cells._background": "trainer_hooks.cells.supervision.idle_imports",
+    "trainer_hooks.cells._exclusions": "trainer_hooks.cells.supervision.exclusions",
+    "trainer_hooks.cells._ray_threads": "trainer_hooks.cells.supervision.ray_threads",
+    "trainer_hooks.cells._remote_exits": "trainer_hooks.cells.supervision.remote_exits",
+    "trainer_hooks.cells._writes": "trainer_hooks.cells.supervision.writes",
+    "trainer_hooks.cells.calls": "trainer_hooks.cells.supervision.calls",
+    "trainer_hooks.cells.checksums": "trainer_hooks.cells.ranks.checksums",
+    "trainer_hooks.cells.collectives": "trainer_hooks.cells.ranks.collectives",
+    "trainer_hooks.cells.early_stop": "trainer_hooks.cells.ranks.early_stop",
+    "trainer_hooks.cells.fleet": "trainer_hooks.cells.supervision.fleet",
+    "trainer_hooks.cells.hardware": "trainer_hooks.cells.supervision.hardware",
+    "trainer_hooks.cells.health": "trainer_hooks.cells.supervision.health",
+    "trainer_hooks.cells.link": "trainer_hooks.cells.ranks.link",
+    "trainer_hooks.cells.rank": "trainer_hooks.cells.ranks.rank",
+    "trainer_hooks.cells.relay": "trainer_hooks.cells.ranks.relay",
+    "trainer_hooks.cells.restarts": "trainer_hooks.cells.supervision.restarts",
+    "trainer_hooks.cells.rollout_fleet": "trainer_hooks.cells.supervision.rollout_fleet",
+    "trainer_hooks.cells.snapshot": "trainer_hooks.cells.ranks.snapshot",
+    "trainer_hooks.cells.spares": "trainer_hooks.cells.supervision.spares",
+    "trainer_hooks.cells.state": "trainer_hooks.cells.ranks.state",
+    "trainer_hooks.cells.state_transfer": "trainer_hooks.cells.ranks.state_transfer",
+    "trainer_hooks.chaos._random": "trainer_hooks.chaos.random_trials",
+    "trainer_hooks.frameworks._checkpoints": "trainer_hooks.frameworks.checkpoints.directories",
+    "trainer_hooks.frameworks._saves": "trainer_hooks.frameworks.checkpoints.saves",
+    "trainer_hooks.frameworks.data_position": "trainer_hooks.frameworks.checkpoints.data_position",
+    "trainer_hooks.frameworks.resize": "trainer_hooks.frameworks.checkpoints.resize",
+    "trainer_hooks.frameworks.restart": "trainer_hooks.frameworks.checkpoints.restart",
+    "trainer_hooks.frameworks.resume": "trainer_hooks.frameworks.checkpoints.resume",
     "trainer_hooks.compat.cell_group": _OLD_ADAPTERS,
     "trainer_hooks.compat.host_cells": _OLD_ADAPTERS,
-    "trainer_hooks.cells.group": "trainer_hooks.cells.collectives",
+    "trainer_hooks.cells.group": "trainer_hooks.cells.ranks.collectives",
     "trainer_hooks.cells.sync": "trainer_hooks.cells.refit",
     "trainer_hooks.hosts.actor_start": "trainer_hooks.frameworks.actor_start",
     "trainer_hooks.hosts.args": "trainer_hooks.frameworks.args",
     "trainer_hooks.hosts.auth": "trainer_hooks.frameworks.auth",
-    "trainer_hooks.hosts.data_position": "trainer_hooks.frameworks.data_position",
+    "trainer_hooks.hosts.data_position": "trainer_hooks.frameworks.checkpoints.data_position",
     "trainer_hooks.hosts.group": "trainer_hooks.frameworks.cell_group",
     "trainer_hooks.hosts.hooks": "trainer_hooks.frameworks.hooks",
     "trainer_hooks.hosts.launch": "trainer_hooks.frameworks.launch",
@@ -43,16 +81,16 @@ MODULES = {
     "trainer_hooks.hosts.partial_response": "trainer_hooks.frameworks.servers.partial_response",
     "trainer_hooks.hosts.port_claims": "trainer_hooks.frameworks.servers.port_claims",
     "trainer_hooks.hosts.rank": "trainer_hooks.frameworks.train_actor",
-    "trainer_hooks.hosts.resize": "trainer_hooks.frameworks.resize",
-    "trainer_hooks.hosts.restart": "trainer_hooks.frameworks.restart",
-    "trainer_hooks.hosts.resume": "trainer_hooks.frameworks.resume",
+    "trainer_hooks.hosts.resize": "trainer_hooks.frameworks.checkpoints.resize",
+    "trainer_hooks.hosts.restart": "trainer_hooks.frameworks.checkpoints.restart",
+    "trainer_hooks.hosts.resume": "trainer_hooks.frameworks.checkpoints.resume",
     "trainer_hooks.hosts.run": "trainer_hooks.frameworks.run",
     "trainer_hooks.hosts.schedule": "trainer_hooks.frameworks.schedule",
     "trainer_hooks.hosts.server": "trainer_hooks.frameworks.servers.process",
     "trainer_hooks.hosts.slime_actor": "trainer_hooks.frameworks.slime.actor",
     "trainer_hooks.hosts.slime_cells": "trainer_hooks.frameworks.slime.cells",
     "trainer_hooks.hosts.slime_engine": "trainer_hooks.frameworks.slime.server",
-    "trainer_hooks.hosts.slime_engine_pool": "trainer_hooks.frameworks.servers._pool",
+    "trainer_hooks.hosts.slime_engine_pool": "trainer_hooks.frameworks.servers.pool",
     "trainer_hooks.hosts.slime_engine_restarts": "trainer_hooks.compat.frozen.slime_engine_restarts",
     "trainer_hooks.hosts.slime_engine_retry": "trainer_hooks.frameworks.slime.update_retry",
     "trainer_hooks.hosts.slime_engine_start": "trainer_hooks.compat.frozen.slime_engine_start",
@@ -108,12 +146,12 @@ NAMES = {
     "trainer_hooks.frameworks.miles.worker_manager.spares": {
         "WorkerManager": "trainer_hooks.frameworks.miles.worker_manager.spares:SparesWorkerManager"
     },
-    "trainer_hooks.frameworks.servers._pool": {
-        "Engine": "trainer_hooks.frameworks.servers._control:RolloutServer",
-        "EnginePool": "trainer_hooks.frameworks.servers._pool:ServerPool",
+    "trainer_hooks.frameworks.servers.pool": {
+        "Engine": "trainer_hooks.frameworks.servers.control:RolloutServer",
+        "EnginePool": "trainer_hooks.frameworks.servers.pool:ServerPool",
     },
     "trainer_hooks.compat.frozen.slime_engine_watch": dict.fromkeys(
-        ("failures", "probe_generation"), "trainer_hooks.frameworks.servers._actors"
+        ("failures", "probe_generation"), "trainer_hooks.frameworks.servers.actors"
     ),
     "trainer_hooks.miles": {"HOST": "trainer_hooks.miles:FRAMEWORK"},
     "trainer_hooks.chaos.slime": {"host_trials": "trainer_hooks.chaos.slime:framework_trials"},
@@ -137,15 +175,15 @@ NAMES = {
     "trainer_hooks.trainer.tiny_checkpoint": dict.fromkeys(
         ("PPO_RECIPE", "RECIPE", "make_task"), "trainer_hooks.trainer.task"
     ),
-    "trainer_hooks.cells.state": {
-        "CheckpointDamaged": "trainer_hooks.cells.snapshot",
-        "Snapshot": "trainer_hooks.cells.snapshot",
-        "read_state": "trainer_hooks.cells.snapshot",
-        "receive_state": "trainer_hooks.cells.state_transfer",
-        "send_state": "trainer_hooks.cells.state_transfer",
+    "trainer_hooks.cells.ranks.state": {
+        "CheckpointDamaged": "trainer_hooks.cells.ranks.snapshot",
+        "Snapshot": "trainer_hooks.cells.ranks.snapshot",
+        "read_state": "trainer_hooks.cells.ranks.snapshot",
+        "receive_state": "trainer_hooks.cells.ranks.state_transfer",
+        "send_state": "trainer_hooks.cells.ranks.state_transfer",
     },
     "trainer_hooks.cells.refit": {
-        "RolloutFleet": "trainer_hooks.cells.rollout_fleet",
+        "RolloutFleet": "trainer_hooks.cells.supervision.rollout_fleet",
     },
     "trainer_hooks.chaos": {
         "BuiltIn": "trainer_hooks.chaos.cli",

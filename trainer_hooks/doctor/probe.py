@@ -83,8 +83,8 @@ def _import_engine() -> None:
 
 def _read_model(directory: str, gpus: int) -> None:
     from megatron_rollout.config import raise_if
-    from megatron_rollout.model._hub import local_checkpoint
     from megatron_rollout.model.checkpoint import HFReader
+    from megatron_rollout.model.hub import local_checkpoint
     from megatron_rollout.serve.args import model_problems
 
     directory = local_checkpoint(directory)
@@ -149,7 +149,7 @@ def _patch_for_cells(adapters: Framework, args: argparse.Namespace) -> None:
 
 
 def _patch_for_exactness(name: str) -> None:
-    from trainer_hooks.frameworks._on_policy_rank import try_patches
+    from trainer_hooks.frameworks.on_policy_rank import try_patches
 
     try_patches(name)
 

@@ -16,8 +16,8 @@ from ray import ObjectRef
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
-from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.cells.spares import ActorRequest, WarmSpares
+from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class RayWithThreads:
             _current_start().check()
 
     def remote(self, **options: object) -> Callable[[type], _ActorClass]:
-        from trainer_hooks.cells.rank import CONCURRENCY  # Imported late because it loads torch.
+        from trainer_hooks.cells.ranks.rank import CONCURRENCY  # Imported late because it loads torch.
 
         return lambda cls: _ActorClass(_create_rank, cls, {**options, "concurrency_groups": CONCURRENCY})
 

@@ -19,7 +19,7 @@ from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, na
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_problems
 
 if TYPE_CHECKING:
-    from trainer_hooks.frameworks._server_protocols import ServerGroupConfig
+    from trainer_hooks.frameworks.server_protocols import ServerGroupConfig
 
 BACKEND = "megatron"
 

@@ -25,27 +25,27 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_train_data_by_dp
-from trainer_hooks.cells._remote_exits import StartingRanks
-from trainer_hooks.cells.early_stop import count_stop_points
-from trainer_hooks.cells.fleet import RestartPolicy, State
-from trainer_hooks.cells.hardware import Hardware, SharedHardware, Slot, SlotTable
-from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.cells.spares import WarmSpares
+from trainer_hooks.cells.ranks.early_stop import count_stop_points
+from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
+from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.supervision.remote_exits import StartingRanks
+from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
-from trainer_hooks.frameworks._critic_values import publish_values
-from trainer_hooks.frameworks._saves import Saver
-from trainer_hooks.frameworks._trainer_protocols import (
-    Batch,
-    Placement,
-)
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
-from trainer_hooks.frameworks.resume import load_own_checkpoint
+from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
+from trainer_hooks.frameworks.checkpoints.saves import Saver
+from trainer_hooks.frameworks.critic_values import publish_values
 from trainer_hooks.frameworks.run import Run, run_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, with_filler
 from trainer_hooks.frameworks.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.train_actor import CellData, CellPlace
+from trainer_hooks.frameworks.trainer_protocols import (
+    Batch,
+    Placement,
+)
 
 logger = logging.getLogger(__name__)
 

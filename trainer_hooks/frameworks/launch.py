@@ -31,13 +31,13 @@ from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.compat._adapters import host_keyword
-from trainer_hooks.frameworks._nccl import check_nccl
-from trainer_hooks.frameworks._on_policy import use_exact_training
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
-from trainer_hooks.frameworks.resize import MoreGpus, fit_to_cluster
-from trainer_hooks.frameworks.restart import fatal_loss, grow, restart
-from trainer_hooks.frameworks.resume import _keep_wandb_run, prepare_resume
+from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
+from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
+from trainer_hooks.frameworks.checkpoints.resume import _keep_wandb_run, prepare_resume
+from trainer_hooks.frameworks.nccl import check_nccl
+from trainer_hooks.frameworks.on_policy import use_exact_training
 
 logger = logging.getLogger(__name__)
 

@@ -16,13 +16,13 @@ import ray
 from ray.actor import ActorHandle
 
 from megatron_rollout.compat._adapters import renamed_method
-from trainer_hooks.cells.collectives import StoreServer
-from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.quorum import Arbiter
+from trainer_hooks.cells.ranks.collectives import StoreServer
+from trainer_hooks.cells.supervision.hardware import SlotTable
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
-from trainer_hooks.frameworks.resize import GpuRequest, MoreGpus
-from trainer_hooks.frameworks.resume import History, _excluded_by_earlier_logs
+from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
+from trainer_hooks.frameworks.checkpoints.resume import History, _excluded_by_earlier_logs
 from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from megatron_rollout.packing import pad_length
 from megatron_rollout.patches import patched
-from trainer_hooks.frameworks._trainer_protocols import (
+from trainer_hooks.frameworks.stored_batch import StoredSamples
+from trainer_hooks.frameworks.train_actor import CellData
+from trainer_hooks.frameworks.trainer_protocols import (
     BuildDpSchedule,
     DpSchedule,
 )
-from trainer_hooks.frameworks.stored_batch import StoredSamples
-from trainer_hooks.frameworks.train_actor import CellData
 
 
 class _Schedule(NamedTuple):

@@ -22,12 +22,12 @@ from ray import ObjectRef
 
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.sharding import BATCH_WIDE
-from trainer_hooks.frameworks._trainer_protocols import (
+from trainer_hooks.frameworks.trainer_protocols import (
     Batch,
 )
 
 if TYPE_CHECKING:
-    from trainer_hooks.cells.rank import CellRank
+    from trainer_hooks.cells.ranks.rank import CellRank
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"

@@ -21,7 +21,7 @@ from statistics import fmean
 import ray
 
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks._trainer_protocols import (
+from trainer_hooks.frameworks.trainer_protocols import (
     LogMetrics,
 )
 from trainer_hooks.log import Event, EventLog

@@ -27,12 +27,11 @@ from megatron_rollout.compat._adapters import renamed_method
 from megatron_rollout.device import preload, synchronize
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.fault_injection import fault_point
-from trainer_hooks.cells.collectives import CrossCellGroup, GroupError
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Position
-from trainer_hooks.cells.rank import CellRank
-from trainer_hooks.cells.state import (
+from trainer_hooks.cells.ranks.collectives import CrossCellGroup, GroupError
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.ranks.state import (
     live_optimizer_state,
     load_model_state,
     load_optimizer_state,
@@ -42,15 +41,16 @@ from trainer_hooks.cells.state import (
     random_states,
     raw_tensor,
 )
-from trainer_hooks.frameworks._critic_values import CriticValues
-from trainer_hooks.frameworks._rank_process import gradients as gradients
-from trainer_hooks.frameworks._rank_process import outwait_other_cells, set_cpu_affinity
-from trainer_hooks.frameworks._trainer_protocols import (
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.frameworks.critic_values import CriticValues
+from trainer_hooks.frameworks.rank_process import gradients as gradients
+from trainer_hooks.frameworks.rank_process import outwait_other_cells, set_cpu_affinity
+from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
+from trainer_hooks.frameworks.trainer_protocols import (
     Batch,
     DataIterator,
     WeightBackups,
 )
-from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
 
 if TYPE_CHECKING:
     from megatron.core.optimizer import MegatronOptimizer

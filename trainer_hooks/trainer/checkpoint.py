@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.directories import write_atomically
-from trainer_hooks.cells.health import death_of, first_line
 from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.cells.snapshot import CheckpointDamaged
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
+from trainer_hooks.cells.supervision.health import death_of, first_line
 from trainer_hooks.compat.stored_runs import migrate_data_position
 from trainer_hooks.formats import CHECKPOINT_FORMAT
 from trainer_hooks.trainer.checkpoint_files import STATE, complete, model_dimensions, read_state, save_directory, shards

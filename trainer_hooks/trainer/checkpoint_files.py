@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from megatron_rollout.model.hf_config import read_architecture
-from trainer_hooks.cells.snapshot import CheckpointDamaged, check_digest
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, check_digest
 from trainer_hooks.compat.stored_runs import migrate_data_position, migrate_rank_state, migrate_run_state
 from trainer_hooks.formats import CHECKPOINT_FORMAT, check_format
 from trainer_hooks.log import iter_events

@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from megatron_rollout.patches import PatchError, patched
-from trainer_hooks.cells.health import first_line
 from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report

@@ -17,10 +17,10 @@ from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
 from megatron_rollout.device import runs_triton
-from megatron_rollout.model._exact.coverage import exact_problems
-from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
 from trainer_hooks.arguments import (
     Number,

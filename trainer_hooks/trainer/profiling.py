@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.ray_utils import get
 from megatron_rollout.tracing import Span, take_spans
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.supervision.health import first_line
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.step.driver import ModelGroup

@@ -11,7 +11,7 @@ from io import BufferedReader
 from pathlib import Path
 from typing import Any
 
-from trainer_hooks.trainer._prompt_tables import SUFFIXES, read_table
+from trainer_hooks.trainer.prompt_tables import SUFFIXES, read_table
 
 _SLICE = re.compile(r"(?P<path>.*)@\[(?P<start>-?\d*):(?P<stop>-?\d*)\]")
 _JSON = re.compile(rb'\s*(\{\s*["}]|\[\s*[{\]])')

@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout._seeds import skip_draws
 from megatron_rollout.generation import Generation
+from megatron_rollout.seeds import skip_draws
 from megatron_rollout.sharding import normalisation, plan_steps
 from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
-from trainer_hooks.audit._staleness import find_stale
+from trainer_hooks.audit.staleness import find_stale
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
 from trainer_hooks.trainer.step.advantages import freeze_columns, grpo_rewards

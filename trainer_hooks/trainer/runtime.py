@@ -20,20 +20,20 @@ from megatron_rollout.config import rollout_spec
 from megatron_rollout.device import on_gpu
 from megatron_rollout.driver.external import external_engine
 from megatron_rollout.generation import Generation
-from megatron_rollout.model._hub import model_name
+from megatron_rollout.model.hub import model_name
 from megatron_rollout.placement import Cells, place_cells, start_ray
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.collectives import StoreServer
-from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
-from trainer_hooks.cells.hardware import Slot, SlotTable
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Arbiter, Step
-from trainer_hooks.cells.rank import CONCURRENCY
+from trainer_hooks.cells.ranks.collectives import StoreServer
+from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.refit import PairResult, WeightSync, pairing
-from trainer_hooks.cells.rollout_fleet import RolloutFleet
-from trainer_hooks.cells.spares import ActorRequest, WarmSpares
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, State
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
+from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog

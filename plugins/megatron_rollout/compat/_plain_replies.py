@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 
 from megatron_rollout.http import logprobs, sglang
-from megatron_rollout.http._encoding import Base64, Rows
+from megatron_rollout.http.encoding import Base64, Rows
 
 
 def _plain(value: object) -> object:

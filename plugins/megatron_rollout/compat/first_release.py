@@ -4,6 +4,7 @@
 ADAPTERS: dict[str, str] = {}
 
 NAMES = {
+    "megatron_rollout.seeds": {"sample_seed": "megatron_rollout.types"},
     "megatron_rollout.fault_injection": {"arm": "megatron_rollout.fault_injection:arm_fault"},
     "megatron_rollout.model.checkpoint": {"load_hf": "megatron_rollout.model.weights"},
     "megatron_rollout.patches.cpu_runtime": {"install": "megatron_rollout.patches.cpu_runtime:install_cpu_runtime"},
@@ -59,7 +60,7 @@ SPLIT_MODULES = {
     "megatron_rollout.engine.cpu_runtime": ["megatron_rollout.patches.cpu_runtime"],
     "megatron_rollout.engine.invariant": ["megatron_rollout.model.batch_invariant"],
     "megatron_rollout.engine.prompt_scores": ["megatron_rollout.engine.prompt_logprobs"],
-    "megatron_rollout.engine.static_memory": ["megatron_rollout.engine.memory"],
+    "megatron_rollout.engine.static_memory": ["megatron_rollout.engine.cache.memory"],
     "megatron_rollout.engine.triton_decode_attention": ["megatron_rollout.compat.frozen.decode_attention"],
     "megatron_rollout.engine.triton_invariant": [
         "megatron_rollout.kernels.rmsnorm",
@@ -67,7 +68,7 @@ SPLIT_MODULES = {
     ],
     "megatron_rollout.engine.triton_rope": ["megatron_rollout.kernels.rope"],
     "megatron_rollout.engine.triton_sampling": ["megatron_rollout.kernels.sampling"],
-    "megatron_rollout.engine.weight_memory": ["megatron_rollout.engine.memory"],
+    "megatron_rollout.engine.weight_memory": ["megatron_rollout.engine.cache.memory"],
     "megatron_rollout.faults": ["megatron_rollout.fault_injection"],
     "megatron_rollout.frontend": [],
     "megatron_rollout.frontend.app": ["megatron_rollout.http.app", "megatron_rollout.http.control"],
@@ -109,7 +110,6 @@ SPLIT_MODULES = {
     "megatron_rollout.refit_calls": ["megatron_rollout.compat.frozen.generation", "megatron_rollout.nemo_rl"],
     "megatron_rollout.requests": ["megatron_rollout.types", "megatron_rollout.compat.frozen.types"],
     "megatron_rollout.routing": ["megatron_rollout.driver.dispatch"],
-    "megatron_rollout.seeds": ["megatron_rollout.types"],
     "megatron_rollout.sharding.batches": ["megatron_rollout.compat.frozen.sharding.batches"],
     "megatron_rollout.sharding.checks": ["megatron_rollout.compat.frozen.sharding.checks"],
     "megatron_rollout.sharding.costs": ["megatron_rollout.compat.frozen.sharding.costs"],

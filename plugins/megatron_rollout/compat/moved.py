@@ -5,11 +5,50 @@ _FROZEN = """config construction dynamic_engine generation handlers layout lifec
     megatron_cfg membership placement refit_member restarts sharding sharding.batches sharding.checks
     sharding.costs sharding.micro_batches sharding.partitions sharding.schedule sharding.schema
     sharding.shard sharding.split sharding.steps status transports types"""
+#: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
+_UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
+    engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
+    engine._selected_keys engine.speculation._delivery engine.speculation._groups engine.speculation._suffix_table
+    engine.speculation._timed_length http._chat_template http._encoding http._harmony http._in_flight http._structured
+    http._tool_grammars kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
+    kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
+    model._exact.agreement model._exact.coverage model._exact.layer model._exact.probe model._exact.ranks
+    model._exact.training model._exact.weights model._hub model._indexer_config model._layer_types model._rope_tables
+    model._tensor_names model.layers._chunked_attention model.layers._elementwise model.layers._expert_exchange
+    model.layers._normed_attention model.layers._parallel_mlp model.layers._sparse_mla patches._megatron_versions
+    rank._agreement serve._attention_dp serve._sglang_plugin serve._slowdowns"""
+#: The names of the module that e1b3eb7 had in place of the package `engine.attention`.
+_ATTENTION_LAYERS = """CoreAttention GatedAttention LatentAttention NormedProjection PairedAttention RMSNorm ValueProjection
+    layer_spec make_invariant padded_lengths varlen_attention"""
 _OLD_ADAPTERS = "megatron_rollout.compat.frozen.adapters"
 
 #: Old module path -> current module path.
 MODULES = {
     **{f"megatron_rollout.compat.{name}": f"megatron_rollout.compat.frozen.{name}" for name in _FROZEN.split()},
+    **{f"megatron_rollout.{name}": f"megatron_rollout.{name}".replace("._", ".") for name in _UNDERSCORED.split()},
+    "megatron_rollout.engine._attention_kind": "megatron_rollout.engine.attention.kinds",
+    "megatron_rollout.engine._block_table": "megatron_rollout.engine.cache.block_table",
+    "megatron_rollout.engine._constraints": "megatron_rollout.engine.grammar.constraints",
+    "megatron_rollout.engine._cpu_attention": "megatron_rollout.engine.attention.cpu",
+    "megatron_rollout.engine._exact_forward": "megatron_rollout.engine.forward_exact",
+    "megatron_rollout.engine._filters": "megatron_rollout.engine.sampler.filters",
+    "megatron_rollout.engine._fp8_cache": "megatron_rollout.engine.cache.fp8",
+    "megatron_rollout.engine._grammar_check": "megatron_rollout.engine.grammar.check",
+    "megatron_rollout.engine._grammars": "megatron_rollout.engine.grammar.compiler",
+    "megatron_rollout.engine._sparse_backends": "megatron_rollout.engine.attention.choose",
+    "megatron_rollout.engine._sparse_forward": "megatron_rollout.engine.attention.sparse",
+    "megatron_rollout.engine._sparse_forward_fused": "megatron_rollout.engine.attention.sparse_fused",
+    "megatron_rollout.engine._window_pages": "megatron_rollout.engine.cache.window_pages",
+    "megatron_rollout.engine._window_table": "megatron_rollout.engine.cache.window_table",
+    "megatron_rollout.engine.attention_plan": "megatron_rollout.engine.attention.plan",
+    "megatron_rollout.engine.cache_size": "megatron_rollout.engine.cache.cache_size",
+    "megatron_rollout.engine.context": "megatron_rollout.engine.cache.context",
+    "megatron_rollout.engine.kv_cache": "megatron_rollout.engine.cache.kv_cache",
+    "megatron_rollout.engine.memory": "megatron_rollout.engine.cache.memory",
+    "megatron_rollout.engine.paged_attention": "megatron_rollout.engine.attention.reference",
+    "megatron_rollout.engine.penalties": "megatron_rollout.engine.sampler.penalties",
+    "megatron_rollout.engine.prefix_cache": "megatron_rollout.engine.cache.prefix_cache",
+    "megatron_rollout.engine.sampling": "megatron_rollout.engine.sampler.sampler",
     "megatron_rollout.compat.old_options": _OLD_ADAPTERS,
     "megatron_rollout.compat.renamed_fields": _OLD_ADAPTERS,
     "megatron_rollout.compat.sharding.adapters": _OLD_ADAPTERS,
@@ -18,7 +57,6 @@ MODULES = {
     "megatron_rollout.cross_world": "megatron_rollout.distributed.cross_world",
     "megatron_rollout.dispatch": "megatron_rollout.driver.dispatch",
     "megatron_rollout.engine.architecture": "megatron_rollout.model.architecture",
-    "megatron_rollout.engine.attention": "megatron_rollout.model.layers.attention",
     "megatron_rollout.engine.checkpoint": "megatron_rollout.model.checkpoint",
     "megatron_rollout.engine.dynamic_engine": "megatron_rollout.compat.frozen.dynamic_engine",
     "megatron_rollout.engine.gated_delta": "megatron_rollout.model.layers.gated_delta",
@@ -69,10 +107,13 @@ NAMES = {
         "start_actors": "megatron_rollout.ray_utils",
         "take_all": "megatron_rollout.threads",
     },
-    "megatron_rollout.engine.paged_attention": {"install": "megatron_rollout.compat.frozen.attention_backends"},
-    "megatron_rollout.engine.sampling": {
-        "Penalties": "megatron_rollout.engine.penalties",
-        "cut": "megatron_rollout.engine.sampling:apply_top_k_top_p",
+    "megatron_rollout.engine.attention": dict.fromkeys(
+        _ATTENTION_LAYERS.split(), "megatron_rollout.model.layers.attention"
+    ),
+    "megatron_rollout.engine.attention.reference": {"install": "megatron_rollout.compat.frozen.attention_backends"},
+    "megatron_rollout.engine.sampler.sampler": {
+        "Penalties": "megatron_rollout.engine.sampler.penalties",
+        "cut": "megatron_rollout.engine.sampler.sampler:apply_top_k_top_p",
         "prompt_logprobs": "megatron_rollout.engine.prompt_logprobs",
     },
     "megatron_rollout.http.app": {
@@ -150,7 +191,7 @@ NAMES = {
         "SparseMLP": "megatron_rollout.model.layers.moe",
         "record_experts": "megatron_rollout.compat.frozen.dynamic_engine",
     },
-    "megatron_rollout.engine.forward_fused": {"InvariantForward": "megatron_rollout.engine._exact_forward"},
+    "megatron_rollout.engine.forward_fused": {"InvariantForward": "megatron_rollout.engine.forward_exact"},
     "megatron_rollout.model.checkpoint": {
         "PACKED": "megatron_rollout.model.quantization",
         "SCALES": "megatron_rollout.model.quantization",

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
-from megatron_rollout._seeds import derive_seed
-from megatron_rollout.driver._routers import Router, StaticRouter
 from megatron_rollout.driver.cell import CellDead, RolloutCell
+from megatron_rollout.driver.routers import Router, StaticRouter
+from megatron_rollout.seeds import derive_seed
 from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, TokenDelta
 
 logger = logging.getLogger(__name__)

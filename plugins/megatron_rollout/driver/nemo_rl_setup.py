@@ -31,7 +31,7 @@ from megatron_rollout.config import (
 )
 from megatron_rollout.distributed.ports import HeldPort, base_url, is_loopback
 from megatron_rollout.driver.cell import MakeActors
-from megatron_rollout.model._hub import local_checkpoint as local_checkpoint
+from megatron_rollout.model.hub import local_checkpoint as local_checkpoint
 from megatron_rollout.placement import Cells, Cluster
 from megatron_rollout.ray_utils import get
 from megatron_rollout.types import SamplingParams

@@ -18,22 +18,22 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
-from megatron_rollout.engine import paged_attention
-from megatron_rollout.engine._block_table import TableMirror
-from megatron_rollout.engine._cpu_attention import InPlaceAttention
-from megatron_rollout.engine._fp8_cache import quantize, read_places
-from megatron_rollout.engine._window_table import WindowTable
+from megatron_rollout.engine.attention import reference
+from megatron_rollout.engine.attention.cpu import InPlaceAttention
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache.block_table import TableMirror
+from megatron_rollout.engine.cache.fp8 import quantize, read_places
+from megatron_rollout.engine.cache.kv_cache import KVCache
+from megatron_rollout.engine.cache.window_table import WindowTable
 from megatron_rollout.engine.images import ImageTokens
-from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.step_inputs import StepInputs, padded
-from megatron_rollout.model._rope_tables import tables_by_layer
 from megatron_rollout.model.architecture import Architecture, AttentionConfig
-from megatron_rollout.model.layers._elementwise import ScaledResidual, capped, gated
 from megatron_rollout.model.layers.attention import varlen_attention
+from megatron_rollout.model.layers.elementwise import ScaledResidual, capped, gated
 from megatron_rollout.model.layers.lora import adapter_of, add_product, lora_linear
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.rope import deinterleave
+from megatron_rollout.model.rope_tables import tables_by_layer
 
 
 def output_logits(model: Any, hidden: Tensor) -> Tensor:
@@ -314,13 +314,13 @@ class Forward:
             out[:d] = self._in_place[self.kind](q[:d], keys, values, self.scale)
         else:
             queries = q[:d].unflatten(0, (n, batch.width))
-            out[:d] = paged_attention.kvcache(
+            out[:d] = reference.kvcache(
                 queries, keys, values, lengths[:n], block_table=table[:n], softmax_scale=self.scale
             ).flatten(0, 1)
         if batch.has_prefill:
             bounds = torch.from_numpy(batch.bounds[n:])
             key_bounds = bounds + torch.from_numpy(np.append(0, batch.cached[n:].cumsum()))
-            out[d:] = paged_attention.varlen(
+            out[d:] = reference.varlen(
                 q[d:], keys, values, bounds, key_bounds, 0, 0, block_table=table[n:], softmax_scale=self.scale
             )
         return out

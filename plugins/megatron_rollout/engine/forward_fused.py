@@ -12,8 +12,8 @@ from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
 from megatron_rollout.device import on_gpu
-from megatron_rollout.engine._attention_kind import AttentionKind
-from megatron_rollout.engine.attention_plan import plan_chunked
+from megatron_rollout.engine.attention.kinds import AttentionKind
+from megatron_rollout.engine.attention.plan import plan_chunked
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.forward import Forward

@@ -22,18 +22,18 @@ from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize
-from megatron_rollout.distributed._one_shot import OneShotAllReduce
-from megatron_rollout.engine._constraints import Constraints
-from megatron_rollout.engine._sparse_backends import choose_sparse_forward
-from megatron_rollout.engine.attention_plan import MIN_CHUNKED
+from megatron_rollout.distributed.one_shot import OneShotAllReduce
+from megatron_rollout.engine.attention.choose import choose_sparse_forward
+from megatron_rollout.engine.attention.plan import MIN_CHUNKED
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.cache_size import CacheSize
+from megatron_rollout.engine.cache.cache_size import CacheSize
+from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
 from megatron_rollout.engine.forward import Forward, output_logits
+from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
-from megatron_rollout.engine.kv_cache import KVCache
 from megatron_rollout.engine.sample import Sample
-from megatron_rollout.engine.sampling import Draws, RequestSampler
+from megatron_rollout.engine.sampler.sampler import Draws, RequestSampler
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.types import SamplingParams
@@ -69,7 +69,7 @@ def choose_forward(config: EngineConfig, architecture: Architecture) -> type[For
     from megatron_rollout.engine.forward_fused import FlashForward, FusedForward
 
     if config.true_on_policy:
-        from megatron_rollout.engine._exact_forward import InvariantForward
+        from megatron_rollout.engine.forward_exact import InvariantForward
 
         return InvariantForward
     if (

@@ -7,12 +7,12 @@ from zlib import crc32
 
 import numpy as np
 
-from megatron_rollout._seeds import skip_draws
 from megatron_rollout.engine.images import position_offset
+from megatron_rollout.seeds import skip_draws
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 if TYPE_CHECKING:
-    from megatron_rollout.engine.sampling import Draws
+    from megatron_rollout.engine.sampler.sampler import Draws
 
 
 class Sample:

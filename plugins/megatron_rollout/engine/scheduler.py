@@ -20,11 +20,11 @@ from megatron.core.inference.model_inference_wrappers.gpt.gpt_inference_wrapper 
 from megatron.core.inference.sampling_params import SamplingParams
 from megatron.core.inference.text_generation_controllers.text_generation_controller import TextGenerationController
 
-from megatron_rollout.engine._megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.context import PagedContext
+from megatron_rollout.engine.cache.context import PagedContext
+from megatron_rollout.engine.cache.prefix_cache import extend_hashes
 from megatron_rollout.engine.images import cache_tokens
-from megatron_rollout.engine.prefix_cache import extend_hashes
+from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
 
 check_names()

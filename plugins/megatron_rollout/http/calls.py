@@ -25,14 +25,14 @@ from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.distributed.ports import FrontendSettings
 from megatron_rollout.http import errors, protocol, tokenization
-from megatron_rollout.http._encoding import Pacer
-from megatron_rollout.http._in_flight import EVERYTHING, Abort, Call, InFlight
+from megatron_rollout.http.encoding import Pacer
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
+from megatron_rollout.http.in_flight import EVERYTHING, Abort, Call, InFlight
 from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
-from megatron_rollout.model._hub import model_name
+from megatron_rollout.model.hub import model_name
 from megatron_rollout.types import (
     GenerationOutput,
     GenerationRequest,

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from pydantic import Field
 
-from megatron_rollout.http._encoding import Base64, Rows, joined, packed
+from megatron_rollout.http.encoding import Base64, Rows, joined, packed
 from megatron_rollout.http.errors import bad_field
 from megatron_rollout.http.protocol import RequestModel, json_logprob
 from megatron_rollout.http.tokenization import TokenText

@@ -12,13 +12,11 @@ from pydantic import AliasChoices, ConfigDict, Field, model_validator
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout._reasoning_tags import THINK
-from megatron_rollout.http._chat_template import plain_message, render_chat
-from megatron_rollout.http._encoding import Rows
-from megatron_rollout.http._harmony import message_reader
-from megatron_rollout.http._structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.calls import Frontend, Sample
+from megatron_rollout.http.chat_template import plain_message, render_chat
+from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
+from megatron_rollout.http.harmony import message_reader
 from megatron_rollout.http.images import chat_images
 from megatron_rollout.http.logprobs import _SamplerFields, top_rows
 from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, _ThinkingBudget, json_logprob, parse
@@ -29,9 +27,11 @@ from megatron_rollout.http.sglang import (
     _sampler_outputs,
     check_experts,
 )
+from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
+from megatron_rollout.reasoning_tags import THINK
 from megatron_rollout.types import PromptScoring
 
 #: OpenAI's limit per token.

@@ -11,8 +11,8 @@ from pydantic import Field, NonNegativeInt
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http._encoding import Base64, packed
 from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.encoding import Base64, packed
 from megatron_rollout.http.logprobs import _lazy_top_p_fields
 from megatron_rollout.http.protocol import RequestModel
 from megatron_rollout.http.sglang import version_name

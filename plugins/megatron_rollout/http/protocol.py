@@ -14,7 +14,7 @@ from pydantic import AliasChoices, BaseModel, BeforeValidator, ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http._encoding import Pacer, TimedStream, json_pieces
+from megatron_rollout.http.encoding import Pacer, TimedStream, json_pieces
 from megatron_rollout.http.errors import RequestError, error_body, short_repr, to_http_error
 
 logger = logging.getLogger(__name__)

@@ -11,9 +11,8 @@ from pydantic import ConfigDict, Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.http._encoding import Base64, Rows, joined, sliced
-from megatron_rollout.http._structured import Constraint
 from megatron_rollout.http.calls import Frontend, Sample
+from megatron_rollout.http.encoding import Base64, Rows, joined, sliced
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
@@ -29,6 +28,7 @@ from megatron_rollout.http.logprobs import (
     prompt_scoring,
 )
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, _ThinkingBudget, parse
+from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput
 

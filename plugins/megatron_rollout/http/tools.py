@@ -12,8 +12,8 @@ import uuid
 from collections.abc import Iterable
 from typing import Any
 
-from megatron_rollout._reasoning_tags import THINK, ReasoningTags
 from megatron_rollout.http.tool_formats import FORMATS, ToolCall, Tools, split_calls
+from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 _HARMONY_PARSER = "gpt-oss"
 #: This parser leaves reasoning in the content, and repeats the `<think>` with which the prompt ends.

@@ -11,7 +11,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels._activations import activate
+from megatron_rollout.kernels.activations import activate
 from megatron_rollout.kernels.fp8 import attach_quantized, store_quantized
 
 

@@ -6,7 +6,7 @@ import torch
 import triton
 import triton.language as tl
 
-from megatron_rollout.kernels._exact.logprobs import exact_logprobs
+from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
 #: The number of logits that a program loads at once.
 VOCAB_CHUNK = 4096

@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels._activations import activate
+from megatron_rollout.kernels.activations import activate
 from megatron_rollout.kernels.fp8 import new_accumulator, quantize, scaled_dot
 from megatron_rollout.kernels.fp8_tilings import expert_tiling
 

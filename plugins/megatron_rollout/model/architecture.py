@@ -7,9 +7,9 @@ from itertools import accumulate, pairwise
 from typing import Any
 
 from megatron_rollout.compat._adapters import renamed_fields
-from megatron_rollout.model._activation import SILU, Activation
-from megatron_rollout.model._indexer_config import IndexerConfig, starting_with_indexers
+from megatron_rollout.model.activation import SILU, Activation
 from megatron_rollout.model.families import ExpertNames, Family
+from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
 
 
 @renamed_fields(count="num_experts", chosen="top_k")

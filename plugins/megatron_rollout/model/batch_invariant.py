@@ -13,6 +13,6 @@ def make_invariant(model: torch.nn.Module) -> None:
     Raises:
         ConfigError: The option does not cover this model or this layout.
     """
-    from megatron_rollout.model._exact.training import make_exact
+    from megatron_rollout.model.exact.training import make_exact
 
     make_exact(model, model.architecture)  # type: ignore[arg-type]

@@ -20,19 +20,9 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import TransformerLayer, get_transformer_layer_offset
 
 from megatron_rollout.device import device, on_gpu
-from megatron_rollout.model._rope_tables import set_frequencies
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.batch_invariant import make_invariant
 from megatron_rollout.model.fp8_layout import convert_layer
-from megatron_rollout.model.layers._elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
-from megatron_rollout.model.layers._normed_attention import (
-    BiasedProjection,
-    KeysAsValues,
-    ValueNormAttention,
-    WideNormAttention,
-)
-from megatron_rollout.model.layers._parallel_mlp import ParallelMLP
-from megatron_rollout.model.layers._sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
 from megatron_rollout.model.layers.attention import (
     CoreAttention,
     GatedAttention,
@@ -42,12 +32,22 @@ from megatron_rollout.model.layers.attention import (
     _with_head_sizes,
     layer_spec,
 )
+from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.gated_delta import GatedDelta
 from megatron_rollout.model.layers.mla import LatentAttention
 from megatron_rollout.model.layers.moe import SparseMLP
 from megatron_rollout.model.layers.norm import RMSNorm
+from megatron_rollout.model.layers.normed_attention import (
+    BiasedProjection,
+    KeysAsValues,
+    ValueNormAttention,
+    WideNormAttention,
+)
+from megatron_rollout.model.layers.parallel_mlp import ParallelMLP
+from megatron_rollout.model.layers.sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
 from megatron_rollout.model.layers.yarn import with_rotary_scale
+from megatron_rollout.model.rope_tables import set_frequencies
 
 
 def transformer_config(

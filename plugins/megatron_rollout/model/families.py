@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from megatron_rollout.compat._adapters import renamed_fields
-from megatron_rollout.model._activation import Kind
+from megatron_rollout.model.activation import Kind
 
 
 @dataclass(frozen=True)

@@ -14,9 +14,11 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.model._activation import Activation
-from megatron_rollout.model._indexer_config import indexer_problems, read_indexer
-from megatron_rollout.model._layer_types import (
+from megatron_rollout.model.activation import Activation
+from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
+from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
+from megatron_rollout.model.indexer_config import indexer_problems, read_indexer
+from megatron_rollout.model.layer_types import (
     PER_LAYER,
     attention_layers,
     hashable,
@@ -24,8 +26,6 @@ from megatron_rollout.model._layer_types import (
     main_rope,
     rotary_share,
 )
-from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
-from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
 from megatron_rollout.model.rope_config import attention_scales, max_positions
 
 _REQUIRED = ("num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size")

@@ -22,11 +22,11 @@ from safetensors.torch import save_file
 
 from megatron_rollout.directories import STAGING, publish, stage
 from megatron_rollout.distributed.parallel import together
-from megatron_rollout.model._tensor_names import Mapping, Shape, _layer, _outside
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
 from megatron_rollout.model.quantization import Fp8Matrix
+from megatron_rollout.model.tensor_names import Mapping, Shape, _layer, _outside
 
 #: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
 ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]

@@ -13,20 +13,20 @@ import torch.distributed as dist
 
 from megatron_rollout import __version__
 from megatron_rollout.device import on_gpu, release_cached_memory
-from megatron_rollout.engine._attention_dp.engine import GroupedEngine
+from megatron_rollout.engine.attention_dp.engine import GroupedEngine
+from megatron_rollout.engine.cache.memory import WeightMemory
 from megatron_rollout.engine.engine import Engine
-from megatron_rollout.engine.memory import WeightMemory
 from megatron_rollout.engine.speculation.support import without_unusable_drafts
-from megatron_rollout.model._exact.agreement import compare_in_job, require_same_bits
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
 from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.exact.agreement import compare_in_job, require_same_bits
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.mtp import MTPHead
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.model.weights import WeightMap, load_hf
-from megatron_rollout.rank._agreement import require_same, with_smallest_sizes
+from megatron_rollout.rank.agreement import require_same, with_smallest_sizes
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.order import WeightUpdates
 from megatron_rollout.refit.peer_copy import PeerCopy
@@ -145,7 +145,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
 
     def _shared_fingerprint(self) -> dict[str, str]:
         """Return what the exact kernels give for a fixed batch. Raise RuntimeError if another process disagrees."""
-        from megatron_rollout.model._exact.probe import fingerprint
+        from megatron_rollout.model.exact.probe import fingerprint
 
         found: list[Any] = [None] * self.cell_group.size()
         dist.all_gather_object(found, fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)

@@ -21,7 +21,7 @@ from megatron_rollout.distributed import parallel
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, bind_socket, is_loopback
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.process import CellProcess
-from megatron_rollout.rank._agreement import require_same
+from megatron_rollout.rank.agreement import require_same
 from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, EngineFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 

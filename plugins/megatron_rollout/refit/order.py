@@ -23,7 +23,7 @@ from megatron.core.resharding import refresh_module_caches
 from torch.autograd.graph import increment_version
 
 from megatron_rollout.distributed.parallel import together
-from megatron_rollout.engine.memory import WeightMemory
+from megatron_rollout.engine.cache.memory import WeightMemory
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.refit.lora import Adapter
 from megatron_rollout.refit.tensors import listed

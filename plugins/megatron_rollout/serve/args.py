@@ -20,16 +20,16 @@ from typing import Any
 from megatron_rollout import __version__
 from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
-from megatron_rollout.engine.cache_size import default_max_requests
+from megatron_rollout.engine.cache.cache_size import default_max_requests
 from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
-from megatron_rollout.model._exact.coverage import exact_problems
-from megatron_rollout.model._hub import is_hub_name, local_checkpoint
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.serve import _attention_dp
-from megatron_rollout.serve._slowdowns import Server, slowdowns
+from megatron_rollout.model.hub import is_hub_name, local_checkpoint
+from megatron_rollout.serve import attention_dp
 from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
+from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
 from megatron_rollout.types import RolloutSpec
 
@@ -240,10 +240,10 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
     """Set `attention_dp` to the groups that the model allows, and TP and PP to the layout without groups."""
     asked = tp, pp = args.tp_size, args.pp_size
     args.attention_dp = groups = args.dp_size
-    reason = _attention_dp.obstacle(architecture, tp=tp, pp=pp, groups=groups, deterministic=args.deterministic)
+    reason = attention_dp.obstacle(architecture, tp=tp, pp=pp, groups=groups, deterministic=args.deterministic)
     reason = reason or ("--true-on-policy does not cover it" if args.true_on_policy else None)
     if groups != 1 and reason:
-        _attention_dp.warn_ignored(groups, reason)
+        attention_dp.warn_ignored(groups, reason)
         args.attention_dp = 1
     args.tp_size, args.pp_size = found = layout(architecture, tp, pp)
     if asked != found and args.attention_dp == 1:
@@ -324,7 +324,7 @@ def make_spec(args: argparse.Namespace) -> RolloutSpec:
     architecture = read_architecture(args.model_path)
     precision = EngineConfig(fp8_weights=args.rollout_fp8_weights, true_on_policy=args.true_on_policy)
     architecture = with_fp8(architecture, args.model_path, precision)
-    spec = _attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
+    spec = attention_dp.fitting_spec(vars(args).get("attention_dp", 1), functools.partial(_spec, args, architecture))
     if device.on_gpu():
         architecture = architecture.with_attention_dp(spec.attention_dp)
         print(describe(architecture, spec.engine, spec.attention_tp, spec.pp), file=sys.stderr)
@@ -357,7 +357,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
         true_on_policy=args.true_on_policy,
         return_routed_experts=args.enable_return_routed_experts,
         return_indexer_topk=args.enable_return_indexer_topk,
-        max_requests=_attention_dp.requests_per_group(args.max_running_requests, groups),
+        max_requests=attention_dp.requests_per_group(args.max_running_requests, groups),
         buffer_size_gb=kv_cache_gb,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
@@ -366,7 +366,7 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     )
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
-    engine = engine.with_chunk_size(_attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
+    engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
     engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
-from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_sample
+from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_sample
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 
 if TYPE_CHECKING:

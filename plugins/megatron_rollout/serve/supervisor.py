@@ -15,9 +15,9 @@ from typing import Any
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
-from megatron_rollout.model._hub import model_name
-from megatron_rollout.serve._attention_dp import group_tokens
+from megatron_rollout.model.hub import model_name
 from megatron_rollout.serve.args import make_settings, make_spec
+from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, run_rank
 from megatron_rollout.types import RolloutSpec
 

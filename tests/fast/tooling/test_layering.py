@@ -14,10 +14,10 @@ ROOT = Path(__file__).parents[3]
 #: Lowest layer first. A module may import from its own layer and from those before it.
 LAYERS = {
     "megatron_rollout": [
-        "_seeds _reasoning_tags lazy_exports patches types device directories ray_utils threads tracing "
+        "seeds reasoning_tags lazy_exports patches types device directories ray_utils threads tracing "
         "fault_injection process",
         "distributed placement",
-        "config _partitioning sharding packing",
+        "config partitioning sharding packing",
         "kernels",
         "model",
         "engine",

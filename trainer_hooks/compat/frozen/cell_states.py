@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from megatron_rollout.compat.frozen.restarts import IllegalTransition, RestartLedger, RestartPolicy
-from trainer_hooks.cells.health import DeathCause
+from trainer_hooks.cells.supervision.health import DeathCause
 
 
 @dataclass(frozen=True)

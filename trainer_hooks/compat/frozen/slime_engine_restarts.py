@@ -10,8 +10,8 @@ from typing import Any
 
 import ray
 
-from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.compat.frozen.slime_engine_start import STARTING, Ports, Replacement
 
 logger = logging.getLogger(__name__)

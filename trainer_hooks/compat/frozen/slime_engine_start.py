@@ -13,9 +13,9 @@ from typing import Any
 import httpx
 import ray
 
-from trainer_hooks.cells.hardware import Slot, describe_gpus, live_nodes
-from trainer_hooks.cells.health import first_line
-from trainer_hooks.frameworks.servers._actors import _consecutive
+from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus, live_nodes
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.servers.actors import _consecutive
 
 #: Reported in place of a failure for a replacement that is not ready yet.
 STARTING = "it is still starting"

@@ -16,9 +16,9 @@ import ray
 
 from megatron_rollout.patches import patch
 from megatron_rollout.process import CellProcess
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.actor_start import use_engine_spares
-from trainer_hooks.frameworks.servers._actors import _refuses
+from trainer_hooks.frameworks.servers.actors import _refuses
 
 logger = logging.getLogger(__name__)
 

@@ -9,13 +9,13 @@ from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
 from trainer_hooks.frameworks import schedule
-from trainer_hooks.frameworks._trainer_protocols import (
-    Batch,
-)
 from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.stored_batch import STORED
 from trainer_hooks.frameworks.train_actor import CellData
+from trainer_hooks.frameworks.trainer_protocols import (
+    Batch,
+)
 
 
 class ObjectStoreCells(FrameworkCells):

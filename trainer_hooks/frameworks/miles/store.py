@@ -11,13 +11,13 @@ from miles.ray.rollout import train_data_conversion
 from miles.utils import object_store
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks._trainer_protocols import (
+from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
+from trainer_hooks.frameworks.trainer_protocols import (
     Batch,
 )
-from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
 
 if TYPE_CHECKING:
-    from trainer_hooks.cells.rank import CellRank
+    from trainer_hooks.cells.ranks.rank import CellRank
 
 
 def store(args: Namespace, batch: Batch) -> Batch:

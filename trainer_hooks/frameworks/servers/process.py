@@ -20,11 +20,11 @@ from typing import Any
 import httpx
 
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
-from megatron_rollout.model._exact.agreement import compare_in_job
-from trainer_hooks.frameworks._nccl import always_broadcasts
+from megatron_rollout.model.exact.agreement import compare_in_job
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.servers._states import EXIT_S
+from trainer_hooks.frameworks.nccl import always_broadcasts
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
+from trainer_hooks.frameworks.servers.states import EXIT_S
 
 logger = logging.getLogger(__name__)
 

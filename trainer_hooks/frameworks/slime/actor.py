@@ -20,12 +20,12 @@ from megatron_rollout.device import preload
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks import hooks
-from trainer_hooks.frameworks._trainer_protocols import DataIterator
 from trainer_hooks.frameworks.slime.weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
+from trainer_hooks.frameworks.trainer_protocols import DataIterator
 
 _NO_UPDATER = SimpleNamespace(update_weights=lambda: None, connect_rollout_engines=lambda *_, **__: None)
 

@@ -1,4 +1,4 @@
-"""The driver side of trainer cells in slime: starting its actors and building micro-batches. `_push.py` sends weights."""
+"""The driver side of trainer cells in slime: starting its actors and building micro-batches. `push.py` sends weights."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group, rollout
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.cells.hardware import near_driver
+from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.frameworks import schedule
-from trainer_hooks.frameworks._trainer_protocols import Batch, Placement
 from trainer_hooks.frameworks.cell_group import RayWithThreads
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.slime import manager as slime_manager
-from trainer_hooks.frameworks.slime._batches import Splitter
-from trainer_hooks.frameworks.slime._push import PushingCells
 from trainer_hooks.frameworks.slime.actor import SlimeRank
+from trainer_hooks.frameworks.slime.batches import Splitter
+from trainer_hooks.frameworks.slime.push import PushingCells
 from trainer_hooks.frameworks.stored_batch import STORED
 from trainer_hooks.frameworks.train_actor import CellData, cell_actor
+from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 
 class SlimeCells(PushingCells):

@@ -9,12 +9,12 @@ from slime.ray import rollout
 from slime.utils.misc import Box
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks._trainer_protocols import Batch
 from trainer_hooks.frameworks.args import wants_megatron
-from trainer_hooks.frameworks.servers._manager import BlockingManager, with_mixin
-from trainer_hooks.frameworks.slime._batches import Splitter
-from trainer_hooks.frameworks.slime._watching import with_watch
+from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
+from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.request_migration import RequestMigration
+from trainer_hooks.frameworks.slime.watching import with_watch
+from trainer_hooks.frameworks.trainer_protocols import Batch
 
 #: The module in which slime's split looks up its micro-batch schedule.
 splitting = rollout

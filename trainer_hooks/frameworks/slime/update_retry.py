@@ -16,7 +16,7 @@ from slime.ray import actor_group, placement_group
 
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.patches import patch, require
-from trainer_hooks.cells.health import first_line
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.slime.weights import EngineGuard, EngineProxy
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """What the launcher does differently for slime 0.4.0. This was written from its source, and has never run on it.
 
 A detached actor, `ServingCluster`, owns the servers, the routers and the GPUs, and outlives the driver. Trainer cells
-for this version are in `_v0_4_cells.py`.
+for this version are in `v0_4_cells.py`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.launch import Framework, derive_actor
-from trainer_hooks.frameworks.slime._rollouts import adapt_options, with_megatron_servers
+from trainer_hooks.frameworks.slime.rollouts import adapt_options, with_megatron_servers
 
 
 def adapt(tested: Framework) -> Framework:
@@ -22,7 +22,7 @@ def adapt(tested: Framework) -> Framework:
         use_servers=_use_servers,
         problems=lambda args: tested.problems(args) + _problems(args),
         read=_read,
-        cells="trainer_hooks.frameworks.slime._v0_4_cells",
+        cells="trainer_hooks.frameworks.slime.v0_4_cells",
         keeps_gpus=lambda: True,
     )
 

@@ -10,9 +10,9 @@ from typing import Any, Literal
 from megatron_rollout.ray_utils import get, start_actors
 from megatron_rollout.sharding import BATCH_WIDE, split_train_data_by_dp
 from megatron_rollout.types import RolloutSpec
-from trainer_hooks.cells._writes import await_writes
-from trainer_hooks.cells.fleet import Cell, State
 from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.supervision.fleet import Cell, State
+from trainer_hooks.cells.supervision.writes import await_writes
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
 

@@ -45,7 +45,7 @@ def token_logprobs_and_entropy(
     divisor = temperature if temperature >= GREEDY_BELOW else 1.0
     exact = None
     if invariant:
-        from megatron_rollout.kernels._exact.logprobs import exact_logprobs
+        from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
         vocab_size = logits.shape[1] * (1 if group is None else group.size())
         divisors = torch.full(targets.shape, divisor, dtype=torch.float32, device=logits.device)

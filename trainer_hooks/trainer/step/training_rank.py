@@ -24,13 +24,13 @@ from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.transformer_config import TransformerConfig
 
 from megatron_rollout.device import device
-from megatron_rollout.model._exact.agreement import compare_in_job
 from megatron_rollout.model.build import build_model, transformer_config
+from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.layers.rope import rotate_packs_at_once
 from megatron_rollout.model.weights import WeightMap, load_hf, save_hf
 from megatron_rollout.refit.checksums import hf_checksums
-from trainer_hooks.cells.state import (
+from trainer_hooks.cells.ranks.state import (
     live_optimizer_state,
     load_optimizer_state,
     load_random_states,
@@ -89,7 +89,7 @@ class TrainerRank:
         config.finalize_model_grads_func = lambda model, num_tokens=None, **options: self._finalize(model, **options)
         self.model = self._build(config)
         if spec.true_on_policy and spec.role == "actor":
-            from megatron_rollout.model._exact.probe import fingerprint
+            from megatron_rollout.model.exact.probe import fingerprint
 
             compare_in_job("a trainer rank", fingerprint(self.architecture, self.dtype))
         self.weight_map = WeightMap.of(self.architecture, config, self.groups, value_head=spec.role == "critic")

@@ -24,16 +24,16 @@ from megatron_rollout.rank.worker import RolloutWorker
 from megatron_rollout.refit.checksums import combined
 from megatron_rollout.tracing import span
 from megatron_rollout.types import RolloutSpec
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import RankMemory, measure_rank
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.cells.rank import CellRank
-from trainer_hooks.cells.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 
 if TYPE_CHECKING:
-    from megatron_rollout.engine.memory import WeightMemory
+    from megatron_rollout.engine.cache.memory import WeightMemory
     from trainer_hooks.trainer.step.training_rank import TrainerRank
 
 #: A list with one reference to the cell's data. See `TrainGroup.split`.
@@ -233,7 +233,7 @@ class TrainerWorker(CellRank, RolloutWorker):
     @at_work("refit")
     def offload_weights(self) -> None:
         """Move the weights to CPU memory until the next training call, to make room for a colocated engine's model."""
-        from megatron_rollout.engine.memory import WeightMemory
+        from megatron_rollout.engine.cache.memory import WeightMemory
 
         self._offloaded = WeightMemory(self.trainer.model)
         self._offloaded.release()

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from megatron_rollout.engine import paged_attention
+from megatron_rollout.engine.attention import reference
 from megatron_rollout.patches import patched
 
 
@@ -61,8 +61,8 @@ def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invar
         varlen = kernels.invariant_varlen if invariant else kernels.varlen
         kvcache = decode_attention.invariant_kvcache if invariant else decode_attention.kvcache
     else:
-        varlen = paged_attention.varlen
-        kvcache = paged_attention.kvcache
+        varlen = reference.varlen
+        kvcache = reference.kvcache
     reason = "Run megatron-core's own engine without flash-attn."
     for name, replacement in {
         "is_fa_min_version": lambda *args, **kwargs: True,

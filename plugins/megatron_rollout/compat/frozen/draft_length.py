@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache_size import kv_bytes_per_token, state_bytes
+from megatron_rollout.engine.cache.cache_size import kv_bytes_per_token, state_bytes
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.weights import hf_shapes
 

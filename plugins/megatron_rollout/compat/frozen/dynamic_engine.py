@@ -37,12 +37,12 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.transformer_layer import get_transformer_layer_offset
 
 from megatron_rollout.device import device, on_gpu
-from megatron_rollout.engine.memory import StaticMemory
-from megatron_rollout.engine.sampling import RequestSampler
+from megatron_rollout.engine.cache.memory import StaticMemory
+from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig
 from megatron_rollout.model.layers.moe import Router
 from megatron_rollout.patches import patch
-from megatron_rollout.patches._megatron_versions import INFERENCE_OPTIONS, KVBlockAllocator
+from megatron_rollout.patches.megatron_versions import INFERENCE_OPTIONS, KVBlockAllocator
 
 
 def inference_config(config: Any, *, graphs: bool, groups: ProcessGroupCollection | None) -> InferenceConfig:

@@ -1,4 +1,4 @@
-"""The restart budget of b584427. Its successor is in `trainer_hooks.cells.fleet`."""
+"""The restart budget of b584427. Its successor is in `trainer_hooks.cells.supervision.fleet`."""
 
 from __future__ import annotations
 

@@ -18,10 +18,10 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.device import device
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.cache_size import CacheSize
-from megatron_rollout.engine.context import PagedContext
-from megatron_rollout.engine.prefix_cache import StateSnapshots
-from megatron_rollout.engine.speculation._timed_length import TimedDraftLength
+from megatron_rollout.engine.cache.cache_size import CacheSize
+from megatron_rollout.engine.cache.context import PagedContext
+from megatron_rollout.engine.cache.prefix_cache import StateSnapshots
+from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 from megatron_rollout.model.architecture import Architecture
 
 

@@ -16,10 +16,10 @@ from megatron_rollout.device import device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.sample import Sample
-from megatron_rollout.engine.sampling import RequestSampler
-from megatron_rollout.engine.speculation._groups import Groups
-from megatron_rollout.engine.speculation._suffix_table import CANDIDATES, SUFFIX, SuffixTable
+from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.engine.speculation.drafter import Verified
+from megatron_rollout.engine.speculation.groups import Groups
+from megatron_rollout.engine.speculation.suffix_table import CANDIDATES, SUFFIX, SuffixTable
 
 #: The most tokens of a request's text that are indexed at its start.
 _PROMPT = 4096

@@ -16,7 +16,7 @@ from torch import Tensor
 from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.runner import Launched, ModelRunner
-from megatron_rollout.engine.sampling import Chains
+from megatron_rollout.engine.sampler.sampler import Chains
 from megatron_rollout.engine.speculation.drafter import Drafter, Verified
 from megatron_rollout.engine.speculation.mtp import MTPDrafter
 from megatron_rollout.engine.speculation.ngram import NgramDrafter

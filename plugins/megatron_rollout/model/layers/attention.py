@@ -2,7 +2,7 @@
 
 megatron-core's attention needs Transformer Engine for packing and CP, so these classes replace it in the layer spec.
 They use torch's varlen flash kernel for 16-bit CUDA tensors, and padded SDPA otherwise. What those cannot compute goes
-to `_chunked_attention`.
+to `chunked_attention`.
 
 CP uses the zigzag split of `packing.zigzag_indices`. Keys and values are all-gathered, and each local chunk attends to
 its own prefix.
@@ -28,7 +28,7 @@ from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
 
 from megatron_rollout.model.architecture import AttentionConfig
-from megatron_rollout.model.layers._chunked_attention import chunked_attention
+from megatron_rollout.model.layers.chunked_attention import chunked_attention
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.rope import deinterleave
 from megatron_rollout.packing import zigzag_indices

@@ -21,8 +21,8 @@ from torch import Tensor
 from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import MoEConfig
-from megatron_rollout.model.layers._elementwise import gated
-from megatron_rollout.model.layers._expert_exchange import ExpertExchange
+from megatron_rollout.model.layers.elementwise import gated
+from megatron_rollout.model.layers.expert_exchange import ExpertExchange
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.layers.lora import LowRank, adapter_of, add_lora, lora_linear
 

@@ -5,7 +5,7 @@ import importlib.util
 import os
 
 if "TESTBED_FORKS" in os.environ:
-    from trainer_hooks.chaos.testbed._forks import hand_over
+    from trainer_hooks.chaos.testbed.forks import hand_over
 
     hand_over()
 

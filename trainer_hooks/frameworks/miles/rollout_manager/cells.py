@@ -12,17 +12,17 @@ from miles.ray.utils import Lock
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch
-from trainer_hooks.cells.fleet import Cell
-from trainer_hooks.cells.hardware import _start_near_driver, near_driver
-from trainer_hooks.frameworks._trainer_protocols import Placement
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.hardware import _start_near_driver, near_driver
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
-from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
-from trainer_hooks.frameworks.restart import NoLiveEngines
-from trainer_hooks.frameworks.servers._control import RolloutServer
-from trainer_hooks.frameworks.servers._updates import LEAVE_BROADCAST_S, UpdatingCells
+from trainer_hooks.frameworks.servers.control import RolloutServer
+from trainer_hooks.frameworks.servers.updates import LEAVE_BROADCAST_S, UpdatingCells
+from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
 class Engines(NamedTuple):

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import require
-from trainer_hooks.frameworks._server_protocols import ServerGroup
 from trainer_hooks.frameworks.miles.version import is_package
-from trainer_hooks.frameworks.servers._actors import GroupLayout
-from trainer_hooks.frameworks.servers._manager import AsyncManager, BlockingManager, with_mixin
+from trainer_hooks.frameworks.server_protocols import ServerGroup
+from trainer_hooks.frameworks.servers.actors import GroupLayout
+from trainer_hooks.frameworks.servers.manager import AsyncManager, BlockingManager, with_mixin
 
 
 class _ReleaseLayout(GroupLayout):

@@ -15,12 +15,12 @@ from ray.actor import ActorHandle
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks import hooks
-from trainer_hooks.frameworks._trainer_protocols import Batch, Placement
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
+from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 
 def install(rank: FrameworkRank) -> None:

@@ -10,14 +10,14 @@ import httpx
 from miles.backends.sglang_utils import sglang_engine
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks._server_protocols import RolloutManager
-from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.auth import authorize_engine_actor, authorize_rollout_functions
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.version import is_package
-from trainer_hooks.frameworks.servers._actors import probe_generation
+from trainer_hooks.frameworks.server_protocols import RolloutManager
+from trainer_hooks.frameworks.servers.actors import probe_generation
 from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server
+from trainer_hooks.frameworks.trainer_protocols import Placement
 
 require(
     sglang_engine.SGLangEngine,

@@ -10,12 +10,12 @@ from miles.utils.ft_utils.indep_dp import IndepDPInfo
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks._trainer_protocols import Placement
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.rollout_manager.cells import ManagedCells, RayWithActorClass, use_group
 from trainer_hooks.frameworks.miles.store import with_stored_samples
+from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
 class CellActor(MilesRank, MegatronTrainRayActor):

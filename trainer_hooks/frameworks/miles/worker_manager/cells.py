@@ -20,13 +20,13 @@ from miles.utils.workers.worker_spec import MASTER_PORT_NAME
 from ray.actor import ActorHandle
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.cells.hardware import Hardware, SlotTable
 from trainer_hooks.cells.quorum import NoLiveCells
-from trainer_hooks.cells.rank import CONCURRENCY
-from trainer_hooks.frameworks._trainer_protocols import Placement
+from trainer_hooks.cells.ranks.rank import CONCURRENCY
+from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
+from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
 class WorkerCells(ObjectStoreCells):

@@ -11,7 +11,7 @@ import httpx
 from miles.ray import placement_group
 from miles.ray.rollout.inference_controller import InferenceController
 
-from trainer_hooks.frameworks.restart import NoLiveEngines
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends
 
 #: Seconds that Miles itself waits for its servers.

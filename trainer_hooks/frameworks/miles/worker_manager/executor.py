@@ -7,9 +7,9 @@ from typing import Any
 from miles.ray.rollout import rollout_executor
 from miles.utils.data import RolloutDataPack
 
-from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.miles.store import store_samples_separately
-from trainer_hooks.frameworks.servers._staleness import VersionCheck
+from trainer_hooks.frameworks.servers.staleness import VersionCheck
 
 
 class _CheckedPack(RolloutDataPack):

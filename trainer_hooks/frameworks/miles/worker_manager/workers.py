@@ -19,7 +19,7 @@ from miles.utils.workers import ray_worker_manager
 from miles.utils.workers.worker_spec import BaseWorkerSpec
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable, near_driver
+from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, near_driver
 from trainer_hooks.frameworks.miles.worker_manager.spares import ClaimingCommandActor, install_spares
 
 

@@ -1,0 +1,168 @@
+"""The engine of a rank whose cell is divided into attention DP groups.
+
+A group is an ordinary engine over its own TP ranks, except that each MoE layer is a collective of all groups. So all of
+them run the same forward passes, padded to the same size, and a group that has nothing to compute runs a dummy. Before
+each pass, the hosts agree on it without waiting for their devices.
+
+Every rank gets every request and computes the same placement. Only the cell's leader gets all outputs.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.device import device
+from megatron_rollout.engine.attention_dp.placement import Placement
+from megatron_rollout.engine.attention_dp.reports import Report, exchange
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.engine import Engine, StepResult
+from megatron_rollout.engine.prompt_logprobs import _has_room, _TooLong
+from megatron_rollout.engine.runner import Launched, _StepShape
+from megatron_rollout.engine.sample import Sample
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.layers.moe import SparseMLP
+from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
+
+#: What a group scores while another one scores a prompt.
+_NO_PROMPT = GenerationRequest("", (0,), SamplingParams(max_new_tokens=0, prompt_logprobs=True))
+
+
+class GroupedEngine(Engine):
+    """An `Engine` whose `groups.dp` connects the attention DP groups. The sizes in `config` are those of one group.
+
+    Besides `step`, also `abort`, `holds_cache` and `partial_responses` are collective over `groups.dp`. On other ranks
+    than the leader, the outputs of other groups have only their request ids.
+    """
+
+    def __init__(self, model: Any, architecture: Architecture, config: EngineConfig, **options: Any) -> None:
+        self._real_tokens = torch.zeros((), dtype=torch.long, device=device())
+        for layer in model.modules():
+            if isinstance(layer, SparseMLP) and layer.exchange is not None:
+                layer.exchange.real_tokens = self._real_tokens
+        # NCCL requires all ranks to replay graphs of the same capture, and a graph with a prefill needs one in its batch.
+        super().__init__(model, architecture, replace(config, use_cuda_graphs_for_non_decode_steps=False), **options)
+        self._peers: dist.ProcessGroup = self.groups.dp
+        self._number = self._peers.rank()
+        self._arrivals = itertools.count(self._number, self._peers.size())  # A retry may go to another group.
+        self._reports: list[Report] = []
+        self.placement = Placement(
+            self._peers.size(),
+            max_requests=config.max_requests,
+            blocks=self.size.blocks,
+            block_size=config.block_size_tokens,
+            affinity=config.prefix_caching,
+        )
+
+    # -- requests and results ---------------------------------------------------------------------------------------
+
+    def add(self, request: GenerationRequest, *, streams: bool = False) -> None:
+        tokens = min(request.cost, self.config.max_sequence_length)
+        if self.placement.place(request.request_id, request.prompt_ids, tokens) == self._number:
+            super().add(request, streams=streams)
+
+    def step(self) -> StepResult:
+        return self._share(super().step())
+
+    def abort(self, request_ids: list[str] | None = None) -> list[GenerationOutput]:
+        return list(self._share(StepResult(tuple(super().abort(request_ids)))).finished)
+
+    def _share(self, own: StepResult) -> StepResult:
+        """Return the result of all groups, and note their states."""
+        ended = tuple(output.request_id for output in own.finished)
+        report = Report(ended, self._pending is not None, super().occupancy[:2], super().lockstep_state)
+        self._reports, results = exchange(report, own, self._peers, with_leader=self.groups.tp.rank() == 0)
+        others = {output.request_id: output for result in results for output in result.finished}
+        for output in others.values():
+            self.tokens_generated += len(output.output_ids)
+            self.draft_counts += output.drafts
+        outputs = others | dict(zip(ended, own.finished, strict=True))
+        names = [name for report in self._reports for name in report.finished]
+        for name in names:
+            self.placement.remove(name)
+        finished = (outputs.get(name) or GenerationRequest(name, ()).ended("abort") for name in names)
+        return StepResult(tuple(finished), tuple(delta for result in (own, *results) for delta in result.deltas))
+
+    def partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
+        found: list[list[tuple[int, int, TokenDelta]]] = [[] for _ in range(self._peers.size())]
+        dist.gather_object(
+            super().partial_responses(known), None if self._number else found, group=self._peers, group_dst=0
+        )
+        return [response for group in found for response in group]
+
+    # -- the state of the whole cell --------------------------------------------------------------------------------
+
+    @property
+    def has_work(self) -> bool:
+        return self.built and (bool(self.placement.placed) or any(report.in_flight for report in self._reports))
+
+    @property
+    def only_aborted_left(self) -> bool:
+        return self.has_work and not self.placement.placed
+
+    @property
+    def holds_cache(self) -> bool:
+        return any(self._largest(super().holds_cache))
+
+    @property
+    def occupancy(self) -> tuple[int, int, int]:
+        running, used, capacity = super().occupancy
+        others = [report.occupancy for number, report in enumerate(self._reports) if number != self._number]
+        running += sum(requests for requests, _ in others)
+        used += sum(tokens for _, tokens in others)
+        return running, used, capacity * self._peers.size()
+
+    @property
+    def lockstep_state(self) -> dict[str, int]:
+        """Sums over the groups. A rank adds up its counterparts, so it differs from the leader if any of them does."""
+        sums = {name: sum(report.lockstep[name] for report in self._reports) % 2**63 for name in super().lockstep_state}
+        return sums | {"number of placed requests": len(self.placement.placed)}
+
+    # -- forward passes -----------------------------------------------------------------------------------------------
+
+    def _largest(self, *values: int) -> list[int]:
+        """Return the maximum of each value over the groups."""
+        message = torch.tensor(values, dtype=torch.long)
+        dist.all_reduce(message, dist.ReduceOp.MAX, group=self._peers)
+        return message.tolist()
+
+    def _score(self, request: GenerationRequest, padded_to: int = 0) -> tuple[dict[str, Any], str | None]:
+        """Score a prompt in the same pass as those of other groups. If the longest does not fit, only that one fails."""
+        if not request.sampling.prompt_logprobs:
+            return {}, None
+        length = len(request.prompt_ids)
+        while True:
+            longest, _, _ = self._largest(length, 0, 0)
+            if self._all_can_score(longest):
+                self._real_tokens.fill_(length)
+                return super()._score(request, longest)
+            if longest == length:
+                return {}, str(_TooLong.of(length))
+
+    def _all_can_score(self, length: int) -> bool:
+        return not any(self._largest(not _has_room(self.model.config, length, self.groups)))
+
+    def _launch(self, batch: Batch, samples: list[Sample]) -> Launched:
+        shape = self._agree(len(batch.tokens), batch.has_prefill)
+        return self.runner.launch(batch, samples, self.version, shape)
+
+    def _launch_nothing(self) -> None:
+        if (shape := self._agree(0, False)).tokens:
+            self.runner.launch_dummy(shape)
+
+    def _agree(self, tokens: int, prefill: bool) -> _StepShape:
+        """Return the shape of this step's pass, after taking part in those in which other groups score prompts."""
+        while True:
+            scored, most, any_prefill = self._largest(0, tokens, prefill)
+            if not scored:
+                self._real_tokens.fill_(tokens)
+                return _StepShape(most, bool(any_prefill))
+            if self._all_can_score(scored):
+                self._real_tokens.zero_()
+                super()._score(_NO_PROMPT, scored)

@@ -1,0 +1,297 @@
+"""megatron-core's `DynamicInferenceContext` as the engine's record of which request has which KV blocks.
+
+It works on the host only. The tensors of the cache belong to `kv_cache`, and no token value is needed to advance a
+request, so the next step is scheduled while the GPU still runs the current one.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from megatron.core.inference.config import AsyncScheduleMode, InferenceConfig, PrefixCachingEvictionPolicy
+from megatron.core.inference.inference_request import DynamicInferenceRequest
+from megatron.core.process_groups_config import ProcessGroupCollection
+from megatron.core.transformer.transformer_config import TransformerConfig
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache.cache_size import CacheSize
+from megatron_rollout.engine.cache.prefix_cache import BlockAllocator, StateSnapshots
+from megatron_rollout.engine.cache.window_pages import WindowPages
+from megatron_rollout.patches.megatron_versions import INFERENCE_OPTIONS, ContextWithoutCache
+
+
+class PagedContext(ContextWithoutCache):
+    """The running requests, one row each.
+
+    A step is `prepare_requests` (one more token for each row), `add_request` for each prefill, and `take_batch`. Between
+    steps, a request whose chunked prefill is incomplete has no row but keeps its blocks.
+
+    Attributes:
+        slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
+        windows: The pages of the layers with a sliding window, if they have their own.
+    """
+
+    total_request_count: int
+    active_token_count: int
+    chunked_prefill_request_id: int
+    num_prefill_requests: int
+
+    def __init__(
+        self,
+        model_config: TransformerConfig,
+        config: EngineConfig,
+        size: CacheSize,
+        groups: ProcessGroupCollection,
+        *,
+        recurrent: bool,
+    ) -> None:
+        lru = PrefixCachingEvictionPolicy.LRU
+        tokens = config.max_tokens or 0
+        options = InferenceConfig(
+            # A prompt that fills the context still gets one token.
+            max_sequence_length=min(
+                config.max_sequence_length + config.lookahead, size.blocks * config.block_size_tokens
+            )
+            + 1,
+            buffer_size_gb=0,
+            block_size_tokens=config.block_size_tokens,
+            max_requests=config.max_requests,
+            max_tokens=tokens + -tokens % groups.tp.size(),  # megatron-core 0.21 demands a multiple.
+            enable_chunked_prefill=True,
+            enable_prefix_caching=config.prefix_caching,
+            prefix_caching_eviction_policy=lru,
+            # megatron-core's own asynchronous mode overlaps only pure decode steps.
+            async_sched_mode=AsyncScheduleMode.LEGACY,
+            num_cuda_graphs=None,
+            pg_collection=groups,
+            **INFERENCE_OPTIONS,
+        )
+        super().__init__(model_config, options)
+        self.max_tokens = tokens
+        self.kv_block_allocator = BlockAllocator(self, size.blocks + 1, 0, config.prefix_caching, lru)
+        # megatron-core keeps this on the GPU, where each write would wait for the running step.
+        self.chunked_prefill_next_prompt_token = torch.zeros((), dtype=torch.long)
+        spare = config.max_requests  # Warm-up steps use this slot.
+        self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
+        self.windows = WindowPages(size, config) if size.window_pages else None
+        self._lookahead = config.lookahead
+        self.slots: dict[int, int] = {}
+        self._free_slots = list(reversed(range(config.max_requests)))
+        #: For each row, its slot and the number of its leading blocks that other rows have too.
+        self._row_slots, self._row_shared = np.zeros((2, config.max_requests), np.int32)
+        self._chunked_blocks = torch.empty(0, dtype=torch.int32)
+        self._prefill_states: list[tuple[int, int, int, int]] = []
+
+    @property
+    def running(self) -> list[int]:
+        """The request id of each row."""
+        return self.request_ids.numpy()[: self.total_request_count].tolist()
+
+    def _find_kv_match_count(
+        self, req: DynamicInferenceRequest, start_block: int, end_block: int
+    ) -> tuple[list[int], int]:
+        if req.finished_chunk_token_count:
+            return [], 0
+        hashes = req.precomputed_block_hashes[: min(end_block, self._reusable_blocks(req))]
+        blocks = self.kv_block_allocator.match(hashes)
+        if self.windows is not None:
+            blocks = self.windows.usable(blocks)
+        return (blocks if self.snapshots is None else blocks[: self.snapshots.longest(hashes[: len(blocks)])]), 0
+
+    def _reusable_blocks(self, req: DynamicInferenceRequest) -> int:
+        """Return how many blocks may come from the prefix cache. The last token is always computed, for its logits."""
+        return (len(req.prompt_tokens) - 1) // self.block_size_tokens
+
+    def blocks_to_admit(self, req: DynamicInferenceRequest) -> int:
+        """Return how many allocatable blocks the whole prompt of a new request would use up."""
+        blocks = -(-len(req.prompt_tokens) // self.block_size_tokens)
+        matched, _ = self._find_kv_match_count(req, 0, blocks)
+        return blocks - (np.count_nonzero(self.kv_block_allocator.block_ref_counts.numpy()[matched]) if matched else 0)
+
+    def has_pages_for(self, req: DynamicInferenceRequest, tokens_left: np.ndarray) -> bool:
+        """Return whether the window pages suffice for the next chunk of a prompt, and for a new request's reserve.
+
+        `tokens_left` are the tokens that each row may still generate.
+        """
+        if (windows := self.windows) is None:
+            return True
+        length, budget = len(req.prompt_tokens), self.max_tokens - self.active_token_count
+        if done := req.finished_chunk_token_count:
+            return windows.to_continue(self.slots[req.request_id], min(length, done + budget)) <= windows.available
+        matched, _ = self._find_kv_match_count(req, 0, length)
+        needed = windows.to_start(matched, min(length - len(matched) * self.block_size_tokens, budget))
+        if rows := self.total_request_count:
+            needed += windows.reserve(self._row_slots[:rows], tokens_left, req.sampling_params.num_tokens_to_generate)
+        return needed <= windows.available
+
+    def _computed(self) -> np.ndarray:
+        """Return the least number of tokens that each row has in the KV cache after its latest step."""
+        rows = self.total_request_count
+        return self.request_kv_length_offsets.numpy()[:rows] + self.request_query_lengths.numpy()[:rows]
+
+    def _missing_blocks(self) -> np.ndarray:
+        needed = (self._computed() + self._lookahead) // self.block_size_tokens + 1
+        return needed - self.request_kv_block_counts.numpy()[: len(needed)]
+
+    def can_decode(self, free_blocks: int) -> bool:
+        """Return whether `free_blocks`, and the window pages, suffice for the next step of all rows."""
+        if self.windows is not None:
+            free_blocks = min(free_blocks, self.windows.available)
+        return bool(self._missing_blocks().sum() <= free_blocks)
+
+    def _decode_width(self, cached: np.ndarray) -> int:
+        """Choose the tokens per row of a step whose rows have so many `cached` tokens."""
+        return 1
+
+    def prepare_requests(self) -> None:
+        """Begin a step: allocate blocks, and give each row its decode tokens. NumPy is much quicker at this than torch."""
+        table, counts = self.request_to_kv_block_ids.numpy(), self.request_kv_block_counts.numpy()
+        while len(rows := np.flatnonzero(self._missing_blocks() > 0)):
+            table[rows, counts[rows]] = self.kv_block_allocator.allocate_memory_blocks(len(rows)).numpy()
+            counts[rows] += 1
+        cached, n = self._computed(), self.total_request_count
+        if self.windows is not None:
+            self.windows.extend(self._row_slots[:n], table, counts[:n])
+        self.request_kv_length_offsets.numpy()[:n] = cached
+        self.request_query_lengths.numpy()[:n] = 1
+        positions = cached[:, None] + np.arange(self._decode_width(cached))
+        self.active_token_count = tokens = positions.size
+        blocks = table[np.arange(n)[:, None], positions // self.block_size_tokens]
+        self.token_to_pos_ids.numpy()[:tokens] = positions.ravel()
+        self.token_to_block_idx.numpy()[:tokens] = blocks.ravel()
+
+    def add_request(self, req: DynamicInferenceRequest, prefill_chunk_length: int | None = None) -> None:
+        """Add a prompt, or its next chunk, as the last row."""
+        row, continued = self.total_request_count, req.request_id in self.slots
+        self.request_to_kv_block_ids.numpy()[row] = -1  # Unused rows keep what their last request left.
+        if continued:
+            self.request_to_kv_block_ids[row, : len(self._chunked_blocks)] = self._chunked_blocks
+        else:
+            self.slots[req.request_id] = self._free_slots.pop()
+        super().add_request(req, prefill_chunk_length)
+        self._row_slots[row] = self.slots[req.request_id]
+        if self.windows is not None:
+            self._hold_pages(self.windows, req, row, continued)
+        if shared := self._count_shared(row):
+            last = self.request_to_kv_block_ids.numpy()[: row + 1, shared - 1]
+            holders = np.flatnonzero(last == last[row])
+            self._row_shared[holders] = self._row_shared[holders].clip(min=shared)
+        if self.snapshots is None:
+            return
+        slot, hashes, block = self.slots[req.request_id], req.precomputed_block_hashes, self.block_size_tokens
+        start, count = int(self.request_kv_length_offsets[row]), int(self.request_query_lengths[row])
+        source = slot if continued else self.snapshots.read(hashes[start // block - 1]) if start else -1
+        boundary = self._reusable_blocks(req)
+        after = boundary * block - start
+        snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
+        self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
+
+    def _hold_pages(self, windows: WindowPages, req: DynamicInferenceRequest, row: int, continued: bool) -> None:
+        """Give a new row the pages of its prefill, and of the window before it."""
+        table, block, rows = self.request_to_kv_block_ids.numpy(), self.block_size_tokens, slice(row, row + 1)
+        start = int(self.request_kv_length_offsets[row])
+        if not continued:
+            windows.start(self.slots[req.request_id], table[row, : start // block].tolist(), len(req.prompt_tokens))
+        windows.extend(self._row_slots[rows], table[rows], self.request_kv_block_counts.numpy()[rows])
+        hashes = req.precomputed_block_hashes[start // block : (start + int(self.request_query_lengths[row])) // block]
+        self.kv_block_allocator.supersede(table[row, start // block :][: len(hashes)].tolist(), hashes)
+
+    def take_batch(self) -> Batch:
+        """Return the step that has been put together, and count its prefills as done."""
+        rows, tokens = self.total_request_count, self.active_token_count
+        decoding = rows - self.num_prefill_requests
+        chunked = int(self.request_ids[rows - 1]) == self.chunked_prefill_request_id
+        slots = self._row_slots[:rows]
+        table = self.request_to_kv_block_ids.numpy()[:rows]
+        positions = self.token_to_pos_ids.numpy()[:tokens]
+        states = np.zeros((rows, 4), np.int32)
+        if self.snapshots is not None:
+            states[:decoding, :2] = slots[:decoding, None]
+            states[decoding:] = np.reshape(self._prefill_states, (-1, 4))
+            self._snapshot_responses(self.snapshots, self.request_kv_length_offsets.numpy()[:decoding] + 1, states)
+            self.snapshots.end_step()
+        if self.windows is not None:
+            self.windows.slide(slots, self._computed())
+        if chunked:
+            self._chunked_blocks = torch.from_numpy(table[-1][table[-1] >= 0])
+            self.total_request_count -= 1
+        self.num_prefill_requests, self._prefill_states = 0, []
+        return Batch(
+            decoding=decoding,
+            sampling=rows - chunked,
+            slots=slots,
+            cached=self.request_kv_length_offsets.numpy()[:rows],
+            counts=self.request_query_lengths.numpy()[:rows],
+            table=table,
+            shared=self._row_shared[:decoding],
+            tokens=self.token_to_input_ids.numpy()[:tokens],
+            positions=positions,
+            places=self.token_to_block_idx.numpy()[:tokens] * self.block_size_tokens
+            + positions % self.block_size_tokens,
+            states=states,
+            next_token=int(self.chunked_prefill_next_prompt_token),
+            ids=self.request_ids.numpy()[:rows],
+            block_counts=self.request_kv_block_counts.numpy()[:rows],
+            page_of=None if self.windows is None else self.windows.page_of,
+        )
+
+    def _snapshot_responses(self, snapshots: StateSnapshots, lengths: np.ndarray, states: np.ndarray) -> None:
+        """Save the state of each decoding request that fills a block, in place of its previous snapshot."""
+        for row in np.flatnonzero(lengths % self.block_size_tokens == 0):
+            key = ~int(self.request_ids[row])  # A negative key cannot collide with a hash.
+            snapshots.discard(key)
+            if (slot := snapshots.write(key)) is not None:
+                states[row, 2:] = slot, 1
+
+    def cache_response(self, request_id: int, hashes: list[int]) -> None:
+        """Enter the full blocks of a running request into the prefix cache. `hashes` cover all its tokens."""
+        row = self.running.index(request_id)
+        count = int(self.request_kv_length_offsets[row] + self.request_query_lengths[row]) // self.block_size_tokens
+        count = min(count, len(hashes))  # Drafts may have been accepted beyond a stop.
+        blocks = self.blocks_of(request_id)[:count]
+        self.kv_block_allocator.register_kv_block_hashes(blocks, hashes[:count])
+        if self.windows is not None:
+            first = self.windows.first_column(self.slots[request_id])
+            self.kv_block_allocator.supersede(blocks[first:], hashes[first:count])
+        if self.snapshots is not None and count:
+            self.snapshots.rename(~request_id, hashes[count - 1])
+
+    def _count_shared(self, row: int) -> int:
+        """Record and return how many blocks a row has up to the last one that another request has too."""
+        count = 0
+        if self.enable_prefix_caching:
+            blocks = self.request_to_kv_block_ids.numpy()[row, : self.request_kv_block_counts.numpy()[row]]
+            count = (
+                int(np.flatnonzero(self.kv_block_allocator.block_ref_counts.numpy()[blocks] > 1).max(initial=-1)) + 1
+            )
+        self._row_shared[row] = count
+        return count
+
+    def blocks_of(self, request_id: int) -> list[int]:
+        """Return the KV blocks of a request that holds some."""
+        if request_id == self.chunked_prefill_request_id:
+            return self._chunked_blocks.tolist()
+        blocks = self.request_to_kv_block_ids.numpy()[self.running.index(request_id)]
+        return blocks[blocks >= 0].tolist()
+
+    def remove(self, request_ids: list[int]) -> None:
+        """Free the rows, blocks and slots of these requests, between two steps."""
+        if self.windows is not None:
+            self.windows.remove(self.slots[request_id] for request_id in request_ids)
+        self._free_slots.extend(self.slots.pop(request_id) for request_id in request_ids)
+        if self.chunked_prefill_request_id in request_ids:
+            self.kv_block_allocator.release_memory_blocks(self._chunked_blocks)
+            self.chunked_prefill_request_id = -1
+        leaving = torch.from_numpy(np.isin(self.request_ids.numpy()[: self.total_request_count], request_ids))
+        rows = leaving.nonzero()[:, 0]
+        self.release_memory_blocks_from_request_indexes(rows)
+        self.total_request_count = left = len(leaving) - len(rows)
+        if len(moved := (~leaving[left:]).nonzero()[:, 0] + left):
+            self._move_book_keeping_tensors(moved, rows[: len(moved)], self.token_to_input_ids)
+            for column in (self._row_slots, self._row_shared):
+                column[rows[: len(moved)].numpy()] = column[moved.numpy()]
+        if len(sharing := np.flatnonzero(self._row_shared[:left])):
+            last = self.request_to_kv_block_ids.numpy()[sharing, self._row_shared[sharing] - 1]
+            for row in sharing[self.kv_block_allocator.block_ref_counts.numpy()[last] == 1]:
+                self._count_shared(row)

@@ -1,0 +1,150 @@
+"""The memory of the paged KV cache and the Gated DeltaNet states, which is released while the engine sleeps."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from megatron_rollout.device import device, on_gpu, synchronize
+from megatron_rollout.engine.cache.fp8 import FP8
+from megatron_rollout.engine.cache.memory import StaticMemory, _free_pinned_memory
+from megatron_rollout.model.architecture import Architecture
+
+_ALIGNMENT = 1024
+
+
+class KVCache:
+    """The cache of one rank. On a GPU it keeps its address when it is released, so CUDA graphs stay valid.
+
+    Args:
+        architecture: The model.
+        layers: The numbers of this rank's layers, from 0.
+        blocks: The number of KV blocks.
+        block_size: The tokens in a block.
+        slots: The number of recurrent states.
+        tp: The tensor-parallel size.
+        dtype: The type of the activations.
+        unverified: The most decode tokens in a step with drafts.
+        fp8: Whether keys and values are in FP8 instead of `dtype`.
+        window_pages: The number of blocks in the layers with a sliding window, or 0 if they have `blocks` too.
+
+    Attributes:
+        attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
+            the same tensor, which holds the latent and the RoPE key.
+        scales: For each attention layer of an FP8 cache, its two scales [blocks, block size, KV heads]. See `_fp8_cache`.
+        index_keys: For each layer with an indexer, its keys [blocks, block size, width].
+        recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
+            float32 states [slots, value heads, value, key].
+        unverified: For each Gated DeltaNet layer, its inputs [tokens, width], kept until the drafts have been verified.
+    """
+
+    def __init__(
+        self,
+        architecture: Architecture,
+        layers: Sequence[int],
+        *,
+        blocks: int,
+        block_size: int,
+        slots: int,
+        tp: int,
+        dtype: torch.dtype,
+        unverified: int = 0,
+        fp8: bool = False,
+        window_pages: int = 0,
+    ) -> None:
+        a, delta = architecture, architecture.delta
+        recurrent = [layer for layer in layers if delta and layer in delta.layers]
+        attention = [layer for layer in layers if layer not in recurrent]
+        self.window_pages = window_pages
+        windowed = {layer for layer in attention if window_pages and a.attention(layer).window}
+        shapes: list[tuple[tuple[int, ...], torch.dtype]] = []
+        for layer in attention:
+            own, count = a.attention(layer), window_pages if layer in windowed else blocks
+            parts, heads, width = 2, own.num_kv_heads * own.kv_copies // tp, own.head_dim
+            if a.latent:
+                parts, heads, width = 1, 1, a.latent.kv_lora_rank + a.latent.qk_rope_head_dim
+            shapes.append(((parts, count, heads, block_size, width), FP8 if fp8 else dtype))
+            if fp8:
+                shapes.append(((2, count, heads, block_size), torch.float32))
+        if delta:
+            channels = delta.key_heads // tp * sum(delta.rows[:3])
+            shapes.append(((len(recurrent), slots, delta.window - 1, channels), dtype))
+            shapes.append(((len(recurrent), slots, delta.value_heads // tp, delta.value, delta.key), torch.float32))
+            shapes.append(((len(recurrent), unverified, delta.key_heads // tp * sum(delta.rows)), dtype))
+        indexers = {layer: indexer for layer in layers if (indexer := a.indexer_of(layer))}
+        shapes += [((blocks, block_size, one.head_dim), torch.bfloat16 if fp8 else dtype) for one in indexers.values()]
+        tensors = iter(self._allocate(shapes))
+        self.attention: dict[int, tuple[Tensor, Tensor]] = {}
+        self.scales: dict[int, tuple[Tensor, Tensor]] = {}
+        self._by_block: list[Tensor] = []
+        self._by_page: list[Tensor] = []
+        for layer in attention:
+            for pairs in (self.attention, self.scales)[: 1 + fp8]:
+                pair = next(tensors).transpose(
+                    2, 3
+                )  # Each head's part of a block is contiguous, as attention reads it.
+                pairs[layer] = pair[0], pair[-1]
+                (self._by_page if layer in windowed else self._by_block).extend(pair)
+        states = list(itertools.islice(tensors, 3 if delta else 0))
+        self.index_keys = dict(zip(indexers, tensors, strict=True))
+        self._by_block += self.index_keys.values()
+        self.recurrent = {layer: (states[0][i], states[1][i]) for i, layer in enumerate(recurrent)}
+        self.unverified = {layer: states[2][i] for i, layer in enumerate(recurrent)}
+        self._by_slot = [layer for kind in states[:2] for layer in kind]
+        self._offloaded: list[tuple[Tensor, Tensor, Tensor]] = []
+        self.resident = True
+
+    def _allocate(self, shapes: list[tuple[tuple[int, ...], torch.dtype]]) -> list[Tensor]:
+        sizes = [-(-math.prod(shape) * dtype.itemsize // _ALIGNMENT) * _ALIGNMENT for shape, dtype in shapes]
+        self.nbytes = sum(sizes)
+        self._static = StaticMemory(self.nbytes, device()) if on_gpu() else None
+        if self._static is None:
+            self._memory = torch.empty(self.nbytes, dtype=torch.uint8)
+        else:
+            self._memory = self._static.tensor((self.nbytes,), torch.uint8)
+        # Zero the memory, because an attention mask does not remove NaN.
+        pieces = zip(self._memory.zero_().split(sizes), shapes, strict=True)
+        return [piece.view(dtype)[: math.prod(shape)].view(shape) for piece, (shape, dtype) in pieces]
+
+    def clear(self) -> None:
+        """Zero all keys, values and states."""
+        self._memory.zero_()
+
+    def release(self, blocks: Sequence[int] = (), slots: Sequence[int] = (), pages: Sequence[int] = ()) -> None:
+        """Free the memory, after offloading these `blocks`, state `slots` and window `pages`. It may be repeated."""
+        if not self.resident:
+            return
+        for tensors, kept in ((self._by_block, blocks), (self._by_slot, slots), (self._by_page, pages)):
+            # Pieces of one size need little device memory.
+            pieces = torch.tensor(kept, dtype=torch.long, device=device()).split(128) if kept else ()
+            for tensor, index in itertools.product(tensors, pieces):
+                self._offloaded.append((tensor, index, tensor[index].to("cpu", non_blocking=True)))
+        if self._static is None:
+            self._memory.untyped_storage().resize_(0)
+        else:
+            self._static.release()
+        self.resident = False
+
+    def restore(self) -> None:
+        """Allocate the memory again and copy back what was offloaded. Repeated calls do nothing."""
+        if self.resident:
+            return
+        if self._static is None:
+            self._memory.untyped_storage().resize_(self.nbytes)
+        else:
+            self._static.restore()
+        self.clear()
+        had_copy = bool(self._offloaded)
+        self._copy_back()
+        self._offloaded, self.resident = [], True
+        if had_copy:
+            _free_pinned_memory()
+
+    def _copy_back(self) -> None:
+        for tensor, index, saved in self._offloaded:
+            tensor[index] = saved.to(tensor.device, non_blocking=True)
+        synchronize()

@@ -1,0 +1,152 @@
+"""The prefix cache: hashes of KV blocks, their eviction, and snapshots of Gated DeltaNet states at block boundaries."""
+
+from __future__ import annotations
+
+import hashlib
+from array import array
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from megatron_rollout.patches.megatron_versions import KVBlockAllocator
+
+
+def extend_hashes(hashes: list[int], tokens: Sequence[int], block_size: int) -> None:
+    """Append the hashes of the full blocks of `tokens` that `hashes` lacks. A hash covers all earlier blocks too."""
+    for end in range((len(hashes) + 1) * block_size, len(tokens) + 1, block_size):
+        digest = hashlib.blake2b(array("q", [*hashes[-1:], *tokens[end - block_size : end]]), digest_size=8).digest()
+        hashes.append(int.from_bytes(digest) >> 1)
+
+
+class BlockAllocator(KVBlockAllocator):
+    """megatron-core's allocator, with an LRU order in place of its tree of blocks.
+
+    The tree takes a Python pass over the whole cache per eviction, and it cannot hold two blocks with one hash, which
+    arise when two samples generate the same tokens. Here a sequence's later blocks are simply evicted first.
+    """
+
+    _clock = 0
+
+    def match(self, hashes: Sequence[int]) -> list[int]:
+        """Return the blocks of the longest cached prefix."""
+        blocks = []
+        for value in hashes:
+            if (block := self.kv_hash_to_block_id.get(value)) is None:
+                break
+            blocks.append(block)
+        return blocks
+
+    def register_kv_block_hashes(
+        self, block_ids: list[int], block_hashes: list[int], parent_hashes: Any = None
+    ) -> list[int]:
+        """Make blocks available for matching, unless their content is cached already."""
+        new = {b: h for b, h in zip(block_ids, block_hashes, strict=True) if h not in self.kv_hash_to_block_id}
+        return super().register_kv_block_hashes(list(new), list(new.values()))
+
+    def supersede(self, block_ids: list[int], block_hashes: list[int]) -> None:
+        """Cache these blocks in place of other copies of their content, which may have lost their window pages."""
+        for block, value in zip(block_ids, block_hashes, strict=True):
+            if (old := self.kv_hash_to_block_id.get(value, block)) == block:
+                continue
+            if self.block_ref_counts[old]:
+                self.block_hashes[old] = -1
+                del self.kv_hash_to_block_id[value]
+            else:
+                self._deregister_blocks(torch.tensor([old]))
+            self.register_kv_block_hashes([block], [value])
+
+    def update_timestamps(self, block_ids: torch.Tensor) -> None:
+        """Do nothing: a block starts to age when it is released."""
+
+    def release_memory_blocks(self, blocks: torch.Tensor) -> None:
+        if self.enable_prefix_caching:
+            self._clock += len(blocks)
+            self.block_timestamps[blocks] = self._clock - torch.arange(len(blocks))
+        super().release_memory_blocks(blocks)
+
+    def evict_lru_blocks(self, num_blocks_needed: int) -> bool:
+        idle = self._idle()
+        if len(idle) < num_blocks_needed:
+            return False
+        # Evict some extra blocks, so that the next steps need not search again.
+        count = min(len(idle), num_blocks_needed + self.pool_size // 128)
+        self._deregister_blocks(idle[self.block_timestamps[idle].topk(count, largest=False).indices])
+        return True
+
+    def get_evictable_block_count(self) -> int:
+        return int(np.count_nonzero(self._idle_mask()))
+
+    def forget(self) -> None:
+        """Empty the prefix cache. Running requests keep their blocks."""
+        if self.enable_prefix_caching:
+            self._deregister_blocks(self._idle())
+            self.block_hashes.fill_(-1)
+            self.kv_hash_to_block_id.clear()
+
+    def _idle(self) -> torch.Tensor:
+        return torch.from_numpy(np.flatnonzero(self._idle_mask()))
+
+    def _idle_mask(self) -> np.ndarray:
+        return (self.block_ref_counts.numpy() == 0) & (self.block_hashes.numpy() != -1)
+
+
+class StateSnapshots:
+    """Maps block hashes to the `slots` that hold the recurrent state after those blocks, with LRU eviction.
+
+    The requests of a step run in parallel. So a snapshot can be read only from the step after the one that writes it,
+    and a slot is not overwritten in a step that reads it.
+    """
+
+    def __init__(self, slots: range) -> None:
+        self._free = list(slots)
+        self._saved: OrderedDict[int, int] = OrderedDict()
+        self._reading: set[int] = set()
+        self._writing: dict[int, int] = {}
+
+    def __contains__(self, key: int) -> bool:
+        return key in self._saved
+
+    def longest(self, hashes: Sequence[int]) -> int:
+        """Return the length, in blocks, of the longest prefix that has a snapshot."""
+        return next((count for count in range(len(hashes), 0, -1) if hashes[count - 1] in self._saved), 0)
+
+    def read(self, key: int) -> int:
+        """Return the slot of a snapshot that this step starts from."""
+        self._saved.move_to_end(key)
+        self._reading.add(key)
+        return self._saved[key]
+
+    def write(self, key: int) -> int | None:
+        """Return the slot in which this step saves a snapshot, or None if it exists or no slot can be spared."""
+        if key in self._saved or key in self._writing:
+            return None
+        if not self._free:
+            if not self._saved or next(iter(self._saved)) in self._reading:
+                return None
+            self._free.append(self._saved.popitem(last=False)[1])
+        self._writing[key] = self._free.pop()
+        return self._writing[key]
+
+    def discard(self, key: int) -> None:
+        """Free a snapshot that a later one of the same response replaces."""
+        if key in self._saved and key not in self._reading:
+            self._free.append(self._saved.pop(key))
+
+    def rename(self, key: int, new: int) -> None:
+        """Give a snapshot of generated tokens its hash, which was not known when it was taken."""
+        if key in self._saved and new not in self._saved:
+            self._saved[new] = self._saved.pop(key)
+        self.discard(key)
+
+    def end_step(self) -> None:
+        """Make this step's snapshots readable, and the slots that it read evictable."""
+        self._saved.update(self._writing)
+        self._reading, self._writing = set(), {}
+
+    def forget(self) -> None:
+        """Drop all snapshots."""
+        self._free.extend(self._saved.values())
+        self._saved.clear()

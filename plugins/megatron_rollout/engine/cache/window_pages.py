@@ -1,0 +1,129 @@
+"""The cache of the layers with a sliding window, which keeps only what is inside some request's window.
+
+KV blocks remain the identity of tokens, for the other layers, the prefix cache and routing replay. A block's keys and
+values in the windowed layers are a page from a smaller pool. A request holds the pages of its newest blocks. A page that
+nobody holds stays with its block until it is needed, so a prefix hit may end wherever the window before it is complete.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+
+import numpy as np
+
+from megatron_rollout.config import EngineConfig
+from megatron_rollout.engine.cache.cache_size import CacheSize
+
+#: Admission leaves room for this share of the pages that the running requests need until their windows are their own.
+_RESERVED_SHARE = 0.5
+
+
+class WindowPages:
+    """Records which block has which page, and which pages each request holds. Requests are known by their slots.
+
+    Attributes:
+        page_of: [blocks + 1], each block's page, or the spare page if it has none.
+    """
+
+    def __init__(self, size: CacheSize, config: EngineConfig) -> None:
+        self._block_size = config.block_size_tokens
+        #: The blocks that a request holds before that of its next token.
+        self._behind = -(-size.window // self._block_size)
+        self._spare = size.window_pages
+        self.page_of = np.full(size.blocks + 1, self._spare, np.int32)
+        self._block_of = np.full(size.window_pages, size.blocks)
+        self._holders = np.zeros(size.window_pages, np.int32)
+        #: The pages that nobody holds, in the order of their reuse.
+        self._idle = OrderedDict.fromkeys(range(size.window_pages))
+        self._held: list[deque[int]] = [deque() for _ in range(config.max_requests)]
+        #: For each slot, the columns of the block table whose pages it holds, and the full blocks of its prompt.
+        self._firsts, self._ends, self._prompt_blocks = np.zeros((3, config.max_requests), np.int64)
+
+    @property
+    def available(self) -> int:
+        """The number of pages that no request holds."""
+        return len(self._idle)
+
+    def held(self) -> list[int]:
+        """Return the pages that some request holds."""
+        return np.flatnonzero(self._holders).tolist()
+
+    def first_column(self, slot: int) -> int:
+        """Return the column of the oldest block whose page a request holds."""
+        return int(self._firsts[slot])
+
+    def usable(self, blocks: list[int]) -> list[int]:
+        """Return the longest prefix of these cached blocks whose last window has all its pages."""
+        ends = np.arange(1, len(blocks) + 1)
+        complete_from = np.maximum.accumulate(np.where(self.page_of[blocks] == self._spare, ends, 0))
+        return blocks[: ends[complete_from <= (ends - self._behind).clip(min=0)].max(initial=0)]
+
+    def to_start(self, matched: list[int], tokens: int) -> int:
+        """Return the available pages that a new request takes if it computes `tokens` after its `matched` blocks."""
+        idle = np.count_nonzero(self._holders[self.page_of[matched[-self._behind :]]] == 0)
+        return int(idle) + -(-tokens // self._block_size)
+
+    def to_continue(self, slot: int, length: int) -> int:
+        """Return the available pages that a running request takes to reach `length` tokens."""
+        return -(-length // self._block_size) - int(self._ends[slot])
+
+    def reserve(self, slots: np.ndarray, tokens_left: np.ndarray, new_tokens: int) -> int:
+        """Return the pages to keep for the growth of the running requests, and of a new one with `new_tokens`.
+
+        A request's prompt may be shared, so its need grows until its response fills the window.
+        """
+        generated = np.append(self._ends[slots] - 1 - self._prompt_blocks[slots], 0)
+        growth = np.minimum(np.append(tokens_left, new_tokens) / self._block_size, self._behind - generated)
+        return int(_RESERVED_SHARE * growth.clip(min=0).sum())
+
+    def start(self, slot: int, matched: list[int], prompt_tokens: int) -> None:
+        """Begin a request with the window at the end of its `matched` blocks, which must be `usable`."""
+        self._firsts[slot] = max(0, len(matched) - self._behind)
+        self._ends[slot] = len(matched)
+        self._prompt_blocks[slot] = prompt_tokens // self._block_size
+        for page in self.page_of[matched[-self._behind :]].tolist():
+            self._hold(slot, page)
+
+    def extend(self, slots: np.ndarray, table: np.ndarray, counts: np.ndarray) -> None:
+        """Give pages to the blocks that the rows of `table` have gained. Each now has `counts` blocks."""
+        for row in np.flatnonzero(counts > self._ends[slots]).tolist():
+            slot = slots[row]
+            for block in table[row, self._ends[slot] : counts[row]].tolist():
+                if self.page_of[block] == self._spare:
+                    page = next(iter(self._idle))
+                    self.page_of[self._block_of[page]] = self._spare
+                    self.page_of[block] = page
+                    self._block_of[page] = block
+                self._hold(slot, int(self.page_of[block]))
+            self._ends[slot] = counts[row]
+
+    def slide(self, slots: np.ndarray, computed: np.ndarray) -> None:
+        """Let go of the pages that no token sees from position `computed` on.
+
+        A step that has been put together may still read them, because only later steps can overwrite them.
+        """
+        firsts = computed // self._block_size - self._behind
+        for row in np.flatnonzero(firsts > self._firsts[slots]).tolist():
+            slot = slots[row]
+            for column in range(self._firsts[slot], firsts[row]):
+                # Other requests rarely begin with a part of a response.
+                self._release(self._held[slot].popleft(), worth_keeping=column < self._prompt_blocks[slot])
+            self._firsts[slot] = firsts[row]
+
+    def remove(self, slots: Iterable[int]) -> None:
+        """Let go of all pages of these requests."""
+        for slot in slots:
+            while self._held[slot]:
+                self._release(self._held[slot].pop(), worth_keeping=True)
+
+    def _hold(self, slot: int, page: int) -> None:
+        self._idle.pop(page, None)
+        self._holders[page] += 1
+        self._held[slot].append(page)
+
+    def _release(self, page: int, *, worth_keeping: bool) -> None:
+        self._holders[page] -= 1
+        if not self._holders[page]:
+            self._idle[page] = None
+            self._idle.move_to_end(page, last=worth_keeping)

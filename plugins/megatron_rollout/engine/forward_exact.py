@@ -1,0 +1,70 @@
+"""The decoder's forward pass for `--true-on-policy`: the layers of `model.exact` on the paged KV cache."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from megatron_rollout.config import raise_if
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.forward import Forward
+from megatron_rollout.engine.images import ImageTokens
+from megatron_rollout.engine.step_inputs import padded
+from megatron_rollout.kernels.exact.attention import plan_attention, plan_sizes
+from megatron_rollout.kernels.exact.norms import add_norm
+from megatron_rollout.model.exact.coverage import exact_problems
+from megatron_rollout.model.exact.layer import Step, rope_tables
+from megatron_rollout.model.exact.training import exact_layer
+
+
+class InvariantForward(Forward):
+    """For `--true-on-policy`: the arithmetic that the trainers use too. It raises ConfigError for what that lacks."""
+
+    name = "triton"
+    captures_decode = captures_prefill = True
+    decodes_by_length = False
+
+    def __init__(self, model: Any, *args: Any, **kwargs: Any) -> None:
+        self._tp = model.decoder.pg_collection.tp
+        super().__init__(model, *args, **kwargs)
+        a = self.architecture
+        raise_if(exact_problems(a, tp=self._tp.size(), engine=self.config))
+        self._layers = {layer.layer_number - 1: exact_layer(layer, a, self._tp) for layer in model.decoder.layers}
+        self.rope = rope_tables(a, len(self.rope[0]), self.rope[0])
+
+    @property
+    def _group(self) -> int:
+        return self.architecture.num_heads // max(self.architecture.num_kv_heads, self._tp.size())
+
+    def _capacities(self, tokens: int) -> dict[str, int]:
+        return (
+            super()._capacities(tokens)
+            | {"visible": tokens}
+            | plan_sizes(tokens, self.config.max_requests, self._group)
+        )
+
+    def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays, rows = super()._arrays(batch, size), np.arange(len(batch.slots))
+        visible = np.arange(len(batch.tokens)) + (batch.cached + 1 - batch.bounds[:-1]).repeat(batch.counts)
+        lengths = arrays["lengths"] + batch.lag * (rows < batch.decoding)
+        plan = plan_attention(
+            batch.counts, lengths, rows * self.table_width, group=self._group, decoding=batch.decoding
+        )
+        return arrays | plan | {"visible": padded(visible, size)}
+
+    def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
+        hidden, update = residual.view(len(residual), -1), None
+        for number, layer in self._layers.items():
+            tokens = len(hidden) * (layer.ranks.size if layer.ranks.sequence_parallel else 1)
+            step = Step(self.inputs, self.rope, decoded=min(tokens, self.config.max_decode_tokens))
+            update, chosen = layer(hidden, update, step, self.cache.attention[number])
+            if self.routing is not None and chosen is not None:
+                self.routing[:tokens, number] = layer.ranks.all_tokens(chosen)
+            if images is not None:
+                images.add_deepstack(residual, number)
+        if self.model.post_process:
+            weight = self.model.decoder.final_layernorm.weight
+            return add_norm(hidden, update, weight, self.architecture.norm_eps)[:, None]
+        return (hidden + update)[:, None]

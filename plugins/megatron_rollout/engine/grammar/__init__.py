@@ -1,0 +1,1 @@
+"""Structured output and thinking budgets: compiled grammars, and the tokens that they allow next."""

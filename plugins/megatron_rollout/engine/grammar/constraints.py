@@ -1,0 +1,211 @@
+"""The tokens that a grammar or a thinking budget allows next, as one bit mask per row of a step.
+
+A step's masks depend on the tokens of the step before, and on its own drafts. The host waits for both only after it has
+queued the forward pass, so the device stays busy while the masks are computed. Only the cell's leader computes them.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import os
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from megatron.core.process_groups_config import ProcessGroupCollection
+from torch import Tensor
+
+from megatron_rollout.device import device, to_device, to_host
+from megatron_rollout.engine.grammar.compiler import Grammars
+from megatron_rollout.engine.sample import Sample
+
+if TYPE_CHECKING:
+    from llguidance import LLExecutor, LLMatcher
+
+    from megatron_rollout.engine.runner import Launched
+
+
+class _Phase(enum.Enum):
+    MAY_THINK = enum.auto()
+    THINKING = enum.auto()
+    ANSWERING = enum.auto()
+    ENDED = enum.auto()
+
+
+_FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": _Phase.THINKING}
+
+
+class _Position(NamedTuple):
+    """How far a response is: its phase, its tokens of reasoning, and the tokens that the matcher has consumed."""
+
+    phase: _Phase
+    thought: int = 0
+    matched: int = 0
+
+
+class _Constraint:
+    """The state of one running sample. Its masks are uint8 rows with one bit per token, lowest bit first."""
+
+    def __init__(self, sample: Sample, grammars: Grammars) -> None:
+        self.sample = sample
+        self.matcher: LLMatcher | None = None
+        self._eos_token_ids = grammars.eos_token_ids
+        self._think, self._end_think = grammars.reasoning_ids or (-1, -1)
+        self.position = _Position(_FIRST_PHASE[sample.params.reasoning_state if grammars.reasoning_ids else "none"])
+        self._error = ""
+        try:
+            compiled = grammars.check(sample.params)
+            self.matcher = compiled and compiled.deep_copy()
+        except ValueError as error:  # It was evicted from the cache, and has failed the second time.
+            self._error = str(error)
+        for token in sample.output_ids:
+            self.advance(token)
+
+    @property
+    def matching(self) -> bool:
+        """Whether the next mask starts from the matcher's."""
+        return self.matcher is not None and self.position.phase in (_Phase.MAY_THINK, _Phase.ANSWERING)
+
+    def advance(self, token: int) -> None:
+        """Append a token to the response."""
+        phase, thought, matched = self.position
+        if token in self.sample.stop_ids:
+            phase = _Phase.ENDED
+        elif phase is _Phase.MAY_THINK and token == self._think:
+            phase = _Phase.THINKING
+        elif phase is _Phase.THINKING:
+            phase = _Phase.ANSWERING if token == self._end_think else phase
+            thought += 1
+        elif self.matcher and self.matching:
+            self.matcher.consume_token(token)
+            phase = _Phase.ANSWERING
+            matched += 1
+        self.position = _Position(phase, thought, matched)
+
+    def go_back(self, position: _Position) -> None:
+        """Take back the tokens since `position`."""
+        if self.matcher and self.position.matched > position.matched:
+            self.matcher.rollback(self.position.matched - position.matched)
+        self.position = position
+
+    def complete(self, mask: np.ndarray) -> None:
+        """Finish a mask that is the matcher's if `matching`, and full otherwise. After a failure it allows nothing."""
+        phase, thought, _ = self.position
+        budget = self.sample.params.thinking_token_budget
+        if self.matcher and self.matching and self.matcher.is_stopped() and not self.matcher.is_accepting():
+            self._error = " ".join(self.matcher.get_error().replace("<non-verbose/>", "").split()) or "dead end"
+        if self._error:
+            self.sample.grammar_error = self._error
+            mask[:] = 0
+        elif phase is _Phase.MAY_THINK:
+            mask[self._think >> 3] |= 1 << (self._think & 7)
+        elif phase is _Phase.THINKING and budget is not None and thought >= budget:
+            mask[:] = 0
+            mask[self._end_think >> 3] = 1 << (self._end_think & 7)
+        elif phase is _Phase.THINKING and self.matcher:  # The response must get to its answer.
+            for token in self._eos_token_ids:
+                mask[token >> 3] &= 0xFF ^ 1 << (token & 7)
+
+
+@functools.cache
+def _executor() -> LLExecutor:
+    from llguidance import LLExecutor
+
+    return LLExecutor(min(8, len(os.sched_getaffinity(0))))
+
+
+class Constraints:
+    """The constraints of the running samples. `masks` is collective over the cell.
+
+    Attributes:
+        grammars: The compiler for the engine's tokenizer, which the engine sets.
+    """
+
+    grammars: Grammars
+
+    def __init__(self, groups: ProcessGroupCollection) -> None:
+        self._groups = groups
+        self._is_leader = groups.tp.rank() == groups.pp.rank() == 0
+        #: By the sample's id, which changes with a preemption. Other ranks than the leader know only the ids.
+        self._running: dict[int, _Constraint | None] = {}
+        self._previous: Launched | None = None
+        self._drafts: tuple[Tensor, torch.cuda.Event] | None = None
+
+    def admit(self, sample: Sample) -> None:
+        """Follow a sample from the step that completes its prefill."""
+        if sample.params.constrained:
+            self._running[sample.id] = _Constraint(sample, self.grammars) if self._is_leader else None
+
+    def note_drafts(self, drafts: Tensor) -> None:
+        """Start to copy the next step's drafts [decoding, drafts] to the host, ahead of its forward pass."""
+        if self._running and self._is_leader:
+            self._drafts = to_host(drafts.clone()), torch.cuda.Event()
+            self._drafts[1].record()
+
+    def masks(self, step: Launched) -> Tensor | None:
+        """Return uint8 [rows of the constrained samples, bytes] on the device, or None if the step has no such row."""
+        if not self._running:
+            return None
+        self._running = {key: self._running[key] for key in step.ids if key in self._running}
+        previous, self._previous = self._previous, step if self._running else None
+        if not self._running:
+            return None
+        batch = step.batch
+        widths = {i: batch.width if i < batch.decoding else 1 for i, key in enumerate(step.ids) if key in self._running}
+        shape = sum(widths.values()), self.grammars.mask_bytes
+        if self._is_leader:
+            self._follow(previous)
+            masks = to_device(torch.from_numpy(self._compute(step, widths, shape)), device())
+        else:
+            masks = torch.empty(shape, dtype=torch.uint8, device=device())
+        tp, pp = self._groups.tp, self._groups.pp
+        if pp.size() > 1 and tp.rank() == 0:
+            dist.broadcast(masks, group=pp, group_src=0)
+        if tp.size() > 1:
+            dist.broadcast(masks, group=tp, group_src=0)
+        return masks
+
+    def _follow(self, step: Launched | None) -> None:
+        """Wait for an earlier step, whether or not the engine has collected it, and advance by its tokens."""
+        if step is None or step.draws is None:
+            return
+        step.done.synchronize()
+        tokens = step.draws.tokens.tolist()
+        for row, _, key in step.rows():
+            if constraint := self._running.get(key):
+                constraint.advance(tokens[row])
+
+    def _compute(self, step: Launched, widths: dict[int, int], shape: tuple[int, int]) -> np.ndarray:
+        """Fill the first mask of every sample, then those after one draft, and so on."""
+        from llguidance.numpy import fill_next_token_bitmask_par
+
+        drafts: list[list[int]] = []
+        if max(widths.values()) > 1:
+            assert self._drafts is not None
+            self._drafts[1].synchronize()
+            drafts = self._drafts[0].tolist()
+        masks = np.full(shape, 0xFF, np.uint8)
+        live: list[tuple[_Constraint, int, list[int]]] = []  # The row to fill next, and the remaining drafts.
+        row = 0
+        for i, width in widths.items():
+            constraint = self._running[step.ids[i]]
+            assert constraint is not None
+            live.append((constraint, row, drafts[i] if width > 1 else []))
+            row += width
+        before = [(constraint, constraint.position) for constraint, _, _ in live]
+        while live:
+            if matchers := [(one.matcher, row) for one, row, _ in live if one.matcher and one.matching]:
+                fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
+            following = []
+            for constraint, row, rest in live:
+                constraint.complete(masks[row])
+                # The rows after a draft that the mask forbids are never used.
+                if rest and masks[row, rest[0] >> 3] >> (rest[0] & 7) & 1:
+                    constraint.advance(rest[0])
+                    following.append((constraint, row + 1, rest[1:]))
+            live = following
+        for constraint, position in before:
+            constraint.go_back(position)
+        return masks

@@ -1,0 +1,158 @@
+"""Translates the request fields of structured output and thinking budgets to those of `SamplingParams`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Literal
+
+from pydantic import ConfigDict, Field
+
+from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.errors import bad_field, short_repr
+from megatron_rollout.http.protocol import RequestModel, SamplingFields, _Schema
+from megatron_rollout.http.tool_grammars import format_name, tool_grammar
+from megatron_rollout.http.tools import _HARMONY_PARSER
+from megatron_rollout.reasoning_tags import HARMONY
+from megatron_rollout.types import SamplingParams
+
+#: A slow grammar must not hold up the threads that tokenize long prompts.
+_COMPILERS = ThreadPoolExecutor(4, "grammars")
+_KINDS = ("json_schema", "regex", "grammar")
+
+
+class NamedSchema(RequestModel):
+    """OpenAI's `response_format.json_schema`. The schema is enforced whatever `strict` says."""
+
+    text: _Schema = Field("{}", alias="schema")
+
+
+class ResponseFormat(RequestModel):
+    """OpenAI's `response_format`."""
+
+    type: Literal["text", "json_object", "json_schema"] = "text"
+    json_schema: NamedSchema | None = None
+
+
+class StructuredOutputs(RequestModel):
+    """vLLM's `structured_outputs`."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    json_schema: _Schema = Field(None, alias="json")
+    json_object: bool = False
+    regex: str | None = None
+    grammar: str | None = None
+    choice: list[str] | None = None
+
+
+class Constraint:
+    """What a request demands of its responses. Raises RequestError 400 if it has two grammars.
+
+    Args:
+        asked: The sampling fields.
+        response_format: As in the request.
+        structured: As in the request.
+        choice: vLLM's `guided_choice`.
+    """
+
+    def __init__(
+        self,
+        asked: SamplingFields,
+        response_format: ResponseFormat | None = None,
+        structured: StructuredOutputs | None = None,
+        choice: list[str] | None = None,
+    ) -> None:
+        found: list[tuple[str, str, str | None]] = [(kind, kind, getattr(asked, kind)) for kind in _KINDS]
+        found.append(("guided_choice", "grammar", _one_of(choice)))
+        if structured is not None:
+            found += [("structured_outputs", kind, getattr(structured, kind)) for kind in _KINDS]
+            found.append(("structured_outputs", "grammar", _one_of(structured.choice)))
+            found.append(
+                ("structured_outputs", "json_schema", '{"type": "object"}' if structured.json_object else None)
+            )
+        if response_format is not None:
+            found.append(("response_format", "json_schema", _schema_of(response_format)))
+        given = [entry for entry in found if entry[2]]
+        if len(given) > 1:
+            raise bad_field(given[1][0], f"cannot be combined with {given[0][0]}; a response has one grammar")
+        self._field, self._kind, self._text = given[0] if given else ("thinking_token_budget", "grammar", None)
+
+    def allow_tools(
+        self, frontend: Frontend, schemas: Mapping[str, Mapping[str, Any]], choice: Any, parallel: bool
+    ) -> None:
+        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead.
+
+        With gpt-oss, the JSON then also gets its place in the sequence of messages.
+        """
+        forced, harmony = choice not in (None, "auto", "none"), frontend.tokens.reasoning is HARMONY
+        if not forced and not ((schemas or harmony) and self._kind == "json_schema"):
+            return
+        if forced and self._text and self._kind != "json_schema":
+            raise bad_field("tool_choice", f"cannot force a call together with {self._field}")
+        if forced and choice != "required":
+            schemas, parallel = _chosen_tool(schemas, choice), False
+        if forced and not schemas:
+            raise bad_field("tool_choice", "'required' needs tools")
+        if (tokenizer := frontend.tokens.tokenizer) is None:
+            raise bad_field("tools", "structured output needs a tokenizer; see --tokenizer-path")
+        parser = _HARMONY_PARSER if harmony else frontend.settings.tool_call_parser
+        name = format_name(parser, str(frontend.settings.chat_template or tokenizer.chat_template))
+        self._field = "tools" if forced else self._field + " or tools" * bool(schemas)
+        try:
+            answer = None if forced else json.loads(self._text or "")
+            self._text = tool_grammar(name, schemas, frontend.tokens.added, parallel=parallel, answer=answer)
+        except ValueError as error:
+            raise bad_field(self._field, str(error)) from None
+        self._kind = "grammar"
+
+    async def compiled(
+        self, frontend: Frontend, ids: list[int], budget: int, *, reasons: bool, thinking: bool | None = None
+    ) -> dict[str, Any]:
+        """Compile the grammar, and return the fields of `SamplingParams` for one prompt. Raises RequestError 400.
+
+        Args:
+            frontend: The server.
+            ids: The prompt.
+            budget: The most tokens of reasoning, or -1.
+            reasons: Whether the grammar leaves room for reasoning. With a budget it always does.
+            thinking: Whether the prompt ends inside reasoning, if the caller knows.
+        """
+        limited = budget >= 0
+        fields: dict[str, Any] = dict.fromkeys(_KINDS) | {self._kind: self._text}
+        fields["thinking_token_budget"] = budget if limited else None
+        if self._text is None and not limited:
+            return fields
+        if reasons or limited:
+            if frontend.tokens.ends_in_thought(ids) if thinking is None else thinking:
+                fields["reasoning_state"] = "open"
+            elif limited or frontend.tokens.reasoning.close not in frontend.tokens.last_turn(ids):
+                fields["reasoning_state"] = "optional"
+        try:
+            await asyncio.wrap_future(_COMPILERS.submit(frontend.client.check_grammar, SamplingParams(**fields)))
+        except ValueError as error:
+            raise bad_field(self._field, str(error).removeprefix(f"{self._kind}: ")) from None
+        return fields
+
+
+def _schema_of(response_format: ResponseFormat) -> str | None:
+    if response_format.type != "json_schema":
+        return '{"type": "object"}' if response_format.type == "json_object" else None
+    if response_format.json_schema is None:
+        raise bad_field("response_format", "the type json_schema needs the field json_schema")
+    return response_format.json_schema.text
+
+
+def _one_of(texts: list[str] | None) -> str | None:
+    return f"start: {' | '.join(json.dumps(text, ensure_ascii=False) for text in texts)}" if texts else None
+
+
+def _chosen_tool(schemas: Mapping[str, Mapping[str, Any]], choice: Any) -> dict[str, Mapping[str, Any]]:
+    match choice:
+        case {"type": "function", "function": {"name": str(name)}}:
+            if name not in schemas:
+                raise bad_field("tool_choice", f"{short_repr(name)} is not among the tools")
+            return {name: schemas[name]}
+    raise bad_field("tool_choice", f"must be auto, none, required or one function, got {short_repr(choice)}")

@@ -1,0 +1,198 @@
+"""The arithmetic of a decoder layer. Activations are [tokens, hidden].
+
+A product over a dimension that TP shards is defined as `SLICES` products, each rounded, which are added in a fixed tree.
+A TP rank computes a subtree. The experts form as many ranges, whose sums are added in the same tree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from megatron_rollout.config import INVARIANT_TILE
+from megatron_rollout.kernels.exact.attention import attend, plan_attention
+from megatron_rollout.kernels.exact.norms import add_norm, rotate_and_cache
+from megatron_rollout.kernels.exact.products import expert_outputs, product, sliced_product, weighted_sum
+from megatron_rollout.kernels.moe import choose
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.exact.coverage import SLICES
+from megatron_rollout.model.exact.ranks import Ranks
+from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
+from megatron_rollout.model.rope_tables import _frequencies
+
+#: The most tokens that pass through an MLP at once, which bounds the memory for a long prompt.
+_MLP_TOKENS = 32768
+
+
+def inverse_frequencies(a: Architecture) -> Tensor:
+    """Return the inverse RoPE frequencies as float64 on the CPU."""
+    if a.rope_scaling:
+        return _frequencies(a, dict(a.rope_scaling), a.head_dim).double()
+    width = int(a.head_dim * a.rotary_share)
+    return torch.tensor([a.rope_theta ** (-i / width) for i in range(0, width, 2)], dtype=torch.float64)
+
+
+def rope_tables(a: Architecture, positions: int, like: Tensor) -> tuple[Tensor, Tensor]:
+    """Return cosines and sines [positions, rotated width / 2]. In float64, torch's version cannot change their rounding."""
+    angles = torch.outer(torch.arange(positions, device=like.device).double(), inverse_frequencies(a).to(like.device))
+    return angles.cos().to(like.dtype), angles.sin().to(like.dtype)
+
+
+@dataclass(frozen=True)
+class Step:
+    """Where the tokens of a forward pass stand.
+
+    Attributes:
+        inputs: The `plan` of `attend`, and the `positions` and `places` of `rotate_and_cache`.
+        rope: The result of `rope_tables`.
+        decoded: An upper bound on the tokens of decoding requests.
+        batch: The number of padded sequences whose tokens alternate, as in megatron-core's [sequence, batch].
+        blocks: The number of KV blocks that a pass without a cache needs.
+    """
+
+    inputs: Mapping[str, Tensor]
+    rope: tuple[Tensor, Tensor]
+    decoded: int = 0
+    batch: int = 1
+    blocks: int = 0
+
+    @classmethod
+    def of_sequences(cls, a: Architecture, lengths: Sequence[int], group: int, like: Tensor, batch: int = 1) -> Step:
+        """Describe whole sequences, each of which starts a new block. `group` is the query heads per KV head."""
+        counts = np.array(lengths)
+        *firsts, blocks = accumulate((-(-length // INVARIANT_TILE) for length in lengths), initial=0)
+        positions = np.concatenate([np.arange(length) for length in lengths])
+        arrays = plan_attention(counts, counts, np.array(firsts), group=group) | {
+            "table": np.arange(blocks),
+            "positions": positions,
+            "visible": positions + 1,
+            "places": positions + np.repeat(firsts, counts) * INVARIANT_TILE,
+        }
+        inputs = {name: torch.from_numpy(array.astype(np.int32)).to(like.device) for name, array in arrays.items()}
+        return cls(inputs, rope_tables(a, max(lengths), like), batch=batch, blocks=blocks)
+
+
+@dataclass(frozen=True)
+class ExactLayer:
+    """One rank's part of a decoder layer."""
+
+    architecture: Architecture
+    weights: Weights
+    ranks: Ranks
+
+    @property
+    def heads(self) -> tuple[int, int]:
+        """This rank's query heads and KV heads."""
+        a, size = self.architecture, self.ranks.size
+        return a.num_heads // size, max(1, a.num_kv_heads // size)
+
+    def __call__(
+        self, residual: Tensor, update: Tensor | None, step: Step, cache: tuple[Tensor, Tensor] | None = None
+    ) -> tuple[Tensor, Tensor | None]:
+        """Add the previous layer's `update` and this layer's attention to `residual`, in place.
+
+        Returns:
+            The MLP's update, and the experts [tokens, k] that this rank's tokens chose, if the layer has any.
+        """
+        w, eps = self.weights, self.architecture.norm_eps
+        x = self.ranks.all_tokens(add_norm(residual, update, w.input_norm, eps))
+        attended = self._attention(product(x, w.qkv, w.qkv_bias), step, cache)
+        update = self._normed(self._project(attended, w.projection), w.after_attention)
+        x = add_norm(residual, update, w.mlp_norm, eps)
+        if len(x) <= _MLP_TOKENS or self.ranks.ep is not None:  # Expert-parallel ranks would differ in their chunks.
+            update, chosen = self._feed_forward(x)
+        else:
+            updates, choices = zip(*map(self._feed_forward, x.split(_MLP_TOKENS)), strict=True)
+            update, chosen = torch.cat(updates), None if choices[0] is None else torch.cat(choices)
+        return self._normed(update, w.after_mlp), chosen
+
+    def _normed(self, x: Tensor, weight: Tensor | None) -> Tensor:
+        return x if weight is None else add_norm(x, None, weight, self.architecture.norm_eps)
+
+    def _project(self, x: Tensor, weight: Tensor) -> Tensor:
+        return self.ranks.sum(sliced_product(x, weight, len(self.ranks.slices)))
+
+    def _attention(self, qkv: Tensor, step: Step, cache: tuple[Tensor, Tensor] | None) -> Tensor:
+        a, (heads, kv_heads) = self.architecture, self.heads
+        if qkv.shape[1] != (heads + 2 * kv_heads) * a.head_dim:
+            qkv = self._own_heads(qkv)
+        if cache is None:
+            keys, values = qkv.new_empty(2, step.blocks, kv_heads, INVARIANT_TILE, a.head_dim).transpose(2, 3)
+            cache = keys, values
+        qkv = qkv.unflatten(0, (-1, step.batch)).transpose(0, 1).flatten(0, 1).contiguous()
+        q = rotate_and_cache(
+            qkv,
+            cache,
+            step.rope,
+            step.inputs["positions"],
+            step.inputs["places"],
+            norms=self.weights.qk_norms,
+            eps=a.norm_eps,
+            interleaved=a.family.interleaved_rope,
+            query_scale=a.rotary_scale,
+        )
+        out = attend(q, *cache, step.inputs, a.attention_scale * a.head_dim**-0.5, step.decoded)
+        return out.view(step.batch, -1, heads * a.head_dim).transpose(0, 1).flatten(0, 1)
+
+    def _own_heads(self, qkv: Tensor) -> Tensor:
+        """With more TP ranks than KV heads, megatron-core shards the projection's rows without regard to the heads."""
+        a, ranks = self.architecture, self.ranks
+        groups = ranks.all_gather(qkv[None]).transpose(0, 1).reshape(len(qkv), a.num_kv_heads, -1, a.head_dim)
+        group, copy = divmod(ranks.rank, ranks.size // a.num_kv_heads)
+        queries = groups[:, group, :-2].split(self.heads[0], 1)[copy]
+        return torch.cat((queries, groups[:, group, -2:]), 1).flatten(1)
+
+    def _feed_forward(self, x: Tensor) -> tuple[Tensor, Tensor | None]:
+        w = self.weights.mlp
+        if isinstance(w, Mlp):
+            return self._mlp(x, w), None
+        scores, chosen = self._route(x, w)
+        out = (self._experts_over_tp if self.ranks.ep is None else self._experts_over_ep)(x, scores, chosen, w)
+        if w.shared is not None:
+            shared = self._mlp(x, w.shared)
+            out += shared if w.shared_gate is None else shared * product(x, w.shared_gate, activation="sigmoid")
+        return out, chosen
+
+    def _mlp(self, x: Tensor, w: Mlp) -> Tensor:
+        return self._project(product(self.ranks.all_tokens(x), w.fc1, activation="swiglu"), w.fc2)
+
+    def _route(self, x: Tensor, w: Experts) -> tuple[Tensor, Tensor]:
+        e, tokens = w.config, len(x)
+        # Triton would compile another `choose` for a number of rows that 16 does not divide.
+        logits = x.new_zeros(tokens + -tokens % 16, e.num_experts, dtype=torch.float32)
+        product(x, w.router, out=logits[:tokens])
+        bias = w.router_bias()
+        scores, chosen = choose(logits, e.top_k, sigmoid=e.sigmoid, normalized=e.normalized, bias=bias, scale=e.scale)
+        return scores[:tokens], chosen[:tokens]
+
+    def _experts_over_tp(self, x: Tensor, scores: Tensor, chosen: Tensor, w: Experts) -> Tensor:
+        """Every rank sees all tokens, and adds up the ranges of its own experts."""
+        ranks, count = self.ranks, w.config.num_experts
+        x, scores, chosen = map(ranks.all_tokens, (x, scores, chosen))
+        outputs = expert_outputs(x, chosen, *w.matrices(), ranks.rank * count // ranks.size, count)
+        return ranks.sum(weighted_sum(outputs, scores, chosen, count, ranks.slices, SLICES))
+
+    def _experts_over_ep(self, x: Tensor, scores: Tensor, chosen: Tensor, w: Experts) -> Tensor:
+        """Tokens travel to their experts. Their own rank adds up all ranges, so any EP size gives the same sum."""
+        ranks, count = self.ranks, w.config.num_experts
+        assert ranks.ep is not None
+        size = ranks.ep.size()
+        here = count // size
+        if size == 1:
+            outputs = expert_outputs(x, chosen, *w.matrices(), 0, count)
+        else:
+            order = chosen.flatten().argsort(stable=True)
+            leaving = chosen.flatten().bincount(minlength=count)
+            arriving = ranks.exchange(leaving, [here] * size, [here] * size)
+            sent, received = torch.stack((leaving, arriving)).view(2, size, here).sum(2).tolist()
+            rows = ranks.exchange(x[order // chosen.shape[1]], sent, received)
+            experts = (torch.arange(count, device=x.device) % here).repeat_interleave(arriving, output_size=len(rows))
+            results = expert_outputs(rows, experts[:, None], *w.matrices(), 0, here)[:, 0]
+            outputs = x.new_empty(*chosen.shape, x.shape[1])
+            outputs.flatten(0, 1)[order] = ranks.exchange(results, received, sent)
+        return weighted_sum(outputs, scores, chosen, count, range(SLICES), SLICES)

@@ -1,0 +1,87 @@
+"""A fixed batch through fixed weights, by which two processes find out whether their kernels give the same bits."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import replace
+
+import torch
+import triton
+from torch import Tensor
+
+from megatron_rollout.device import device, on_gpu
+from megatron_rollout.kernels.exact import attention
+from megatron_rollout.kernels.exact.logprobs import exact_logprobs
+from megatron_rollout.kernels.exact.products import product
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.exact.layer import ExactLayer, Step, rope_tables
+from megatron_rollout.model.exact.ranks import Ranks
+from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
+
+
+def _digest(*tensors: Tensor) -> str:
+    return hashlib.sha256(b"".join((t.float() + 0.0).cpu().numpy().tobytes() for t in tensors)).hexdigest()[:16]
+
+
+def _layer(a: Architecture, dtype: torch.dtype) -> tuple[ExactLayer, Tensor, Tensor]:
+    """Return a narrow layer with the model's hidden size and head size, an input for it, and an output layer."""
+    generator = torch.Generator().manual_seed(0)
+
+    def fixed(*shape: int, scale: float | None = None) -> Tensor:
+        numbers = torch.randint(-(2**15), 2**15, shape, generator=generator, device="cpu").double() / 2**14
+        return (numbers * (scale or shape[-1] ** -0.5)).to(device(), dtype)
+
+    hidden, head = a.hidden_size, a.head_dim
+    mlp: Mlp | Experts = Mlp(fixed(256, hidden), fixed(hidden, 128))
+    if (e := a.experts) is not None:
+        e = replace(e, num_experts=8, top_k=min(e.top_k, 8))
+        bias = fixed(8).float() if e.sigmoid else None
+        assert isinstance(mlp, Mlp)
+        mlp = Experts(e, fixed(8, hidden), lambda: bias, fixed(8, 128, hidden), fixed(8, hidden, 64), mlp)
+    norms = (fixed(head, scale=1.0), fixed(head, scale=1.0)) if a.qk_norm else (None, None)
+    norm = fixed(hidden, scale=1.0)
+    weights = Weights(norm, fixed(10 * head, hidden), None, norms, fixed(hidden, 8 * head), norm, mlp)
+    tokens = 2 * attention.SPLIT + 40 if on_gpu() else 20  # Triton's interpreter is slow.
+    layer = ExactLayer(replace(a, num_heads=8, num_kv_heads=1), weights, Ranks())
+    return layer, fixed(tokens, hidden, scale=1.0), fixed(200, hidden)
+
+
+@torch.no_grad()
+def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
+    """Return digests of what this process computes for the fixed batch, and what could make them differ.
+
+    Raises:
+        RuntimeError: On this GPU, decoding the batch's last token gives other bits than running the whole batch.
+    """
+    from megatron_rollout import __version__
+
+    layer, x, head = _layer(a, dtype)
+    step = Step.of_sequences(a, [len(x)], 8, x)
+    keys, values = x.new_zeros(2, step.blocks, 1, attention.INVARIANT_TILE, a.head_dim).transpose(2, 3)
+    last, out = x[-1:].clone(), x.clone()
+    out += layer(out, None, step, (keys, values))[0]
+    found = {
+        "model": f"{a.num_layers} x {a.hidden_size} x {a.vocab_size}",
+        "megatron-rollout": __version__,
+        "dtype": str(dtype).removeprefix("torch."),
+        "GPU": torch.cuda.get_device_name() if on_gpu() else "none",
+        "Triton": triton.__version__,
+        "torch": torch.__version__,
+        "RoPE": _digest(*rope_tables(a, 4096, x)),
+        "layer": _digest(out),
+    }
+    targets = torch.arange(len(x), device=x.device) % len(head)
+    temperature = torch.full((len(x),), 0.7, device=x.device)
+    found["logprobs"] = _digest(exact_logprobs(product(x, head), targets, temperature, len(head)))
+
+    one = torch.ones(1, dtype=torch.int32, device="cpu").numpy()
+    plan = attention.plan_attention(one, one * len(x), one * 0, group=8, decoding=1)
+    inputs = {name: torch.from_numpy(array).to(x.device, torch.int32) for name, array in plan.items()}
+    inputs |= {name: step.inputs[name][-1:].clone() for name in ("positions", "places", "visible")}
+    last += layer(last, None, replace(step, inputs={**step.inputs, **inputs}, decoded=1), (keys, values))[0]
+    if not torch.equal(last, out[-1:]):
+        raise RuntimeError(
+            f"--true-on-policy: on the GPU {found['GPU']} with Triton {found['Triton']}, a token's result depends on its "
+            "batch; remove the option"
+        )
+    return found

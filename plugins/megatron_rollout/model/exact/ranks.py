@@ -1,0 +1,75 @@
+"""The collectives of the exact forward pass. They move numbers, and leave every sum of more than two to `tree_sum`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from megatron_rollout.kernels.exact.products import tree_sum
+from megatron_rollout.model.exact.coverage import SLICES
+
+#: Up to this many elements, one all-gather of everything takes less time than two collectives of less data.
+_SMALL = 1 << 18
+
+
+@dataclass(frozen=True)
+class Ranks:
+    """The ranks that share a layer.
+
+    Attributes:
+        tp: The tensor-parallel group, or None for one rank.
+        sequence_parallel: Whether each of its ranks holds a part of the tokens between the products.
+        ep: The expert-parallel group, whose ranks have different tokens. Without it, `tp` shards the experts.
+    """
+
+    tp: dist.ProcessGroup | None = None
+    sequence_parallel: bool = False
+    ep: dist.ProcessGroup | None = None
+
+    @property
+    def size(self) -> int:
+        return 1 if self.tp is None else self.tp.size()
+
+    @property
+    def rank(self) -> int:
+        return 0 if self.tp is None else self.tp.rank()
+
+    @property
+    def slices(self) -> range:
+        """This rank's part of the `SLICES`, which is a subtree of their sum."""
+        each = SLICES // self.size
+        return range(self.rank * each, (self.rank + 1) * each)
+
+    def all_gather(self, x: Tensor) -> Tensor:
+        """Concatenate the TP ranks' `x` along the first dimension."""
+        out = x.new_empty(self.size * len(x), *x.shape[1:])
+        dist.all_gather_into_tensor(out, x.contiguous(), group=self.tp)
+        return out
+
+    def all_tokens(self, x: Tensor) -> Tensor:
+        """Undo sequence parallelism."""
+        return self.all_gather(x) if self.sequence_parallel and self.size > 1 else x
+
+    def sum(self, part: Tensor) -> Tensor:
+        """Finish the tree from each rank's subtree [tokens, hidden], which may be overwritten. Return this rank's tokens."""
+        size = self.size
+        if size == 1:
+            return part
+        if size == 2 and not self.sequence_parallel:  # A sum of two has only one order.
+            dist.all_reduce(part, group=self.tp)
+            return part
+        if not self.sequence_parallel and (part.numel() <= _SMALL or part.numel() % size):
+            return tree_sum(self.all_gather(part).view(size, *part.shape))
+        received = torch.empty_like(part).view(-1)
+        dist.all_to_all_single(received, part.view(-1), group=self.tp)
+        own = tree_sum(received.view(size, -1))
+        return (own if self.sequence_parallel else self.all_gather(own)).view(-1, part.shape[1])
+
+    def exchange(self, rows: Tensor, sent: list[int], received: list[int]) -> Tensor:
+        """Send consecutive `rows` to the expert-parallel ranks, and return theirs."""
+        out = rows.new_empty(sum(received), *rows.shape[1:])
+        dist.all_to_all_single(out, rows, received, sent, group=self.ep)
+        return out

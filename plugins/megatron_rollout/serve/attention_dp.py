@@ -1,0 +1,83 @@
+"""Decides whether a server uses the attention DP that its flags ask for. If it cannot, it runs without and warns."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from megatron_rollout.config import DEFAULT_MAX_TOKENS, ConfigError
+from megatron_rollout.engine.cache.cache_size import cache_size
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.types import RolloutSpec
+
+logger = logging.getLogger(__name__)
+
+#: A group's default token budget stays at least twice its default batch, which leaves room for prefills and drafts.
+_LEAST_TOKENS = 2048
+
+
+def obstacle(architecture: Architecture, *, tp: int, pp: int, groups: int, deterministic: bool) -> str | None:
+    """Return why `tp` ranks cannot be divided into so many groups, whatever their memory, or None if they can."""
+    if architecture.experts is None:
+        return "the model has no experts to share; start more servers instead"
+    if groups < 1 or tp % groups:
+        return f"it must divide --tp-size {tp}"
+    if pp > 1:
+        return "attention DP does not support pipeline stages"
+    if deterministic:
+        return "a sample's rounding would depend on its group, which deterministic inference excludes"
+    if (count := architecture.experts.num_experts) % tp:
+        return f"--tp-size {tp} does not divide the {count} experts"
+    try:
+        architecture.over(tp // groups).check_parallel(tp=tp // groups, pp=1)
+    except ValueError as error:
+        return f"each group would have TP {tp // groups}, but {error}"
+    return None
+
+
+def warn_ignored(groups: int, reason: str) -> None:
+    logger.warning("--dp-size %d has no effect, and the server runs without attention DP: %s", groups, reason)
+
+
+def requests_per_group(requests: int | None, groups: int) -> int | None:
+    """Divide --max-running-requests, which is for the whole server."""
+    return requests and -(-requests // groups)
+
+
+def tokens_per_group(tokens: int | None, groups: int) -> int | None:
+    """Divide --chunked-prefill-size or its default. A value below 1 stands for the context, and stays."""
+    if tokens is None:
+        return None if groups == 1 else max(DEFAULT_MAX_TOKENS // groups, _LEAST_TOKENS)
+    return -(-tokens // groups)
+
+
+def group_tokens(spec: RolloutSpec) -> int:
+    """Return the capacity of one group's KV cache, which bounds the length of a request."""
+    architecture = read_architecture(spec.hf_checkpoint)
+    return (
+        cache_size(architecture, spec.engine, tp=spec.attention_tp, pp=spec.pp).blocks * spec.engine.block_size_tokens
+    )
+
+
+def fitting_spec(groups: int, spec_for: Callable[[int], RolloutSpec]) -> RolloutSpec:
+    """Return `spec_for(groups)`, or `spec_for(1)` if only that fits the memory or it serves longer requests.
+
+    Every group has its own copy of all weights but the experts, so its cache may be much smaller than without groups.
+    """
+    if groups == 1:
+        return spec_for(1)
+    try:
+        grouped = spec_for(groups)
+    except ConfigError as error:
+        plain = spec_for(1)
+        warn_ignored(groups, f"with it, {error}")
+        return plain
+    if (tokens := group_tokens(grouped)) >= (context := grouped.engine.max_sequence_length):
+        return grouped
+    plain = spec_for(1)
+    if group_tokens(plain) <= tokens:
+        return grouped
+    remedy = "lower --context-length or --dp-size"
+    warn_ignored(groups, f"a group would hold only {tokens:,} tokens of the context of {context:,}; {remedy}")
+    return plain

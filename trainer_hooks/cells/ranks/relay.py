@@ -1,0 +1,48 @@
+"""A cell's first rank passes decisions and aborts to its peers, so that the driver makes one call per cell."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from trainer_hooks.cells.quorum import Position, Vote
+from trainer_hooks.cells.supervision.calls import finished_calls, outcome
+from trainer_hooks.cells.supervision.health import DeathCause, death_of, first_line
+
+#: The vote of each rank, or why it died.
+CellVotes = dict[int, Vote | DeathCause]
+
+
+class Relay:
+    """Calls the ranks of one cell on behalf of the driver. `ranks` are their actor handles, including this rank's."""
+
+    def __init__(self, ranks: Sequence[Any]) -> None:
+        self._ranks = ranks
+        self._pending: dict[Any, int] = {}
+
+    def request_votes(self, attempt: int, commit: bool | None) -> None:
+        """Send the previous decision to every rank, and request its next vote."""
+        self._pending = {actor.next_vote.remote(attempt, commit): rank for rank, actor in enumerate(self._ranks)}
+
+    def votes(self, position: Position | None, timeout_s: float) -> CellVotes:
+        """Return the outstanding votes on the step at `position`.
+
+        If a rank objects or dies, return the votes so far, because the others may be blocked until the driver aborts
+        the step. The next call continues with the rest.
+        """
+        deadline, objected = time.monotonic() + timeout_s, False
+        found: CellVotes = {}
+        while self._pending and not objected and (left := deadline - time.monotonic()) > 0:
+            for call in finished_calls(list(self._pending), left):
+                answer = outcome(call)
+                if isinstance(answer, Exception):
+                    answer = death_of(answer) or Vote(None, first_line(answer))
+                found[self._pending.pop(call)] = answer
+                objected |= isinstance(answer, DeathCause) or bool(answer.objection(position))
+        return found
+
+    def abort(self, reason: str, number: int) -> None:
+        """Abort cross-cell group `number` on every rank."""
+        for actor in self._ranks:
+            actor.abort_cross_cell.remote(reason, number)

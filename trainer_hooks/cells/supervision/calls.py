@@ -1,0 +1,155 @@
+"""Wait for remote calls to many cells on one thread, and detect the cells that die or hang meanwhile."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from megatron_rollout.ray_utils import get
+from megatron_rollout.threads import Threads
+from trainer_hooks.cells.quorum import Vote
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of, first_line
+
+#: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
+_GRACE_S = 10.0
+#: The timeout in seconds for fetching the result of a finished call.
+_FETCH_S = 60.0
+#: Seconds per pending call for which replies are batched, because each `ray.wait` takes time for every pending call.
+_BATCH_S = 1e-4
+
+#: Starts a remote call, given (cell, actor of one of its ranks).
+Call = Callable[[Cell, Any], Any]
+#: Receives the first failure in a cell and its cause.
+Failed = Callable[[Cell, str], None]
+#: A cell's pending calls by rank. The key None marks a call that returns {rank: answer} for several ranks.
+Requests = Mapping[int | None, Any]
+
+
+def collect(
+    cells: Sequence[Cell],
+    request: Callable[[Cell], Requests],
+    timeout_s: float,
+    *,
+    failed: Failed,
+    died: Callable[[Cell, DeathCause], None],
+    objection: Callable[[Any], str] = lambda answer: "",
+    request_rest: Callable[[Cell], Requests] = lambda cell: {},
+) -> dict[Cell, list[Any]]:
+    """Start `request(cell)` for all cells, and return each rank's result or exception.
+
+    Args:
+        failed: Called as soon as the first rank of a cell fails, or at the timeout, to unblock the other ranks.
+        died: Called if a rank has died, or stays blocked after another one failed. It runs on its own thread, because
+            killing a cell takes time, and has finished when this function returns.
+        objection: Returns why a result counts as a failure, or "".
+        request_rest: Called when all calls to a cell have returned without an answer from each of its ranks.
+    """
+    deadline = time.monotonic() + timeout_s
+    replies = [_Replies(cell, dict(request(cell)), deadline, failed, objection) for cell in cells]
+    waiting, kills = replies, []
+    with Threads(max(1, len(cells))) as pool:  # It starts a thread only for a death.
+        while waiting:
+            now = time.monotonic()  # A reply that arrives while the driver is busy below is not overdue.
+            owners = {call: (one, rank) for one in waiting for rank, call in one.pending.items()}
+            for call in finished_calls(list(owners), min(one.until for one in waiting) - now):
+                one, rank = owners[call]
+                one.receive(rank)
+            for one in waiting:
+                if one.missing and not one.pending:
+                    one.pending.update(request_rest(one.cell))
+                elif one.missing and now >= one.until:
+                    one.expire()
+                if one.death is not None:
+                    kills.append(pool.submit(died, one.cell, one.death))
+            waiting = [one for one in waiting if one.missing]
+    for kill in kills:
+        kill.result()
+    return {one.cell: [one.answers[rank] for rank in sorted(one.answers)] for one in replies}
+
+
+def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
+    """Wait until one of the calls has finished, and return all that have. Return none at the timeout."""
+    import ray
+
+    done, pending = ray.wait(calls, num_returns=1, timeout=max(0.0, timeout_s))
+    if done and pending:
+        done += ray.wait(pending, num_returns=len(pending), timeout=_BATCH_S * len(pending))[0]
+    return list(done)
+
+
+def outcome(call: Any) -> Any:
+    """Return the result of a finished call, or the exception that it raised."""
+    try:
+        return get([call], _FETCH_S)[0]
+    except Exception as error:  # The caller distinguishes remote errors from deaths.
+        return error
+
+
+@dataclass
+class _Replies:
+    """One cell's pending calls and answers. A death answers for all ranks that are still missing."""
+
+    cell: Cell
+    pending: dict[int | None, Any]
+    until: float
+    failed: Failed
+    objection: Callable[[Any], str]
+    answers: dict[int, Any] = field(default_factory=dict)
+    cause: str = ""
+    in_grace: bool = False
+    death: DeathCause | None = None
+
+    @property
+    def missing(self) -> list[int]:
+        return [rank for rank in range(len(self.cell.actors)) if rank not in self.answers]
+
+    def receive(self, rank: int | None) -> None:
+        reply = outcome(self.pending.pop(rank))
+        if rank is not None:
+            reply = {rank: reply}
+        elif isinstance(reply, Exception):
+            reply = dict.fromkeys(self.missing, reply)
+        for number, answer in reply.items():
+            self._record(number, answer)
+
+    def expire(self) -> None:
+        if self.in_grace:
+            self._record(self.missing[0], TimeoutError("it did not answer"))
+        else:
+            self._fail(self.missing[0], "it had not answered at the deadline", strands_peers=True)
+
+    def _record(self, rank: int, answer: Any) -> None:
+        self.answers[rank] = answer
+        death: DeathCause | None
+        if isinstance(answer, DeathCause):  # The cell's first rank has seen another one die.
+            cause, death = answer.detail, answer
+        elif isinstance(answer, Exception):
+            cause, death = first_line(answer), death_of(answer)
+        else:
+            cause, death = self.objection(answer), None
+        if cause:
+            self._fail(rank, cause, strands_peers=_strands_peers(answer))
+        if death is not None and self.death is None:
+            self.death = DeathCause(DeathKind.EXCEPTION, self.cause) if death.kind is DeathKind.HANG else death
+            self.answers.update(dict.fromkeys(self.missing, answer))
+
+    def _fail(self, rank: int, cause: str, *, strands_peers: bool) -> None:
+        if not self.cause:
+            self.cause = f"rank {rank}: {cause}" if len(self.cell.actors) > 1 else cause
+            self.failed(self.cell, self.cause)
+        if strands_peers and not self.in_grace:
+            self.in_grace, self.until = True, time.monotonic() + _GRACE_S
+
+
+def _strands_peers(answer: Any) -> bool:
+    """Return whether a rank's failure can leave the other ranks of its cell blocked in a collective.
+
+    A rank that votes on a step has passed all collectives of its cell, and a `GroupError` concerns only other cells.
+    Its peers may then be arbitrarily late, as pipeline stages are.
+    """
+    if isinstance(answer, Vote):
+        return answer.position is None
+    return not any(kind.__name__ == "GroupError" for kind in type(answer).__mro__)  # Importing it would load torch.

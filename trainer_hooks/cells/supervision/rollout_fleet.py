@@ -1,0 +1,135 @@
+"""The lifecycle of rollout cells. A replacement, or a cell that missed a refit, serves only after its next refit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from megatron_rollout.driver.cell import RolloutCell
+from megatron_rollout.generation import Generation
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, Heartbeat
+from trainer_hooks.cells.train_group import TrainGroup
+
+# A cell is replaced after failing this many consecutive refits while other cells succeed.
+_REFITS = 3
+
+
+class RolloutFleet(Fleet):
+    """Monitors and replaces the running cells of `generation`.
+
+    Args:
+        make_actors: Creates the actors of a rollout cell.
+        trainers: In a colocated run, the train group whose processes also generate. It then replaces both sides
+            together.
+        **fleet: See `Fleet`.
+    """
+
+    def __init__(
+        self,
+        generation: Generation,
+        make_actors: Callable[[int], Sequence[Any]],
+        trainers: TrainGroup | None = None,
+        **fleet: Any,
+    ) -> None:
+        self.generation = generation
+        self._trainers = trainers
+        super().__init__("rollout", generation.cells, make_actors, **fleet)
+        if trainers is not None:
+            trainers.on_down = lambda cell, why: self.died(cell.index, why)
+            trainers.on_up, trainers.on_gone = self.replaced, self.write_off
+        for index, there in generation.cells.items():
+            cell = self.cells[index]
+            if trainers is None:
+                cell.actors = list(there.actors)
+                self._identify(cell)
+                cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
+            self._set(cell, State.READY)
+        generation.dispatcher.may_recover, generation.dispatcher.on_cell_down = self.may_recover, self.died
+
+    def build(self, cell: Cell) -> None:
+        start = RolloutCell(cell.index, cell.actors).start
+        start(self.generation.spec, timeout_s=self.timeouts.start_s, seed=self.generation.seed)
+
+    def may_recover(self) -> bool:
+        """Return whether any cell can serve again. It takes no lock, because the dispatcher calls it under its own."""
+        return self.replaces and not all(cell.out for cell in tuple(self.cells.values()))
+
+    def died(self, index: int, cause: str) -> None:
+        """Handle a death that the dispatcher or the colocated train group detected. Thread-safe."""
+        if not self._closed.is_set():
+            self.mark_dead(self.cells[index], DeathCause(DeathKind.EXIT, cause))
+            if self._trainers is not None:
+                self._trainers.mark_dead(self._trainers.cells[index], DeathCause(DeathKind.EXIT, cause))
+
+    def leaving(self, cell: Cell, why: str) -> None:
+        """Reassign the cell's requests, unless the dispatcher has already done so."""
+        there = self.generation.cells.get(cell.index)
+        if there is not None:
+            self.generation.dispatcher.cell_died(there, why)
+            self.generation.remove(cell.index)
+
+    def _announce(self, cell: Cell, news: str) -> None:
+        if self._trainers is None:  # A colocated cell has the same processes and fate as its trainer cell.
+            super()._announce(cell, news)
+
+    def _decide(self, cell: Cell) -> None:
+        if self._trainers is None or not self.replaces:
+            super()._decide(cell)
+
+    def gone(self, index: int) -> None:
+        """Reassign the requests that wait for this cell, or fail them if no cell is left."""
+        if self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD):
+            self.generation.dispatcher.give_up(index)
+        else:
+            self.generation.dispatcher.fail_all(
+                f"no rollout cell is left and none will be replaced; the last was cell {index}"
+            )
+
+    def write_off(self, index: int) -> None:
+        """Give up a colocated cell together with its trainer cell."""
+        self._set(self.cells[index], State.GIVEN_UP)
+        self.gone(index)
+
+    def needed_for(self, index: int) -> str:
+        """Protect the last cell that generates or will generate."""
+        coming = self.those(State.STARTING, State.EMPTY, State.READY, State.DEAD)
+        return "one that generates" if [cell.index for cell in coming] == [index] else ""
+
+    def up(self, cell: Cell) -> None:
+        self.generation.replace(cell.index, cell.actors, pids=cell.pids)
+
+    def replaced(self, trainer: Cell) -> None:
+        """Register a healed colocated trainer cell, which generates after its next refit."""
+        index = trainer.index
+        with self.changed:
+            self.cells[index] = cell = Cell(index, self.cells[index].incarnation + 1)
+            self._set(cell, State.EMPTY)
+        self.generation.replace(index, trainer.actors, pids=trainer.pids)
+
+    def refitted(self) -> None:
+        """Mark the cells with the latest weight version as ready, and the others as empty."""
+        with self.changed:
+            for cell in self.those(State.EMPTY, State.READY):
+                there = self.generation.cells.get(cell.index)
+                if there is not None and there.version == self.generation.newest_version:
+                    self.was_useful(cell)
+                    self._set(cell, State.READY)
+                else:
+                    self._set(cell, State.EMPTY)
+
+    def behind(self) -> list[int]:
+        """Return the live cells that lack the latest weights and are due for another refit."""
+        waiting = [cell for cell in self.those(State.EMPTY) if cell.index in self.generation.cells]
+        return [cell.index for cell in waiting if self._clock() >= cell.retry_at]
+
+    def tried(self, cells: Sequence[int]) -> None:
+        """Record a refit attempt. Cells that missed it back off, and are replaced after repeated misses."""
+        for cell in (self.cells[index] for index in cells):
+            with self.changed:
+                if not cell.alive:  # Its replacement is already scheduled.
+                    continue
+                cell.misses = cell.misses + 1 if cell.state is State.EMPTY else 0
+                cell.retry_at = self._clock() + 2.0**cell.misses
+            if cell.misses >= _REFITS:
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"it missed {cell.misses} refits in a row"))

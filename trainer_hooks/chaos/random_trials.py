@@ -1,0 +1,148 @@
+"""Random chaos trials in slime: each is one run with the layout and the two faults that its seed draws."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.schedules import CELLS, SETTLED_ROLLOUT, Schedule, draw
+from trainer_hooks.chaos.slime import DISTANCE, Slime, SlimeChaos, distance, weights
+from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
+from trainer_hooks.chaos.trials import SessionFailed, Setup, TrainerRun, Trial, Verdict
+from trainer_hooks.log import Event, read_events
+
+#: What the fork servers import, in slime's environment and in that of the rollout servers.
+_SLIME_MODULES = [
+    "trainer_hooks.chaos.testbed.job",
+    "slime.backends.megatron_utils.actor",
+    "slime.ray.rollout",
+    "slime.rollout.sglang_rollout",
+    "slime.utils.arguments",
+    "trainer_hooks.chaos.testbed.layers",
+]
+_SERVER_MODULES = ["trainer_hooks.chaos.testbed.server_imports"]
+
+
+@dataclass(frozen=True)
+class RandomTrial(Trial):
+    """A trial whose faults are those of `draw(seed)`."""
+
+    seed: int
+
+    @property
+    def name(self) -> str:
+        return f"seed {self.seed}: {draw(self.seed)}"
+
+
+def random_trials(count: int, first_seed: int) -> list[Trial]:
+    """Return the trials of `count` consecutive seeds."""
+    return [RandomTrial(Setup(CELLS, "continue", "slime"), (), seed) for seed in range(first_seed, first_seed + count)]
+
+
+def problem_of(schedule: Schedule, events: Sequence[Event]) -> str:
+    """Return the first rule that the event log of a finished trial breaks, or ""."""
+
+    def of(kind: str) -> list[Event]:
+        return [event for event in events if event.kind == kind]
+
+    if problems := audit(events).problems:
+        return f"audit: {problems[0]} ({len(problems)} in all)"
+    if of("gpus_excluded"):
+        return "sound GPUs were excluded"
+    restarted = len(of("run_started")) > 1
+    if restarted and not schedule.may_restart:
+        return "the run restarted from a checkpoint although a cell held its state"
+    dead = {event["cell"] for event in of("cell_dead") if event["side"] == "trainer"}
+    if not restarted and dead != schedule.dying_cells:
+        return f"the trainer cells {sorted(dead)} died instead of {sorted(schedule.dying_cells)}"
+    dead_servers = [event for event in of("cell_dead") if event["side"] == "rollout"]
+    if not restarted and not dead_servers and any("server" in fault.kind for fault in schedule.faults):
+        return "no server's death was noticed"
+    if {event["rollout_id"] for event in of("weight_versions") if event["trained"]} != set(range(schedule.rollouts)):
+        return "the weight versions of a rollout were not checked"
+    version = of("refit")[-1]["version"]
+    servers = {event["rollout_cell"] for event in of("refit") if event["ok"] and event["version"] == version}
+    if (size := (len(of("attempt")[-1]["cells"]), len(servers))) != (CELLS, schedule.servers):
+        return f"the run ended with {size[0]} trainer cells and {size[1]} servers"
+    return ""
+
+
+class _ForkedRun(TrainerRun):
+    """A run whose processes are in the sessions of the fork servers."""
+
+    def __init__(self, servers: ForkServers, output: Path, options: Sequence[str], program: Sequence[str]) -> None:
+        self._servers = servers
+        super().__init__(output, options, program)
+
+    @property
+    def pids(self) -> list[int]:
+        return super().pids + self._servers.forks()
+
+
+@dataclass(frozen=True)
+class ForkingSlime(Slime):
+    """Starts runs from fork servers. `variables` make a process use them, and `rollout_python` sets these."""
+
+    variables: dict[str, str] = field(repr=False)
+    rollout_python: Path = field(repr=False)
+    servers: ForkServers = field(repr=False)
+
+    def start(self, job: Path, output: Path, options: Sequence[str], runner: str = "train_host") -> TrainerRun:
+        program = ["env", *(f"{name}={value}" for name, value in self.variables.items()), *self._program(job, runner)]
+        return _ForkedRun(self.servers, output, options, program)
+
+
+@contextlib.contextmanager
+def forking(slime: Slime) -> Iterator[ForkingSlime]:
+    """Run a fork server for slime's environment and one for this one. Raises SystemExit if one does not start."""
+    variables = slime._variables() | {"TESTBED_GPUS_BY_NODE": "1", "RAY_ENABLE_AUTO_CONNECT": "0"}
+    imports = {slime.python: _SLIME_MODULES, sys.executable: _SERVER_MODULES}
+    with contextlib.ExitStack() as stack:
+        try:
+            servers = stack.enter_context(fork_servers(imports, variables))
+        except RuntimeError as error:
+            raise SystemExit(f"error: {error}") from error
+        wrapper = servers.directory / "python"  # The launcher removes PYTHONPATH for --rollout-python.
+        command = shlex.join(["env", f"PYTHONPATH={variables['PYTHONPATH']}", sys.executable])
+        wrapper.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        wrapper.chmod(0o755)
+        yield ForkingSlime(slime.root, slime.python, variables | servers.variables, wrapper, servers)
+
+
+class RandomChaos(SlimeChaos):
+    """Runs random trials. All layouts are compared with one fault-free baseline on one rank."""
+
+    slime: ForkingSlime
+
+    def __init__(
+        self, slime: ForkingSlime, directory: Path, seed: int, extra: Sequence[str], deadline_s: float
+    ) -> None:
+        super().__init__(slime, directory, seed, extra, deadline_s, longest=SETTLED_ROLLOUT + 1)
+
+    def session(self, setup: Setup, trials: Sequence[Trial]) -> list[Verdict]:
+        try:
+            baseline = self.baseline()
+        except SessionFailed as error:  # This is no attempt at any seed.
+            raise SystemExit(f"error: the fault-free baseline failed: {error}") from error
+        return [Verdict(one, self._problem(one.seed, baseline), None) for one in trials if isinstance(one, RandomTrial)]
+
+    def _problem(self, seed: int, baseline: Path) -> str:
+        schedule = draw(seed)
+        output = self._next_output()
+        options = ["--schedule", str(seed), "--rollout-python", str(self.slime.rollout_python)]
+        options += ["--save", str(output / "checkpoints"), "--save-interval", "1"]
+        options += ["--save-hf", str(output / "weights-{rollout_id}"), *self.extra]
+        try:
+            with self.slime.start(self.directory / "job", output, options, "_random_trial") as run:
+                run.finish(self.deadline_s)
+            last = f"weights-{schedule.rollouts - 1}"
+            if (gap := distance(weights(output / last), weights(baseline / last))) > DISTANCE:
+                return f"a weight differs from the baseline by {gap:.1e}"
+        except (SessionFailed, ValueError) as error:
+            return f"the run failed: {error}"
+        return problem_of(schedule, read_events(output / "events.jsonl"))

@@ -1,0 +1,270 @@
+"""Run slime's `train.py` on several Ray nodes, and inflict the two faults of a seed on it from outside.
+
+`chaos/random_trials.py` starts this program and judges the run's output. The run has the default timeouts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+
+from megatron_rollout.ray_utils import process_stat
+from trainer_hooks.chaos.schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
+from trainer_hooks.chaos.testbed import gates
+from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
+from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes, session_commands
+from trainer_hooks.chaos.testbed.scenarios import ScenarioFailed, expect
+from trainer_hooks.chaos.testbed.train_host import live_options
+
+#: Seconds for which the run may stay before or in one rollout.
+_WAIT_S = 300.0
+#: Seconds for which a process is paused, which is longer than a request to the router may take, or a node is away.
+_AWAY_S = 8.0
+#: Seconds into a rollout at which its requests are in flight.
+_GENERATING_S = 0.2
+#: Seconds within which the supervisor notices that a new server is healthy.
+_NOTICE_S = 2.0
+_MAIN = threading.main_thread()
+
+
+class Trial:
+    """Lets the run pass its gates, while another thread inflicts the faults. There is one method per kind of fault."""
+
+    def __init__(self, schedule: Schedule, nodes: Nodes, command: list[str], output: Path) -> None:
+        self._schedule = schedule
+        self._nodes = nodes
+        self._command = command
+        self._output = output
+        self._workers = {number: nodes.add() for number in range(1, schedule.nodes)}
+        self._threads = ThreadPoolExecutor()
+        self._tasks: list[Future[None]] = []
+        self._due: list[tuple[float, Callable[[], object]]] = []
+        self._manager = 0
+        self._ranks: list[int] = []
+        self._servers: list[psutil.Process] = []
+        self._stopped: set[int] = set()
+        self._has_ended = False
+        self._killed_driver: subprocess.Popen[bytes] | None = None
+        self._driver = subprocess.Popen(command, env=nodes.environment)
+
+    def run(self) -> None:
+        """Raise ScenarioFailed unless the run ends well and leaves no process behind."""
+        try:
+            while (rollout := self._arrive()) is not None:
+                if rollout == FAULTY_ROLLOUT and not self._tasks:
+                    self._begin_faults()
+                    continue
+                if rollout == SETTLED_ROLLOUT:
+                    self._settle()
+                (self._output / "gate").unlink()
+            self._await_job_end()
+        finally:
+            self._has_ended = True
+            self._driver.kill()
+            self._threads.shutdown()
+
+    def _arrive(self) -> int | None:
+        """Wait for the next gate and return its rollout, or None at the end of the run."""
+        gate = self._output / "gate"
+
+        def has_arrived() -> bool:
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            return gate.exists() or self._driver.poll() is not None
+
+        self._until(has_arrived, "the next rollout")
+        if self._driver is self._killed_driver:
+            self._await_job_end()
+            gate.unlink(missing_ok=True)
+            self._driver = subprocess.Popen(self._command, env=self._nodes.environment)
+            return self._arrive()
+        if self._driver.poll() is not None:
+            expect("the driver's exit status", self._driver.returncode, 0)
+            return None
+        rollout, self._manager, position = map(int, gate.read_text().split())
+        expect(f"the samples drawn before rollout {rollout}", position, rollout * PROMPTS * ANSWERS)
+        return rollout
+
+    def _begin_faults(self) -> None:
+        self._ranks = [pid for cell in self._cells() for pid in cell["pids"]]
+        self._servers = sorted(_servers(), key=_port)
+        sizes = CELLS * CELL_SIZE, self._schedule.servers
+        expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
+        if self._schedule.point != "generate":
+            (self._output / f"stop-at-{self._schedule.held_rank}").write_text(self._schedule.point)
+        (self._output / "gate").unlink()
+        self._tasks.append(self._threads.submit(self._inflict))
+
+    def _inflict(self) -> None:
+        """A rank of cell 0 stops itself at the schedule's point, so that the faults land exactly there."""
+        schedule = self._schedule
+        held = self._ranks[schedule.held_rank]
+        if schedule.point == "generate":
+            time.sleep(_GENERATING_S)
+        else:
+            self._until(lambda: psutil.Process(held).status() == psutil.STATUS_STOPPED, f"the point {schedule.point}")
+        first, second = schedule.faults
+        self._cause(first)
+        if not schedule.delay_s:
+            self._cause(second)
+        if held not in self._stopped:
+            _send(held, signal.SIGCONT)
+        if schedule.delay_s:
+            time.sleep(schedule.delay_s)
+            self._cause(second)
+
+    def _cause(self, fault: Mishap) -> None:
+        print(f"chaos: {fault}", flush=True)
+        getattr(self, f"_{fault.kind.replace('-', '_')}")(fault.target)
+
+    def _rank_killed(self, rank: int) -> None:
+        _send(self._ranks[rank], signal.SIGKILL)
+
+    def _rank_frozen(self, rank: int) -> None:
+        self._stopped.add(self._ranks[rank])
+        _send(self._ranks[rank], signal.SIGSTOP)
+
+    def _rank_paused(self, rank: int) -> None:
+        self._rank_frozen(rank)
+        self._later(lambda: _send(self._ranks[rank], signal.SIGCONT))
+
+    def _replacement_killed(self, _: int) -> None:
+        """Kill the next incarnation as soon as it has processes, which is while it starts or heals."""
+        (cell,) = self._schedule.dying_cells
+
+        def kill() -> None:
+            self._until(lambda: set(self._cells()[cell]["pids"]) - set(self._ranks), "a replacement")
+            _send(self._cells()[cell]["pids"][-1], signal.SIGKILL)
+
+        self._tasks.append(self._threads.submit(kill))
+
+    def _node_lost(self, number: int) -> None:
+        self._nodes.kill(self._workers.pop(number))
+        self._later(self._nodes.add)
+
+    def _server_killed(self, number: int) -> None:
+        _send(self._servers[number].pid, signal.SIGKILL)
+
+    def _all_servers_killed(self, _: int) -> None:
+        for number in range(len(self._servers)):
+            self._server_killed(number)
+
+    def _router_killed(self, _: int) -> None:
+        self._router().kill()
+
+    def _router_paused(self, _: int) -> None:
+        router = self._router()
+        router.suspend()
+        self._later(lambda: _send(router.pid, signal.SIGCONT))
+
+    def _manager_killed(self, _: int) -> None:
+        _send(self._manager, signal.SIGKILL)
+
+    def _driver_killed(self, _: int) -> None:
+        self._killed_driver = self._driver
+        self._driver.kill()
+
+    def _later(self, undo: Callable[[], object]) -> None:
+        """Leave this to the main thread, because a Ray node ends with the thread that has started it."""
+        self._due.append((time.monotonic() + _AWAY_S, undo))
+
+    def _router(self) -> psutil.Process:
+        return listener(httpx.URL((self._output / "router").read_text()).port)
+
+    def _settle(self) -> None:
+        """Wait until the faults are over, and the replacements that can start between two rollouts have."""
+        # A colocated cell starts during the next training phase.
+        started = {"ready", "empty", "starting"} if self._schedule.colocated else {"ready", "empty"}
+        self._until(lambda: all(task.done() for task in self._tasks) and not self._due, "the end of the faults")
+        if self._driver is self._killed_driver or not process_stat(self._manager):
+            return
+        self._until(lambda: {cell["state"] for cell in self._cells()} <= started, "the trainer cells")
+        self._until(lambda: sum(map(_is_healthy, _servers())) == self._schedule.servers, "the servers")
+        time.sleep(_NOTICE_S)
+
+    def _await_job_end(self) -> None:
+        self._until(lambda: not _job_processes(), "the job's processes to exit")
+
+    def _until(self, condition: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + _WAIT_S
+        while not condition():
+            if self._has_ended or time.monotonic() > deadline:
+                raise ScenarioFailed(f"the trial waited in vain for {what}")
+            while self._due and self._due[0][0] < time.monotonic() and threading.current_thread() is _MAIN:
+                self._due.pop(0)[1]()
+            time.sleep(0.2)
+
+    def _cells(self) -> Any:
+        url = json.loads((self._output / "control.json").read_text())["url"]
+        return httpx.get(f"{url}/status", timeout=30.0, trust_env=False).json()["trainer"]
+
+
+def _send(pid: int, number: signal.Signals) -> None:
+    with contextlib.suppress(ProcessLookupError):  # The other fault has taken it.
+        os.kill(pid, number)
+
+
+def _servers() -> list[psutil.Process]:
+    return [process for process, words in session_commands().items() if "megatron_rollout.serve" in words]
+
+
+def _job_processes() -> list[str]:
+    titles = [" ".join(words) for words in session_commands().values()]
+    marks = ("ray::", "sglang::", "megatron_rollout.serve")
+    return [one for one in titles if any(mark in one for mark in marks) and "IDLE" not in one and "Agent" not in one]
+
+
+def _port(server: psutil.Process) -> int:
+    words = server.cmdline()
+    return int(words[words.index("--port") + 1])
+
+
+def _is_healthy(server: psutil.Process) -> bool:
+    try:
+        return httpx.get(f"http://127.0.0.1:{_port(server)}/health", trust_env=False).is_success
+    except (psutil.NoSuchProcess, httpx.TransportError):
+        return False
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("job", type=Path)
+    parser.add_argument("checkout", type=Path)
+    parser.add_argument("--output-dir", type=Path, required=True)
+    parser.add_argument("--schedule", type=int, required=True, metavar="SEED")
+    args, more = parser.parse_known_args()
+    schedule = draw(args.schedule)
+    # The nodes share one address, so the framework must allocate ports as if they were one node.
+    ours = f"""--rollout-backend megatron --control-port 0 --num-gpus-per-node {schedule.nodes * CELL_SIZE}
+        --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
+        --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step --output-dir {args.output_dir}"""
+    given = [*live_options(args.job), *schedule.options, *ours.split(), *more]
+    command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
+    command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with local_nodes(CELL_SIZE) as nodes:
+        try:
+            Trial(schedule, nodes, command, args.output_dir).run()
+        except ScenarioFailed as failure:
+            print(f"error: {failure}", flush=True)
+            return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

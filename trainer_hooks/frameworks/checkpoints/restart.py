@@ -1,0 +1,103 @@
+"""Restart the launcher after a failure that cells cannot absorb, such as the death of all of them.
+
+The driver replaces its own process with the same command. That ends its Ray job, which frees all actors and GPUs, while
+`ray job submit` or a batch scheduler still sees one running process. The new driver resumes as `resume.py` describes.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import re
+import sys
+import traceback
+from argparse import Namespace
+from pathlib import Path
+from typing import NoReturn
+
+from megatron_rollout.patches import require
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.frameworks.checkpoints.resume import History
+from trainer_hooks.log import iter_events
+
+#: Holds "ROLLOUT:COUNT": how often the run has been restarted from the checkpoint of that rollout.
+_RESTARTS = "TRAINER_HOOKS_RESTARTS"
+#: The environment at launch. Trackers such as wandb later add the addresses of helpers that do not survive a restart.
+_ENVIRONMENT = dict(os.environ)
+
+
+class NoLiveEngines(RuntimeError):
+    """No rollout engine is left to generate."""
+
+
+def fatal_loss(error: BaseException | None) -> str:
+    """Describe the loss of processes behind `error`. Return "" for other errors, which a restart would only repeat."""
+    import ray
+
+    while error is not None:
+        if isinstance(error, NoLiveCells | NoLiveEngines):
+            return first_line(error).partition(": ")[2]
+        # Ranks fetch their samples from the rollout manager, and report a failure only as text.
+        if isinstance(error, StepFailed) and re.search(r"\b(OwnerDied|ObjectLost)Error\b", str(error)):
+            return "the samples were lost with the rollout manager or its node"
+        if isinstance(error, ray.exceptions.RayActorError) and getattr(error, "actor_init_failed", False):
+            return ""
+        if isinstance(
+            error, ray.exceptions.RayActorError | ray.exceptions.ObjectLostError | ray.exceptions.OutOfMemoryError
+        ):
+            return f"the rollout manager or another actor outside the cells died ({first_line(error)})"
+        error = getattr(error, "cause", None) or error.__cause__
+    return ""
+
+
+def restart(args: Namespace, error: Exception) -> NoReturn:
+    """Run this process's command again, so that it resumes from the last checkpoint.
+
+    Raises:
+        SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
+    """
+    log = Path(args.output_dir, "events.jsonl")
+    details = Path(args.output_dir, "error.log")
+    with contextlib.suppress(OSError):
+        details.parent.mkdir(parents=True, exist_ok=True)
+        with details.open("a") as file:
+            traceback.print_exception(error, file=file)
+    failure = f"The run failed: {fatal_loss(error)} (traceback: {details})."
+    history = History(iter_events(log) if log.exists() else ())
+    if (rollout := history.resume_point(args)) is None:
+        raise SystemExit(f"error: {failure} {history.explain_loss(args)}")
+    previous, _, count = os.environ.get(_RESTARTS, "").partition(":")
+    restarts = int(count) if previous == str(rollout) else 0
+    if restarts >= args.max_run_restarts:
+        raise SystemExit(
+            f"error: {failure} It was restarted {restarts} times from the checkpoint of rollout {rollout}, the limit "
+            f"of --max-run-restarts. To resume, run the same command with --output-dir {args.output_dir}."
+        )
+    attempt = f"restart {restarts + 1} of {args.max_run_restarts}"
+    print(f"{failure} Resuming from the checkpoint of rollout {rollout} ({attempt}).", file=sys.stderr)
+    command = [sys.executable, *sys.orig_argv[1:], *([] if count else ["--output-dir", args.output_dir])]
+    _replace_process(command, {_RESTARTS: f"{rollout}:{restarts + 1}"})
+
+
+def grow() -> NoReturn:
+    """Run the command of a reduced run again, so that it resumes on more GPUs. This does not count as a restart."""
+    print("Ray has more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
+    _replace_process([sys.executable, *sys.orig_argv[1:]], {})
+
+
+def _replace_process(command: list[str], variables: dict[str, str]) -> NoReturn:
+    import ray
+
+    node = require("ray._private.worker", "_global_node", reason="A restart shuts Ray down only to stop its own node.")
+    if not (node and node.is_head()):  # A shutdown can crash the process while another thread calls Ray.
+        atexit.unregister(ray.shutdown)
+    atexit._run_exitfuncs()  # Stop the cells and flush the trackers.
+    sys.stdout.flush()
+    sys.stderr.flush()
+    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2}:
+        with contextlib.suppress(OSError):
+            os.set_inheritable(descriptor, False)  # Native libraries leave their sockets inheritable.
+    os.execve(command[0], command, _ENVIRONMENT | variables)

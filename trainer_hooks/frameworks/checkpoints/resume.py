@@ -1,0 +1,294 @@
+"""Continue a slime or Miles run from the framework's last checkpoint, in the same event log."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+import logging
+import os
+import uuid
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+
+from megatron_rollout.config import ConfigError
+from megatron_rollout.directories import set_aside, write_atomically
+from trainer_hooks.cells.quorum import Position
+from trainer_hooks.frameworks.checkpoints.directories import TRACKER, finish_times, is_complete, is_torn, track, tracked
+from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse, iter_events
+
+logger = logging.getLogger(__name__)
+
+_SHARED_SAVE = (
+    "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
+    "`save` in --megatron-config-path."
+)
+#: The options that select the checkpoint of a role.
+_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
+#: Their values for the run that this process resumes, by output directory and role.
+_resumed: dict[tuple[str, str], dict[str, object]] = {}
+
+
+class History:
+    """What the earlier drivers of a run achieved, according to its event log.
+
+    Attributes:
+        first: The run's first event, or None for a new run.
+        steps: The last committed step index, by role and rollout. Steps that were rolled back are left out.
+        accepted: The rollouts whose samples were accepted for training.
+        version: The highest weight version that was sent to an engine.
+        has_checkpoint: Whether a checkpoint was ever complete.
+        excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
+    """
+
+    def __init__(self, events: Iterable[Event], excluded_gpus: Iterable[tuple[str, int]] = ()) -> None:
+        self.first: Event | None = None
+        self.steps: dict[str, dict[int, int]] = defaultdict(dict)
+        self.accepted: set[int] = set()
+        self.version = 0
+        self.has_checkpoint = False
+        self.excluded_gpus = set(excluded_gpus)
+        for event in events:
+            self.first = self.first or event
+            self.version = max(self.version, event.get("version", 0))
+            if event.kind == "accepted":
+                self.accepted.add(event["rollout_id"])
+            elif event.kind == "committed":
+                self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
+            elif event.kind == "checkpoint":
+                self.has_checkpoint = True
+            elif event.kind == "gpus_excluded":
+                self.excluded_gpus.update(map(tuple, event.get("places", ())))
+            elif event.kind == "cell_resumed":
+                self.excluded_gpus.difference_update(map(tuple, event.get("places", ())))
+            elif event.kind == "restored":
+                self.accepted -= set(event["lost_rollouts"])
+                for role, steps in self.steps.items():
+                    self.steps[role] = {rollout: step for rollout, step in steps.items() if rollout in self.accepted}
+
+    @property
+    def trained(self) -> set[int]:
+        """The rollouts with at least one committed step."""
+        return {rollout for steps in self.steps.values() for rollout in steps}
+
+    def last_step(self, role: str, before_rollout: int) -> Position | None:
+        """Return the role's last committed step before a rollout, if any."""
+        return max((step for step in self.steps[role].items() if step[0] < before_rollout), default=None)
+
+    def saved(self, directory: str | None) -> set[int]:
+        """Return the rollouts of the complete checkpoints that this run has written to `directory`."""
+        if self.first is None or directory is None:
+            return set()
+        trained = self.trained
+        began = self.first.time
+        own = {rollout for rollout, time in finish_times(directory).items() if rollout in trained and time >= began}
+        latest = tracked(directory)
+        if latest is None:  # A save may have stopped while it rewrote the tracker.
+            own = {rollout for rollout in own if is_complete(directory, rollout)}
+        elif latest in trained and Path(directory, TRACKER).stat().st_mtime >= began:
+            own = {latest} | {rollout for rollout in own if rollout < latest}
+        else:
+            return set()
+        return {rollout for rollout in own if not is_torn(directory, rollout)}
+
+    def started_from(self, args: Namespace) -> set[int]:
+        """Return the rollouts of the training checkpoints in --load that this run continues."""
+        loaded = None if getattr(args, "finetune", False) else tracked(getattr(args, "load", None))
+        if loaded is None:
+            return set()
+        loaded = getattr(args, "ckpt_step", None) or loaded
+        if not self.accepted:
+            return {loaded}
+        # A run that saves in place has since moved the tracker.
+        in_place = _same_directory(args.load, getattr(args, "save", None)) and self.saved(args.load)
+        return {min(self.accepted) - 1} & (set(finish_times(args.load)) if in_place else {loaded})
+
+    def resume_point(self, args: Namespace) -> int | None:
+        """Return the latest rollout after which every role can be restored, or None if there is none.
+
+        The roles save one after the other, so a failure can leave one of them ahead. An actor needs no checkpoint while
+        only the critic trains.
+        """
+        roles = _roles(args)
+        saved = {role: self.saved(getattr(own, "save", None)) for role, own in roles.items()}
+        if _overwrite_each_other(roles) and saved["actor"]:
+            return None
+        found = {role: saved[role] | self.started_from(own) for role, own in roles.items()}
+        if "critic" in found:
+            found["actor"] |= {rollout for rollout in found["critic"] if rollout < args.num_critic_only_steps}
+        return max(set.intersection(*found.values()), default=None)
+
+    def _has_saved_to(self, directory: str | None) -> bool:
+        """Return whether a checkpoint was finished there since the run began, even if the log lacks its steps."""
+        if self.first is None or directory is None:
+            return False
+        return any(time >= self.first.time for time in finish_times(directory).values())
+
+    def _expects_checkpoint(self, args: Namespace) -> bool:
+        """Return whether a checkpoint was complete, or one was due and the directory that the run created is gone."""
+        directory = getattr(args, "save", None)
+        interval = getattr(args, "save_interval", None)
+        if self.has_checkpoint or not (directory and interval):
+            return self.has_checkpoint
+        return any((rollout + 1) % interval == 0 for rollout in self.trained) and not Path(directory).is_dir()
+
+    def explain_loss(self, args: Namespace) -> str:
+        """Say what is lost without a checkpoint, and which options prevent that."""
+        trained = self.trained
+        lost = f"the training of rollouts {min(trained)} to {max(trained)} is lost" if trained else "no step was taken"
+        roles = _roles(args)
+        if _overwrite_each_other(roles):
+            return f"There is no usable checkpoint, and {lost}. {_SHARED_SAVE}"
+        if "critic" in roles and any(self.saved(own.save) for own in roles.values()):
+            directories = " and ".join(str(own.save) for own in roles.values())
+            return f"The actor and the critic have no checkpoint of the same rollout in {directories}, and {lost}."
+        if self._expects_checkpoint(args) and all(
+            tracked(getattr(own, "save", None)) is None for own in roles.values()
+        ):
+            return f"The run should have a checkpoint, but --save {args.save} shows none. Check that storage and try again."
+        latest = tracked(getattr(args, "save", None))
+        if latest is not None and latest > max(trained, default=-1) and self._has_saved_to(args.save):
+            return (
+                f"--save {args.save} has no checkpoint of this run that its event log covers, because the log ends "
+                f"before rollout {latest}. To continue from that one, pass --load {args.save} and a new --output-dir."
+            )
+        if getattr(args, "save", None) and getattr(args, "save_interval", None):
+            remedy = f"Lower --save-interval (now {args.save_interval}) to save earlier"
+            return f"--save {args.save} has no checkpoint of this run yet, and {lost}. {remedy}."
+        return (
+            f"There is no checkpoint, and {lost}. Set --save DIRECTORY and --save-interval N to resume automatically."
+        )
+
+
+def _excluded_by_earlier_logs(path: Path) -> set[tuple[str, int]]:
+    """Return the GPUs that a run had excluded when it last started over and set its event log aside."""
+    excluded: set[tuple[str, int]] = set()
+    for number in itertools.count(1):
+        earlier = path.with_name(f"{path.name}.{number}")
+        if not earlier.exists():
+            break
+        with contextlib.suppress(OSError, ValueError):  # A damaged log of the past must not stop this run.
+            excluded = History(iter_events(earlier), excluded).excluded_gpus
+    return excluded
+
+
+def prepare_resume(args: Namespace) -> bool:
+    """If `args.output_dir` holds an earlier run, make the framework load that run's last checkpoint.
+
+    Returns:
+        Whether the run resumes from a checkpoint.
+
+    Raises:
+        ConfigError: That run is still active, its log is damaged, or --save has only checkpoints that it cannot use.
+    """
+    path = Path(args.output_dir) / "events.jsonl"
+    roles = _roles(args)
+    if not path.exists():
+        if _overwrite_each_other(roles):
+            logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
+        return False
+    prefix = f"--output-dir {args.output_dir} cannot be resumed"
+    remedy = "To start over, name a new directory."
+    try:
+        with EventLog(path) as log:
+            history = History(log.recovered)
+    except (LogInUse, LogCorrupt) as error:
+        raise ConfigError([f"{prefix}: {error}. {remedy}"]) from None
+    if history.first is not None and history.first.get("generates", True):
+        raise ConfigError([f"{prefix}: it belongs to the built-in trainer. {remedy}"])
+    if (rollout := history.resume_point(args)) is None:
+        directories = [getattr(own, "save", None) for own in roles.values()]
+        if history.trained or any(map(history._has_saved_to, directories)):
+            if history._expects_checkpoint(args) or any(map(_holds_checkpoints, directories)):
+                raise ConfigError([f"{prefix}. {history.explain_loss(args)} {remedy}"])
+            # A job that is requeued before its first checkpoint starts over, as it would without cells.
+            set_aside(path)
+            logger.warning("%s, so the run starts over in a new event log. %s", prefix, history.explain_loss(args))
+        return False
+    for role, own in roles.items():
+        _select_checkpoint(own, history, rollout)
+        _resumed[args.output_dir, role] = {name: value for name, value in vars(own).items() if name in _LOAD_OPTIONS}
+    # The rollout manager saves and loads the dataset position by the command line's options, not by a role's.
+    is_own = any(rollout in history.saved(own.save) for own in roles.values())
+    position = args.save if is_own and args.save else args.load
+    load_own_checkpoint(args, "actor")
+    logger.warning("Resuming the run in %s after rollout %d, from %s.", args.output_dir, rollout, args.load)
+    if (interval := getattr(args, "ref_update_interval", None)) and rollout + 1 >= interval:
+        logger.warning(
+            "The reference model is that of --ref-load again until after rollout %d, because checkpoints do not hold the "
+            "one that --ref-update-interval has moved.",
+            ((rollout + 1) // interval + 1) * interval - 1,
+        )
+    args.load = position
+    return True
+
+
+def _keep_wandb_run(args: Namespace, resumes: bool) -> None:
+    """Make the framework's `wandb.init` continue the W&B run of the earlier drivers. A user's own run ID stays."""
+    if not getattr(args, "use_wandb", False) or getattr(args, "wandb_run_id", None) or "WANDB_RUN_ID" in os.environ:
+        return
+    path = Path(args.output_dir, "wandb_run_id")
+    with contextlib.suppress(OSError):  # The framework then opens a new W&B run.
+        if not (resumes and path.exists()):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, uuid.uuid4().hex[:12])
+        os.environ["WANDB_RUN_ID"] = path.read_text().strip()
+        os.environ.setdefault("WANDB_RESUME", "allow")
+
+
+def load_own_checkpoint(args: Namespace, role: str) -> None:
+    """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
+    vars(args).update(_resumed.get((args.output_dir, role), {}))
+
+
+def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
+    """Make one role load its state after `rollout`.
+
+    If the role has saved since, its tracker file is moved back. --ckpt-step would also apply to the reference model, and
+    would leave the tracker on a checkpoint that the resumed run overwrites.
+    """
+    saved = history.saved(getattr(args, "save", None))
+    in_place = bool(saved) and _same_directory(args.load, args.save)
+    if rollout in saved or (in_place and rollout in history.started_from(args)):
+        track(args.save, rollout)
+        args.load = args.save
+        args.ckpt_step = None
+        args.start_rollout_id = None
+        args.finetune = False
+        args.no_load_optim = args.no_save_optim
+        args.no_load_rng = args.no_save_rng
+        return
+    if saved:
+        set_aside(Path(args.save, TRACKER))
+    if in_place:  # This is what slime does when --load has no checkpoint.
+        args.load = args.ref_load
+        args.ckpt_step = args.ref_ckpt_step
+        args.finetune = True
+        args.no_load_optim = True
+        args.no_load_rng = True
+    if rollout not in history.started_from(args):  # Only the critic has trained so far.
+        args.start_rollout_id = rollout + 1
+
+
+def _roles(args: Namespace) -> dict[str, Namespace]:
+    """Return a copy of the options for each role. In slime, a role can have its own --load and --save."""
+    names = ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",)
+    if not getattr(args, "megatron_config_path", None):
+        return {role: copy.copy(args) for role in names}
+    from slime.utils.arguments import parse_megatron_role_args
+
+    return {role: parse_megatron_role_args(args, args.megatron_config_path, role=role) for role in names}
+
+
+def _holds_checkpoints(directory: str | None) -> bool:
+    return directory is not None and (tracked(directory) is not None or bool(finish_times(directory)))
+
+
+def _overwrite_each_other(roles: dict[str, Namespace]) -> bool:
+    return "critic" in roles and _same_directory(roles["actor"].save, roles["critic"].save)
+
+
+def _same_directory(one: str | None, other: str | None) -> bool:
+    return one is not None and other is not None and Path(one).resolve() == Path(other).resolve()

@@ -1,0 +1,153 @@
+"""Save a role's checkpoints on one of its cells, so that neither a death nor slow storage costs a good copy."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from argparse import Namespace
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.quorum import Position
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+
+if TYPE_CHECKING:
+    from ray import ObjectRef
+
+logger = logging.getLogger(__name__)
+
+#: How long a save waits for an event log that cannot be written. A restart needs the log's steps up to the checkpoint.
+_LOG_WAIT_S = 60.0
+
+
+@dataclass(frozen=True)
+class _Save:
+    """A checkpoint that `cell` has begun to write. `step` is the last one that it includes."""
+
+    rollout_id: int
+    step: Position | None
+    cell: Cell
+    began: float
+
+
+class Saver:
+    """Runs the framework's `save_model` for the role of `cells`. `args` are that role's options."""
+
+    def __init__(self, args: Namespace, cells: Membership) -> None:
+        self._args = args
+        self._cells = cells
+        #: With --async-save, the checkpoint that its cell has yet to finalize.
+        self._pending: _Save | None = None
+        self._last_rollout: int | None = None
+        self._had_directory = False
+        if getattr(args, "save", None) and getattr(args, "save_interval", None):
+            with contextlib.suppress(OSError):  # A restart can then tell missing storage from a missing checkpoint.
+                Path(args.save).mkdir(parents=True, exist_ok=True)
+                self._had_directory = True
+
+    def save(self, rollout_id: int, force_sync: bool) -> list[object]:
+        """Save on one cell, or on the next if it dies. Return the results by rank. Raises NoLiveCells."""
+        directory = self._args.save
+        self._await_log()
+        if directory and rollout_id != self._last_rollout:
+            checkpoint_dirs.mark_incomplete(directory, rollout_id)  # The run may have been here before a restart.
+
+        def begin(cell: Cell) -> list[ObjectRef]:
+            if directory and rollout_id == self._last_rollout:
+                self._await_directory()
+            self._last_rollout = rollout_id
+            options = {"force_sync": force_sync}
+            # The previous cell may have died after the checkpoint, for example in --save-hf.
+            if directory and checkpoint_dirs.is_complete(directory, rollout_id):
+                options["keep_checkpoint"] = True
+            return [actor.save_model.remote(rollout_id, **options) for actor in cell.actors]
+
+        previous = self._pending
+        began = time.monotonic()
+        # Only its own cell can finalize a save. If that happened after a later save, the tracker would move backward.
+        writer = None if previous is None else previous.cell
+        cell, results = self._cells.save_on_one(begin, self._directories(rollout_id), prefer=writer)
+        self._pending = None
+        if previous is not None and not self._record(previous) and previous.cell is not cell:
+            self._report_loss(previous)
+        save = _Save(rollout_id, self._last_step(), cell, began)
+        if not self._record(save) and getattr(self._args, "async_save", False) and not force_sync:
+            self._pending = save
+        return results
+
+    def finalize(self) -> None:
+        """Finalize an asynchronous save whose files are written. If its cell has died, try to repeat it.
+
+        Call this before training, while the role has the GPUs and its state has not changed since the last rollout.
+        """
+        save = self._pending
+        if save is None:
+            return
+        if save.cell.alive:
+            self._cells.save_on_one(
+                lambda cell: [actor.finalize_save.remote() for actor in cell.actors],
+                self._directories(save.rollout_id),
+                prefer=save.cell,
+            )
+        if self._record(save):
+            self._pending = None
+        elif not save.cell.alive:
+            self._pending = None
+            self._report_loss(save)
+            if save.step == self._last_step():
+                self.save(save.rollout_id, force_sync=True)
+
+    def _last_step(self) -> Position | None:
+        return self._cells.arbiter.committed.get(self._cells.role)
+
+    def _directories(self, rollout_id: int) -> list[str]:
+        """Return the directories that grow during a save. It first waits for the pending one."""
+        rollouts = {rollout_id} if self._pending is None else {rollout_id, self._pending.rollout_id}
+        directories = [str(checkpoint_dirs.path_of(self._args.save or "", rollout)) for rollout in rollouts]
+        if exported := getattr(self._args, "save_hf", None):
+            directories.append(exported.format(rollout_id=rollout_id))
+        return directories
+
+    def _record(self, save: _Save) -> bool:
+        """If the checkpoint is complete, log it, so that a restart knows that there is one. Return whether it is."""
+        directory = self._args.save
+        if not directory or not checkpoint_dirs.is_complete(directory, save.rollout_id):
+            return False
+        if (checkpoint_dirs.tracked(directory) or 0) <= save.rollout_id:  # Its cell may have died before the tracker.
+            checkpoint_dirs.track(directory, save.rollout_id)
+        self._cells.log.append(
+            "checkpoint",
+            checkpoint=checkpoint_dirs.path_of(directory, save.rollout_id).name,
+            steps={self._cells.role: save.step},
+            version=self._cells.version,
+            seconds=time.monotonic() - save.began,
+        )
+        return True
+
+    def _report_loss(self, save: _Save) -> None:
+        name = checkpoint_dirs.path_of("", save.rollout_id).name
+        cause = f"{self._cells.role} cell {save.cell.index} left the run before it had finalized its asynchronous save"
+        logger.warning("Checkpoint %s is incomplete: %s.", name, cause)
+        self._cells.log.append("checkpoint_failed", checkpoint=name, cause=cause)
+
+    def _await_directory(self) -> None:
+        """Wait for storage that is away. A complete checkpoint on it would otherwise be taken for a missing one."""
+        deadline = time.monotonic() + self._cells.timeouts.attempt_s
+        if self._had_directory and not Path(self._args.save).is_dir():
+            logger.warning("--save %s has disappeared. The save is repeated when it is back.", self._args.save)
+            while not Path(self._args.save).is_dir() and time.monotonic() < deadline:
+                time.sleep(5.0)
+
+    def _await_log(self) -> None:
+        deadline = time.monotonic() + _LOG_WAIT_S
+        while not self._cells.log.flush():
+            if time.monotonic() > deadline:
+                logger.warning(
+                    "Until %s can be written, the next checkpoint needs a new --output-dir.", self._cells.log.path
+                )
+                return
+            time.sleep(1.0)

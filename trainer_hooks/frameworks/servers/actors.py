@@ -1,0 +1,319 @@
+"""Rollout servers as the Ray actors of a framework's server groups. This is the supervisor's I/O with them."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import socket
+import threading
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
+
+import httpx
+import ray
+from ray.actor import ActorHandle
+
+from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
+from trainer_hooks.frameworks.servers.process import _client
+from trainer_hooks.frameworks.servers.states import Memory, Probe, ServerProcess
+
+#: Timeouts in seconds for a short command, and for each stage of copying the weights from another server.
+_COMMAND_S = 30.0
+_COPY_S = 120.0
+#: Seconds for an actor to stop its server before it is killed. Our servers exit with their actor anyway.
+_GRACE_S = {True: 0.25, False: 2.0}
+#: The frameworks' first port, and the last one below the kernel's ephemeral ports.
+_FIRST_PORT = 15000
+_LAST_PORT = 32000
+
+
+class Background:
+    """Runs functions in daemon threads, and calls `on_done` after each."""
+
+    def __init__(self, on_done: Callable[[], None]) -> None:
+        self._on_done = on_done
+
+    def __call__[T](self, work: Callable[[], T]) -> Future[T]:
+        outcome: Future[T] = Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(work())
+            except Exception as error:
+                outcome.set_exception(error)
+            self._on_done()
+
+        threading.Thread(target=run, daemon=True).start()
+        return outcome
+
+
+class GroupLayout:
+    """How a server group keeps its actors. Here `all_engines` holds handles or None, as in slime and miles-rl."""
+
+    def actors(self, group: ServerGroup, span: slice) -> list[ActorHandle | None]:
+        return list(group.all_engines[span])
+
+    def store(self, group: ServerGroup, span: slice, actors: Sequence[ActorHandle | None]) -> None:
+        group.all_engines[span] = actors
+
+    def vacant_entry(self) -> object:
+        return None
+
+    def start(self, group: ServerGroup, span: slice, first_port: int) -> tuple[list[object], int]:
+        """Create the actors in `span`. Return their `init` calls, and the port after those that they will use."""
+        calls, cursors = group.start_engines({0: first_port})
+        return calls, max(cursors.values())
+
+
+class ActorLauncher:
+    """Finds and starts the servers of one model. See `ServerLauncher`.
+
+    Attributes:
+        positions: The server group of each server, and its entries there.
+        worker_types: The role of the server at each URL, which the router has to be told.
+    """
+
+    def __init__(self, model: ServedModel, layout: GroupLayout, background: Background) -> None:
+        self.layout = layout
+        self.background = background
+        self.positions = [
+            (group, slice(first, first + group.nodes_per_engine))
+            for group in model.server_groups
+            for first in range(0, len(group.all_engines), group.nodes_per_engine)
+        ]
+        self.worker_types: dict[str, str] = {}
+        self._next_port: dict[str, int] = {}
+        self._port_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
+        self._found_at_start = [self._find(number) for number in range(len(self.positions))]
+        for server in filter(None, self._found_at_start):
+            server.look(wait_s=_COMMAND_S)
+        self._first_port = max((httpx.URL(url).port or 0 for url in self.worker_types), default=_FIRST_PORT) + 1
+
+    def find(self, number: int) -> ActorServer | None:
+        known = self._found_at_start[number]
+        self._found_at_start[number] = None
+        return known or self._find(number)
+
+    def _find(self, number: int) -> ActorServer | None:
+        group, span = self.positions[number]
+        actors = self.layout.actors(group, span)
+        return ActorServer(self, group, span, actors, joined=True) if all(actors) else None
+
+    def start(self, number: int, slots: Sequence[Slot]) -> tuple[ActorServer, Future[None]]:
+        server = ActorServer(self, *self.positions[number], [], joined=False)
+        return server, self.background(lambda: server.start(slots))
+
+    def create_actors(self, group: ServerGroup, span: slice, address: str) -> list[object]:
+        """Create a server's actors on ports that no earlier server had, since a router may still list those."""
+        with self._port_locks[address]:
+            calls, after = self.layout.start(group, span, self._next_port.get(address, self._first_port))
+            self._next_port[address] = after if after < _LAST_PORT else _FIRST_PORT
+        return calls
+
+
+class ActorServer:
+    """One incarnation of a server, with an actor on each of its nodes. See `ServerProcess`."""
+
+    def __init__(
+        self, launcher: ActorLauncher, group: ServerGroup, span: slice, actors: list[ActorHandle], joined: bool
+    ) -> None:
+        self._launcher = launcher
+        self._layout = launcher.layout
+        self._group = group
+        self._span = span
+        self._actors = actors
+        self._joined = joined
+        self._address = ""
+        self._stopped = False
+        self._pings: list[ray.ObjectRef] = []
+        #: The copy of the group in which the framework creates the actors of a replacement.
+        self._starting_in: ServerGroup | None = None
+
+    @property
+    def url(self) -> str:
+        return "" if self._group.worker_type == "encoder" else self._address
+
+    @property
+    def leader(self) -> ActorHandle:
+        return self._actors[0]
+
+    @property
+    def _is_megatron(self) -> bool:
+        return bool(self._actors) and hasattr(self.leader, "call_server")
+
+    def start(self, slots: Sequence[Slot]) -> None:
+        """Start the server on `slots`, and return when it generates. `stop` ends the wait."""
+        if not _consecutive(slots, len(slots) // self._group.nodes_per_engine):
+            raise ValueError(f"a server needs consecutive GPUs on each node, but Ray assigned {describe_gpus(slots)}")
+        self._starting_in = group = self._group_on(slots)
+        try:
+            calls = self._launcher.create_actors(group, self._span, slots[0].address)
+            self._actors = self._layout.actors(group, self._span)
+            if not self._stopped:
+                ray.get(calls)
+                ray.get([actor.__ray_call__.remote(_set_router, self._group.router_ip) for actor in self._actors])
+                self.look(wait_s=_COMMAND_S)
+        finally:
+            if self._stopped:  # It may have been stopped before its actors existed.
+                self._kill()
+
+    def _group_on(self, slots: Sequence[Slot]) -> ServerGroup:
+        """Return a copy of the group in which only this server is missing, and belongs on `slots`."""
+        group: Any = self._group
+        _, bundles, gpus = group.pg
+        bundles = list(bundles)
+        gpus = list(gpus)
+        first = group.gpu_offset + self._span.start // group.nodes_per_engine * len(slots)
+        for index, slot in enumerate(slots, first):
+            bundles[index] = slot.bundle
+            gpus[index] = slot.gpu
+        entries: list[object] = [False] * len(group.all_engines)
+        entries[self._span] = [self._layout.vacant_entry() for _ in range(group.nodes_per_engine)]
+        args = copy.copy(group.args)
+        args.server_awaits_weights = not getattr(args, "debug_skip_weight_update", False)
+        placement = slots[0].group, bundles, gpus
+        # Without a router address, the server does not register while it has the initial weights.
+        return dataclasses.replace(group, args=args, all_engines=entries, pg=placement, router_ip="")
+
+    def probe(self, with_version: bool) -> Future[Probe]:
+        def run() -> Probe:
+            failure = self.look(wait_s=0.2)
+            return Probe(failure, self._read_version() if with_version and not failure else None)
+
+        return self._launcher.background(run)
+
+    def look(self, wait_s: float) -> str:
+        """Learn the server's address, and return why it is dead, or "". A slow or paused server is not dead."""
+        if self._joined and self._layout.actors(self._group, self._span) != self._actors:
+            return "it failed the framework's health check"
+        if not self._pings:  # Ray would keep 4 KB of task events for each ping.
+            calls = [actor.__ray_call__.options(enable_task_events=False) for actor in self._actors]
+            self._pings = [call.remote(_address_of) for call in calls]
+        answered, pending = ray.wait(self._pings, num_returns=len(self._pings), timeout=wait_s)
+        try:
+            addresses = ray.get(answered)
+        except (ray.exceptions.RayTaskError, ray.exceptions.ActorUnavailableError):
+            self._pings = []
+            return ""  # It has not been initialized yet, or the network is interrupted.
+        except ray.exceptions.RayError as error:
+            return first_line(error)
+        if not pending:
+            self._pings = []
+            self._launcher.worker_types[addresses[0]] = self._group.worker_type
+            self._address = addresses[0]
+        return "its server has exited" if self._address and _refuses(self._address) else ""
+
+    def _read_version(self) -> str | None:
+        """Ask a Megatron server. SGLang's route for this differs between its versions."""
+        if self._is_megatron and self._address:
+            token = token_of(self._group.args)
+            with contextlib.suppress(httpx.HTTPError), _client(self._address, token, 2.0) as client:
+                return str(client.get("/get_weight_version").raise_for_status().json()["weight_version"])
+        return None
+
+    def can_copy_from(self, source: ServerProcess) -> bool:
+        return self._is_megatron and isinstance(source, ActorServer) and source._group is self._group
+
+    def copy_from(self, source: ServerProcess) -> Future[None]:
+        assert isinstance(source, ActorServer)
+        return self._launcher.background(lambda: self._copy(source))
+
+    def _copy(self, source: ActorServer) -> None:
+        send = source.leader.call_server.remote
+        receive = self.leader.call_server.remote
+        source_host = httpx.URL(source._address).host
+        own_host = httpx.URL(self._address).host
+        plan = {"name": f"copy-{uuid.uuid4().hex}"}
+        plan |= ray.get(send("offer_weights", _COMMAND_S), timeout=2 * _COMMAND_S)
+        plan |= ray.get(receive("expect_weights", _COMMAND_S, host=own_host, timeout_s=_COPY_S), timeout=2 * _COMMAND_S)
+        one_node = self._group.nodes_per_engine == 1
+        sent = send("send_weights", 3 * _COPY_S, plan=plan, address=source_host if one_node else "")
+        received = receive("receive_weights", 3 * _COPY_S, plan=plan, address=own_host if one_node else "")
+        ray.get([sent, received], timeout=4 * _COPY_S)
+
+    def change_memory(self, held: Memory, wanted: Memory) -> Future[None]:
+        def run() -> None:
+            missing = wanted - held
+            if held - wanted:  # slime's actor can only release everything.
+                ray.get(self.leader.release_memory_occupation.remote())
+                missing = wanted
+            if missing:
+                ray.get(self.leader.resume_memory_occupation.remote(tags=sorted(missing)))
+
+        return self._launcher.background(run)
+
+    def join(self) -> None:
+        self._layout.store(self._group, self._span, self._actors)
+        self._joined = True
+
+    def stop(self) -> Future[None]:
+        self._stopped = True
+        if self._joined:  # The framework may already have put a server of its own there.
+            found = self._layout.actors(self._group, self._span)
+            self._layout.store(self._group, self._span, [None if one in self._actors else one for one in found])
+        return self._launcher.background(self._shut_down)
+
+    def _shut_down(self) -> None:
+        if self._address:
+            calls = [actor.shutdown.remote() for actor in self._actors]
+            ray.wait(calls, num_returns=len(calls), timeout=_GRACE_S[self._is_megatron])
+        self._kill()
+
+    def _kill(self) -> None:
+        created = self._layout.actors(self._starting_in, self._span) if self._starting_in else self._actors
+        for actor in filter(None, created):
+            ray.kill(actor)
+
+
+def probe_generation(monitors: Sequence[HealthMonitor]) -> None:
+    """Run the framework's health checks on all servers at once. They kill a paused SGLang, which cannot generate."""
+    with ThreadPoolExecutor(256) as pool:
+        checks = [
+            pool.submit(monitor._check_engine_health, index, engine)
+            for monitor in monitors
+            if not monitor._server_group.needs_offload
+            for index, engine in enumerate(monitor._server_group.engines)
+        ]
+    for check in checks:
+        check.result()
+
+
+def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K, Exception]]:
+    """Wait for remote calls with one deadline, and yield the key and error of each that fails or is late."""
+    deadline = time.monotonic() + timeout_s
+    for key, call in calls.items():
+        try:
+            ray.get(call, timeout=max(0.1, deadline - time.monotonic()))
+        except ray.exceptions.RayError as error:
+            yield key, error
+
+
+def _address_of(actor: Any) -> str:
+    return f"http://{actor.server_host}:{actor.server_port}"
+
+
+def _set_router(actor: Any, router_ip: str) -> None:
+    """The framework's `shutdown` needs the router's address."""
+    actor.router_ip = router_ip
+
+
+def _refuses(url: str) -> bool:
+    address = httpx.URL(url)
+    try:
+        socket.create_connection((address.host, address.port or 80), timeout=1.0).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
+
+
+def _consecutive(slots: Sequence[Slot], per_node: int) -> bool:
+    starts = [(slot.node, (slot.gpu or 0) - index % per_node) for index, slot in enumerate(slots)]
+    return all(start == starts[index - index % per_node] for index, start in enumerate(starts))

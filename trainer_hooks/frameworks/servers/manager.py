@@ -1,0 +1,133 @@
+"""Mixins that give the rollout manager of slime, Miles v0.1.0 and miles-rl a `ServerService`."""
+
+from __future__ import annotations
+
+import asyncio
+from argparse import Namespace
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+from megatron_rollout.process import CellProcess
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.servers.actors import GroupLayout
+from trainer_hooks.frameworks.servers.link import Link
+from trainer_hooks.frameworks.servers.router import recording_routers
+from trainer_hooks.frameworks.servers.service import ServerService
+
+#: Seconds between two looks at whether any server can still come back.
+_POLL_S = 1.0
+
+
+def with_mixin(mixin: type, manager: type) -> type:
+    """Derive a class from the framework's rollout manager, in which the methods of `mixin` come first."""
+    return manager if issubclass(manager, mixin) else type(manager.__name__, (mixin, manager), {})
+
+
+class WatchingManager:
+    """Takes dead servers out of service and keeps the routers right. The framework restarts the servers, if at all."""
+
+    args: Namespace
+    _layout = GroupLayout()
+    _restarts_servers = False
+
+    def __init__(self, args: Namespace, *more: object, **named: object) -> None:
+        CellProcess().begin_process()  # The router is a child process and must not outlive the manager.
+        with recording_routers() as routers:
+            super().__init__(args, *more, **named)  # type: ignore[call-arg]
+        self._service = ServerService(self, self._layout, routers, self._restarts_servers)  # type: ignore[arg-type]
+
+    def dispose(self) -> None:
+        self._service.close()
+        super().dispose()  # type: ignore[misc]
+
+
+class SupervisingManager(WatchingManager):
+    """For trainer cells: also restarts servers, and carries on without those that are dead."""
+
+    _restarts_servers = True
+
+    def server_control(self) -> Link:
+        """Return the driver's `ServerControl`."""
+        return self._service.link()
+
+    def offload(self, tags: Sequence[str] | None = None) -> None:
+        self._service.offload(tags)
+
+    def onload(self, tags: Sequence[str] | None = None) -> None:
+        self._service.onload(tags)
+
+    def onload_weights(self) -> None:
+        self._service.onload(["weights"])
+
+    def onload_kv(self) -> None:
+        self._service.onload(["kv_cache", "cuda_graph"])
+
+    def recover_updatable_engines(self) -> None:
+        """Do nothing, because the supervisor restarts servers."""
+
+    def _version_to_check(self) -> int | None:
+        """Return the servers' weight version, or None if the samples are read from a file."""
+        return None if getattr(self.args, "load_debug_rollout_data", None) else self._service.version
+
+
+class BlockingManager(SupervisingManager):
+    """For a manager whose `generate` and `eval` are plain methods."""
+
+    def generate(self, rollout_id: int) -> object:
+        return self._generating(super().generate, rollout_id)  # type: ignore[misc]
+
+    def eval(self, rollout_id: int) -> object:
+        return self._generating(super().eval, rollout_id)  # type: ignore[misc]
+
+    def _generating(self, generate: Callable[[int], object], rollout_id: int) -> object:
+        self._service.begin_generation()
+        try:
+            return generate(rollout_id)
+        except Exception as error:
+            self._service.explain(error)
+            raise
+        finally:
+            self._service.end_generation()
+
+    def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+        first_version = self._version_to_check()
+        found: Sequence[Any] = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        if first_version is not None:
+            self._service.check_samples(rollout_id, found[0], first_version)
+        return found
+
+
+class AsyncManager(SupervisingManager):
+    """For a manager whose `generate` and `eval` are coroutines."""
+
+    async def generate(self, rollout_id: int) -> object:
+        return await self._generating(super().generate(rollout_id))  # type: ignore[misc]
+
+    async def eval(self, rollout_id: int, *more: object, **named: object) -> object:
+        evaluation = super().eval(rollout_id, *more, **named)  # type: ignore[misc]
+        if getattr(self.args, "eval_uses_snapshots", False):  # It runs beside training, on other servers.
+            return await evaluation
+        return await self._generating(evaluation)
+
+    async def _generating(self, generation: Awaitable[object]) -> object:
+        """Give up once no server can come back. Miles would draw new prompts for its failed requests forever."""
+        self._service.begin_generation()
+        task = asyncio.ensure_future(generation)
+        try:
+            while not task.done():
+                await asyncio.wait([task], timeout=_POLL_S)
+                if not task.done() and (failure := self._service.failure):
+                    raise NoLiveEngines(failure)
+            return task.result()
+        except Exception as error:
+            self._service.explain(error)
+            raise
+        finally:
+            await asyncio.to_thread(self._service.end_generation)
+
+    async def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+        first_version = self._service.version
+        found: Sequence[Any] = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
+        if first_version is not None:
+            self._service.check_samples(rollout_id, found[0], first_version)
+        return found

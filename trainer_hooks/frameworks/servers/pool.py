@@ -1,0 +1,170 @@
+"""The driver's side of the server supervisor: it writes the log, says where the GPUs are, and calls the servers."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import threading
+import time
+from argparse import Namespace
+from collections.abc import Callable, Iterable
+
+import ray
+from ray.actor import ActorHandle
+
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.ray_threads import RayThreads
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.servers.actors import failures
+from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
+from trainer_hooks.frameworks.servers.states import EXIT_S
+from trainer_hooks.log import EventLog
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.25
+
+
+class ServerPool:
+    """The servers that receive the policy's weights.
+
+    Args:
+        manager: The rollout manager. Its `server_control` is called once, so it must not be generating then.
+        slots: The run's GPUs, or None if the framework decides where servers restart.
+
+    Attributes:
+        given_up: The numbers of the servers that have used up their restarts.
+        threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
+    """
+
+    def __init__(self, args: Namespace, manager: ActorHandle, slots: SlotTable | None, log: EventLog) -> None:
+        self._args = args
+        self._manager = manager
+        self._slots = slots
+        self._log = log
+        self._first_slot = 0 if args.colocate else args.actor_num_nodes * args.actor_num_gpus_per_node
+        self._logging = threading.Lock()
+        self._fetching = threading.Lock()
+        self._placing = threading.Lock()
+        self.given_up: set[object] = set()
+        self._places: dict[int, list[Slot] | None] = {}
+        self._received = 0
+        self._deaths = 0
+        self._deaths_before_try = 0
+        self._closed = threading.Event()
+        self.threads = RayThreads()
+
+    @functools.cached_property
+    def control(self) -> ServerControl:
+        control: ServerControl = ray.get(self._manager.server_control.remote(), timeout=self._args.cell_start_timeout)
+        return control
+
+    def engines(self) -> list[RolloutServer]:
+        """Return all servers, including the dead ones."""
+        return self.control.roster()
+
+    def watch(self, rescue: Callable[[], None]) -> None:
+        """Follow the supervisor in the background until `close`, and call `rescue` when only a trainer has the weights."""
+        self.threads.start("server-pool", self._watch, rescue)
+
+    def close(self) -> None:
+        """Write nothing more to the log."""
+        with self._logging:
+            self._closed.set()
+
+    def _watch(self, rescue: Callable[[], None]) -> None:
+        rescuer = threading.Thread()
+        while not self._closed.wait(_POLL_S):
+            try:
+                report = self.log_events()
+                if report.incomplete:
+                    self._follow_hardware(force=False)
+            except NoLiveEngines:
+                continue  # The manager has died, which the training script notices at its next call.
+            except Exception:
+                logger.exception("Following the rollout servers failed and will be retried")
+                self._closed.wait(5.0)
+                continue
+            if report.needs_trainer and not rescuer.is_alive():
+                rescuer = self.threads.start("server-rescue", rescue)
+
+    def log_events(self) -> ServerReport:
+        """Write the supervisor's news to the log."""
+        with self._fetching:  # The supervisor forgets what was received, so a request must not overtake another.
+            report = self.control.report(self._received)
+            self._write(report.entries)
+        return report
+
+    def _write(self, entries: Iterable[LogEntry]) -> None:
+        with self._logging:
+            for kind, fields in () if self._closed.is_set() else entries:
+                self._log.append(kind, **fields)
+                self._received += 1
+                if kind == "cell_dead":
+                    self._deaths += 1
+                elif kind == "cell_given_up":
+                    self.given_up.add(fields["cell"])
+                elif kind == "cell_restarted":
+                    self.given_up.discard(fields["cell"])
+
+    def _follow_hardware(self, force: bool) -> None:
+        if (slots := self._slots) is None or self._args.rollout_external:
+            return
+        with self._placing:
+            slots.refresh(force=force)
+            places = {number: slots.get(first, count) for number, (first, count) in enumerate(self._gpu_spans)}
+            if places != self._places:
+                self.control.follow_hardware(places)
+                self._places = places
+
+    @functools.cached_property
+    def _gpu_spans(self) -> list[tuple[int, int]]:
+        return [(self._first_slot + server.gpu_offset, server.gpu_count) for server in self.engines()]
+
+    def repair(self, rollout_id: int, paused: bool = False, wait_for_all: bool = False) -> None:
+        """See `ServerControl.prepare_update`. The options may also ask to wait for all replacements."""
+        # An injected fault needs its target.
+        wait_for_all = wait_for_all or self._args.on_cell_failure == "wait" or bool(self._args.inject_fault)
+        self._follow_hardware(force=True)
+        self.log_events()
+        try:
+            self.control.prepare_update(rollout_id, paused, wait_for_all)
+        finally:
+            self.log_events()
+        self._deaths_before_try = self._deaths
+
+    def await_death(self) -> bool:
+        """After a failed update, wait briefly for a server to exit. Return whether one has since `repair`."""
+        deadline = time.monotonic() + EXIT_S
+        while True:
+            self.control.find_deaths()
+            died = self.has_lost_a_server()
+            if died or time.monotonic() >= deadline:
+                return died
+            time.sleep(_POLL_S)
+
+    def has_lost_a_server(self) -> bool:
+        """Return whether a server is known to have died since `repair`."""
+        self.log_events()
+        return self._deaths > self._deaths_before_try
+
+    def call(
+        self, engines: Iterable[RolloutServer], start: Callable[[ActorHandle], object], timeout_s: float
+    ) -> Exception | None:
+        """Run `start(handle)` on the live ones of `engines`. Stop those that fail or hang, and return the first error.
+
+        The failure of an external server is raised, because it cannot be restarted.
+        """
+        calls = {engine.number: start(engine.handle) for engine in engines if engine.handle is not None}
+        first = None
+        for number, error in failures(calls, timeout_s):
+            self.drop(number, error)
+            first = first or error
+        return first
+
+    def drop(self, number: int, error: Exception) -> None:
+        """Stop a server, so that it is restarted. Raises RuntimeError for an external one."""
+        if self._args.rollout_external:
+            raise RuntimeError(f"external engine {number} failed; restart it: {first_line(error)}") from error
+        self.control.drop(number, first_line(error))

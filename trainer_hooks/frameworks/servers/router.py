@@ -1,0 +1,128 @@
+"""The supervisor's I/O with a router: sglang-router, or Miles' own."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import multiprocessing.connection
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass
+from multiprocessing.process import BaseProcess
+from typing import Any
+
+import httpx
+
+from megatron_rollout.patches import patched
+from trainer_hooks.frameworks.auth import _uses_miles_router, token_of
+from trainer_hooks.frameworks.servers.actors import Background
+
+_REQUEST_S = 5.0
+
+
+@dataclass
+class RouterProcess:
+    """A router that is a child of this process, with the function and the options that it runs."""
+
+    process: BaseProcess
+    run: Callable[[Namespace], object]
+    options: Namespace
+
+
+@contextlib.contextmanager
+def recording_routers() -> Iterator[dict[int, RouterProcess]]:
+    """Collect the routers that the framework starts in this context, by port."""
+    routers: dict[int, RouterProcess] = {}
+
+    def record(process: BaseProcess, *given: object, **named: Any) -> None:
+        construct(process, *given, **named)
+        if getattr(named.get("target"), "__name__", "") == "run_router":
+            (options,) = named["args"]
+            is_miles_router = hasattr(options, "sglang_router_port")
+            port = options.sglang_router_port if is_miles_router else options.port
+            routers[port] = RouterProcess(process, named["target"], options)
+
+    with patched(
+        BaseProcess, "__init__", record, reason="A dead router is restarted with the same options."
+    ) as construct:
+        yield routers
+
+
+class HttpRouter:
+    """See `RouterControl`.
+
+    Args:
+        child: The router's process, or None if the user runs it.
+        worker_types: The role of each server, by URL.
+    """
+
+    def __init__(
+        self,
+        args: Namespace,
+        url: str,
+        child: RouterProcess | None,
+        worker_types: Mapping[str, str],
+        background: Background,
+    ) -> None:
+        self._token = token_of(args)
+        self._child = child
+        self._worker_types = worker_types
+        self._background = background
+        self._http = httpx.Client(base_url=url, timeout=_REQUEST_S, trust_env=False)
+        self._has_workers_route = not _uses_miles_router(args)
+        self._left_to_health_check: set[str] = set()
+
+    @property
+    def restartable(self) -> bool:
+        return self._child is not None
+
+    def exited(self) -> bool:
+        return self._child is not None and bool(multiprocessing.connection.wait([self._child.process.sentinel], 0))
+
+    def restart(self) -> None:
+        assert self._child is not None
+        self._child.process.kill()
+        # A forked child would keep this process's connections open.
+        process = multiprocessing.get_context("spawn").Process(
+            target=self._child.run, args=(self._child.options,), daemon=True
+        )
+        process.start()
+        self._child.process = process
+
+    def change(self, add: Sequence[str], remove: Sequence[str]) -> Future[set[str]]:
+        change = self._change_workers if self._has_workers_route else self._change_list
+        return self._background(lambda: change(add, remove))
+
+    def _change_workers(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
+        """A rejected change is not an error here. The list shows it, and the supervisor repeats it."""
+        for url, worker_id in self._workers() if remove else ():
+            if url in remove:
+                self._http.delete(f"/workers/{worker_id}")
+        for url in add:
+            with contextlib.suppress(httpx.HTTPError):
+                self._http.post("/workers", json=self._registration(url))
+        return {url for url, _ in self._workers()}
+
+    def _workers(self) -> list[tuple[str, str]]:
+        """Return each worker's URL and ID. A router that is aware of attention DP lists one per rank, as URL@RANK."""
+        reply = self._http.get("/workers")
+        if reply.status_code == httpx.codes.NOT_FOUND:
+            self._has_workers_route = False
+        return [(one["url"].partition("@")[0], one["id"]) for one in reply.raise_for_status().json()["workers"]]
+
+    def _registration(self, url: str) -> dict[str, object]:
+        worker: dict[str, object] = {"url": url, "worker_type": self._worker_types[url]}
+        if self._token:
+            worker["api_key"] = self._token
+        if worker["worker_type"] == "prefill":
+            options = self._http.get(f"{url}/server_info").raise_for_status().json()
+            worker["bootstrap_port"] = options["disaggregation_bootstrap_port"]
+        return worker
+
+    def _change_list(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
+        """Use the routes of Miles' router and of old sglang-routers. Only their health checks remove a worker."""
+        self._left_to_health_check = (self._left_to_health_check | set(remove)) - set(add)
+        for url in add:
+            self._http.post("/add_worker", params={"url": url})
+        return set(self._http.get("/list_workers").raise_for_status().json()["urls"]) - self._left_to_health_check

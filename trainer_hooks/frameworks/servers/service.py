@@ -1,0 +1,351 @@
+"""Run the supervisors in the framework's rollout manager, and let the manager and the driver wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import httpx
+import ray
+from ray.actor import ActorHandle
+
+from megatron_rollout.patches import patch
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.restarts import RestartPolicy
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.server_protocols import RolloutManager, ServedModel
+from trainer_hooks.frameworks.servers.actors import (
+    ActorLauncher,
+    ActorServer,
+    Background,
+    GroupLayout,
+    failures,
+    probe_generation,
+)
+from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
+from trainer_hooks.frameworks.servers.link import Link, LinkServer
+from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess
+from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Memory, Place, SupervisedServer
+from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
+
+logger = logging.getLogger(__name__)
+
+#: The longest time in seconds between two rounds, and between two looks of a request that is held.
+_ROUND_S = 0.1
+#: Seconds to wait for a probe of all servers, and for the router to list new ones. Both go on afterwards.
+_OBSERVE_S = 10.0
+_ROUTE_S = 5.0
+
+
+class ServerService:
+    """The supervisors of all models of a rollout manager, with their thread. It implements `ServerControl`.
+
+    Args:
+        routers: The routers that the manager has started, by port.
+        restarts: Whether the policy's servers are restarted here. Otherwise that is left to the framework.
+
+    Attributes:
+        policy: The supervisor of the servers that receive the trainer's weights, if there are any.
+        dead_urls: The URLs of the servers that have been stopped.
+        on_leave: Called with the URL of a server once the router no longer lists it.
+        on_join: Called with the URL of a new server once the router lists it.
+    """
+
+    def __init__(
+        self, manager: RolloutManager, layout: GroupLayout, routers: Mapping[int, RouterProcess], restarts: bool
+    ) -> None:
+        self.stopped = threading.Event()
+        self.on_leave: Callable[[str], None] = lambda url: None
+        self.on_join: Callable[[str], None] = lambda url: None
+        self._manager = manager
+        self._args = manager.args
+        self._changed = threading.Condition()
+        self._due = threading.Event()
+        self._background = Background(self._due.set)
+        self._model = manager._get_updatable_server()
+        #: Bounds every wait for a recovery, which may take a server's start and a weight update.
+        self._limit_s = 2.0 * self._args.cell_start_timeout
+        self._supervisors = {
+            (model.router_ip.strip("[]"), int(model.router_port)): self._supervise(model, layout, routers, restarts)
+            for model in manager.servers.values()
+        }
+        self.policy = None
+        if self._model is not None:
+            self.policy = self._supervisors[self._model.router_ip.strip("[]"), int(self._model.router_port)]
+        self._keeps_log = restarts
+        self._log: list[LogEntry] = []
+        self._logged = 0
+        self._alive = self._urls()
+        self._listed = set(self._alive)
+        self.dead_urls: set[str] = set()
+        self._holding: list[ServerSupervisor] = []
+        self._generations = 0
+        self._rescuing = False
+        self._rescue_failure = ""
+        self._link: LinkServer | None = None
+        self._versions: VersionCheck | None = None
+        self._hold_requests()
+        threading.Thread(target=self._run, name="server-supervisor", daemon=True).start()
+
+    def _supervise(
+        self, model: ServedModel, layout: GroupLayout, routers: Mapping[int, RouterProcess], restarts: bool
+    ) -> ServerSupervisor:
+        args = self._args
+        launcher = ActorLauncher(model, layout, self._background)
+        # A new router would lack the external servers, which are not supervised.
+        child = None if args.rollout_external else routers.get(int(model.router_port))
+        url = f"http://{model.router_ip}:{model.router_port}"
+        router = HttpRouter(args, url, child, launcher.worker_types, self._background)
+        colocated = [group.needs_offload for group, _ in launcher.positions]
+        policy = None
+        if restarts and model is self._model and not args.rollout_external:
+            policy = RestartPolicy(max_restarts=args.max_cell_restarts)
+        return ServerSupervisor(launcher, router, colocated, policy, args.cell_start_timeout, time.monotonic)
+
+    def link(self) -> Link:
+        """Return the driver's `ServerControl`."""
+        if self._link is None:
+            self._link = LinkServer(self, ray.util.get_node_ip_address(), 2.0 * self._limit_s)
+        return self._link.link
+
+    def close(self) -> None:
+        """Stop supervising, so that the end of the run does not look like a failure."""
+        with self._changed:
+            self.stopped.set()
+
+    def _run(self) -> None:
+        while not self.stopped.is_set():
+            self._due.wait(_ROUND_S)
+            self._due.clear()
+            try:
+                self._round()
+            except Exception:
+                logger.exception("A round of the server supervisor failed and will be repeated")
+                time.sleep(1.0)
+
+    def _round(self) -> None:
+        with self._changed:
+            for supervisor in () if self.stopped.is_set() else self._supervisors.values():
+                supervisor.reconcile()
+                self._take_events(supervisor)
+            alive = self._urls()
+            self.dead_urls = (self.dead_urls | self._alive) - alive
+            self._alive = alive
+            self._holding = [one for one in self._supervisors.values() if one.holds_requests]
+            self._announce_routes()
+            self._changed.notify_all()
+
+    def _take_events(self, supervisor: ServerSupervisor) -> None:
+        if supervisor is self.policy and self._keeps_log:
+            self._log += map(entry_of, supervisor.events)
+        supervisor.events.clear()
+
+    def _urls(self) -> set[str]:
+        servers = [server for supervisor in self._supervisors.values() for server in supervisor.servers]
+        return {server.process.url for server in servers if server.process and server.joined}
+
+    def _announce_routes(self) -> None:
+        if self.policy is None or (listed := self.policy.routing.listed) is None:
+            return
+        for url in self._listed - listed - self._alive:
+            self._listed.remove(url)
+            self._background(functools.partial(self.on_leave, url))
+        for url in (listed & self._alive) - self._listed:
+            self._listed.add(url)
+            self._background(functools.partial(self.on_join, url))
+
+    def _wait(self, condition: Callable[[], object], timeout_s: float) -> bool:
+        self._due.set()
+        with self._changed:
+            return bool(self._changed.wait_for(condition, timeout_s))
+
+    # For the rollout manager
+
+    def check(self) -> None:
+        """Probe all servers now."""
+        with self._changed:
+            for supervisor in self._supervisors.values():
+                supervisor.observe_again()
+        self._wait(lambda: all(one.observed for one in self._supervisors.values()), _OBSERVE_S)
+
+    def offload(self, tags: Sequence[str] | None = None) -> None:
+        """Free the GPUs for a colocated trainer. A replacement that is starting on them has to finish first."""
+        self._manager.health_monitoring_pause()
+        with self._changed:
+            for supervisor in self._supervisors.values():
+                supervisor.set_memory(supervisor.memory - frozenset(tags or ALL_MEMORY), offloaded=True)
+        self._wait(lambda: all(one.memory_settled for one in self._supervisors.values()), self._limit_s)
+        self._call_colocated(self._supervisors.values(), "release_memory_occupation", tags)
+
+    def onload(self, tags: Sequence[str] | None = None) -> None:
+        """Take the GPUs back from a colocated trainer."""
+        self._call_colocated(self._supervisors.values(), "resume_memory_occupation", tags)
+        with self._changed:
+            for supervisor in self._supervisors.values():
+                supervisor.set_memory(supervisor.memory | frozenset(tags or ALL_MEMORY), offloaded=False)
+
+    def _call_colocated(self, supervisors: Iterable[ServerSupervisor], method: str, tags: Sequence[str] | None) -> None:
+        options = {} if tags is None else {"tags": list(tags)}
+        with self._changed:
+            calls = {
+                (supervisor, server, server.process): getattr(server.process.leader, method).remote(**options)
+                for supervisor in supervisors
+                for server in supervisor.servers
+                if server.colocated and server.joined and isinstance(server.process, ActorServer)
+            }
+        for (supervisor, server, process), error in failures(calls, self._args.cell_progress_timeout):
+            with self._changed:
+                if server.process is process:
+                    supervisor.drop(server.number, f"{method} failed: {first_line(error)}")
+
+    def begin_generation(self) -> None:
+        """Record that a rollout or an evaluation needs servers, so that the trainers may be asked for weights."""
+        with self._changed:
+            self._generations += 1
+
+    def end_generation(self) -> None:
+        """Wait until no weights are being pushed, since the training script will use the trainers and the GPUs next."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._rescuing, self._limit_s)
+            self._generations -= 1
+
+    @property
+    def failure(self) -> str:
+        """Why generation cannot succeed any more, or ""."""
+        return self._rescue_failure or (self.policy.failure if self.policy else "")
+
+    def explain(self, error: Exception) -> None:
+        """Raise NoLiveEngines from an error of a rollout function, if the loss of the servers or the router caused it."""
+        if self.policy is None or isinstance(error, NoLiveEngines):
+            return
+        if self.failure or (self.policy.servers and not self.policy.serves):
+            raise NoLiveEngines(self.failure or "all rollout servers have died") from error
+        if self.policy.routing.listed is None and isinstance(error, httpx.TransportError):
+            raise NoLiveEngines("the router does not answer") from error
+
+    @property
+    def version(self) -> int:
+        """The weight version that the servers hold, or 0 before the first update."""
+        return (self.policy and self.policy.version) or 0
+
+    def check_samples(self, rollout_id: int, samples: Iterable[object], first_version: int) -> None:
+        """Mask the samples of stale weights, and log the versions. `first_version` is `version` before the rollout."""
+        if self.policy is None:
+            return
+        self._versions = self._versions or VersionCheck(self._args, len(self._supervisors) > 1)
+        fields = self._versions.check(samples, first_version, self.version, self.policy.has_restarted)
+        with self._changed:
+            self._log.append(LogEntry("weight_versions", {"rollout_id": rollout_id, **fields}))
+
+    def _hold_requests(self) -> None:
+        async def send_when_served(client: httpx.AsyncClient, request: httpx.Request, **options: object) -> object:
+            supervisor = self._supervisors.get((request.url.host, request.url.port or 80))
+            deadline = time.monotonic() + self._limit_s
+            while supervisor and self._holds(supervisor) and time.monotonic() < deadline:
+                await asyncio.sleep(_ROUND_S)
+            return await send(client, request, **options)
+
+        send = patch(
+            httpx.AsyncClient,
+            "send",
+            send_when_served,
+            reason="Requests wait for a new server or router instead of using up their retries.",
+        )
+
+    def _holds(self, supervisor: ServerSupervisor) -> bool:
+        return not (self.stopped.is_set() or self._rescue_failure) and (self._rescuing or supervisor in self._holding)
+
+    # For the driver; see `ServerControl`
+
+    def roster(self) -> list[RolloutServer]:
+        if (model := self._model) is None or self.policy is None:
+            return []
+        with self._changed:
+            handles = [_leader(server) for server in self.policy.servers] or model.engines  # Those are external.
+        configs = getattr(model, "engine_parallel_configs", [None] * len(handles))
+        rows = zip(handles, model.engine_gpu_counts, model.engine_gpu_offsets, configs, strict=True)
+        return [RolloutServer(number, *row) for number, row in enumerate(rows)]
+
+    def report(self, received: int) -> ServerReport:
+        with self._changed:
+            if self.policy is None:
+                return ServerReport()
+            self._take_events(self.policy)
+            del self._log[: received - self._logged]
+            self._logged = received
+            incomplete = not all(server.joined for server in self.policy.servers)
+            return ServerReport(list(self._log), incomplete, self._needs_trainer())
+
+    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+        with self._changed:
+            if self.policy is not None and self.policy.servers:
+                self.policy.follow_hardware(places)
+
+    def find_deaths(self) -> None:
+        self.check()
+
+    def drop(self, number: int, cause: str) -> None:
+        with self._changed:
+            if self.policy is not None:
+                self.policy.drop(number, cause)
+
+    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
+        if (policy := self.policy) is None:
+            return
+        self._manager.health_monitoring_pause()
+        with self._changed:
+            policy.rollout_id = rollout_id
+            policy.begin_update()
+        if self._manager._health_monitors and not paused:
+            self.check()
+            probe_generation(self._manager._health_monitors)
+        self.check()
+        self._wait(lambda: policy.failure or policy.admit(wait_for_all), self._limit_s)
+        if policy.servers and not any(server.joined for server in policy.servers):
+            raise NoLiveEngines(policy.failure or f"no rollout server came back within {self._limit_s:g} s")
+
+    def end_update(self, version: int) -> None:
+        if (policy := self.policy) is not None:
+            with self._changed:
+                policy.end_update(version)
+                self._rescue_failure = ""
+            self._wait(lambda: policy.routing.settled, _ROUTE_S)
+
+    def _needs_trainer(self) -> bool:
+        return self.policy is not None and self.policy.needs_trainer and self._generations > 0
+
+    def begin_rescue(self) -> bool:
+        with self._changed:
+            if not self._needs_trainer():
+                return False
+            self._rescuing = True
+        if self._args.offload_rollout:  # A colocated trainer needs the memory of the KV cache in order to send.
+            self._set_policy_memory(frozenset({"weights"}))
+        return True
+
+    def _set_policy_memory(self, memory: Memory) -> None:
+        assert self.policy is not None
+        with self._changed:
+            self.policy.set_memory(memory, offloaded=False)
+
+    def end_rescue(self, failure: str) -> None:
+        try:
+            if self._args.offload_rollout and self.policy and not failure:
+                self._call_colocated([self.policy], "resume_memory_occupation", ["kv_cache", "cuda_graph"])
+                self._set_policy_memory(ALL_MEMORY)
+            for monitor in self._manager._health_monitors:
+                monitor.resume()
+        finally:
+            with self._changed:
+                self._rescuing = False
+                self._rescue_failure = failure
+                self._changed.notify_all()
+
+
+def _leader(server: SupervisedServer) -> ActorHandle | None:
+    return server.process.leader if server.joined and isinstance(server.process, ActorServer) else None

@@ -1,0 +1,92 @@
+"""Check the weight versions of a rollout's samples before they are trained.
+
+With the framework's own rollout function and no buffer, a sample is generated within one call of `generate`, so it must
+come from the versions that the servers held in that call. Partial rollouts, asynchronous rollout functions and the
+user's code may keep samples for any time, or get them elsewhere. There only the servers' initial weights are ruled out.
+"""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from trainer_hooks.audit.staleness import find_stale, is_allowed
+from trainer_hooks.frameworks.server_protocols import GeneratedSample
+
+_OWN_ROLLOUTS = (
+    "slime.rollout.sglang_rollout.generate_rollout",
+    "miles.rollout.sglang_rollout.generate_rollout",
+    "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
+)
+_OWN_DATA_SOURCES = ("slime.rollout.data_source.", "miles.rollout.data_source.")
+#: The options with which a sample can be older than its rollout, or come from other servers.
+_KEEP_SAMPLES = (
+    "partial_rollout",
+    "fully_async",
+    "custom_generate_function_path",
+    "rollout_all_samples_process_path",
+    "rollout_sample_filter_path",
+    "buffer_filter_path",
+    "load_debug_rollout_data",
+    "ci_inject_rollout_data_path",
+)
+
+
+class VersionCheck:
+    """Masks the loss of samples from weights that the run does not allow. It never ends a run.
+
+    Args:
+        serves_frozen_models: Whether other servers of the run rightly keep their initial weights.
+        versions_of: Returns the versions that generated a sample.
+    """
+
+    def __init__(
+        self,
+        args: Namespace,
+        serves_frozen_models: bool,
+        versions_of: Callable[[Any], Iterable[object]] = lambda sample: sample.weight_versions,
+    ) -> None:
+        self._versions_of = versions_of
+        self._within_rollout = (
+            args.rollout_function_path in _OWN_ROLLOUTS
+            and str(args.data_source_path).startswith(_OWN_DATA_SOURCES)
+            and not any(getattr(args, name, None) for name in _KEEP_SAMPLES)
+        )
+        self._allows_initial = serves_frozen_models
+        self._labels_agree = False
+
+    def check(self, samples: Iterable[object], first: int, last: int, has_restarted: bool) -> dict[str, object]:
+        """Check one rollout, and return the fields of its `weight_versions` event.
+
+        Args:
+            first: The servers' version when the rollout began.
+            last: Their version when it ended.
+            has_restarted: Whether a server has been restarted. Before that, none of ours can have its initial weights.
+        """
+        flat = list(_flattened(samples))
+        versions = [set(map(str, self._versions_of(sample))) for sample in flat]
+        seen = set().union(*versions)
+        # Servers that do not label their replies with our versions cannot be judged by them.
+        self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)
+        self._allows_initial |= "0" in seen and not has_restarted
+        newest = None
+        if self._within_rollout and self._labels_agree:
+            oldest = first
+            # Later weights are not stale. The audit reports a version that no server was sent.
+            newest = max([last, *(int(version) for version in seen if version.isdecimal())])
+        else:
+            oldest = 0 if self._allows_initial else 1
+        rows, fields = find_stale(versions, oldest, newest)
+        for row in rows:
+            flat[row].remove_sample = True
+            flat[row].loss_mask = [0] * flat[row].response_length
+        return fields
+
+
+def _flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
+    for sample in samples:
+        if isinstance(sample, list):
+            yield from _flattened(sample)
+        elif hasattr(sample, "weight_versions"):
+            yield sample  # type: ignore[misc]

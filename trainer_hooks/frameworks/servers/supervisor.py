@@ -1,0 +1,393 @@
+"""The supervisor of one model's rollout servers, for slime and Miles alike. It has no threads and does no I/O.
+
+Every call of `reconcile` compares what is wanted with what was observed, and takes the next step for each difference:
+
+    DOWN -> STARTING -> WAITING -> (a copy of another server's weights, or UPDATING) -> SERVING
+
+A failure in any state leads to DOWN. Nothing depends on a step having worked, so a lost one is simply taken again.
+`service.py` runs this class in the framework's rollout manager.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.restarts import RestartPolicy
+from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
+from trainer_hooks.frameworks.servers.states import (
+    ALL_MEMORY,
+    Memory,
+    PendingStep,
+    Place,
+    Probe,
+    ServerEvent,
+    ServerLauncher,
+    ServerProcess,
+    ServerState,
+    SupervisedServer,
+)
+
+logger = logging.getLogger(__name__)
+
+#: The seconds between two probes of a server grow with the number of servers, between these bounds.
+_PROBE_MIN_S = 0.25
+_PROBE_MAX_S = 2.0
+_PROBE_PER_SERVER_S = 0.02
+#: Seconds between two readings of a server's weight version.
+_VERSION_S = 10.0
+#: Timeouts in seconds for killing a server and for copying weights, and the delay after a failed copy.
+_STOP_S = 30.0
+_COPY_S = 720.0
+_COPY_AGAIN_S = 30.0
+#: Seconds for which requests wait for the router to list a server that could serve them.
+_UNLISTED_S = 150.0
+
+
+class ServerSupervisor:
+    """Decides about the servers behind one router. It is not thread-safe.
+
+    Args:
+        colocated: For each server, whether it hands its GPU memory to a trainer between rollouts.
+        restarts: None leaves restarts and weights to the framework. Dead servers then only leave the router.
+        start_timeout_s: How long a server may take to start, and how long all servers may be without GPUs.
+        clock: Returns the time in seconds.
+
+    Attributes:
+        version: The weight version of the last complete update, or None before the first.
+        rollout_id: The current rollout, by which restarts are counted. The caller keeps it up to date.
+        events: Deaths and restarts, for the caller to take.
+        reports_versions: Whether a server was ever seen to report `version`. Until then, none is judged by its own.
+        has_restarted: Whether a replacement was ever started.
+    """
+
+    def __init__(
+        self,
+        launcher: ServerLauncher,
+        router: RouterControl,
+        colocated: Sequence[bool],
+        restarts: RestartPolicy | None,
+        start_timeout_s: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self.servers = [SupervisedServer(number, shares) for number, shares in enumerate(colocated)]
+        self.routing = Routing(router, clock)
+        self.version: int | None = None
+        self.rollout_id = 0
+        self.events: list[ServerEvent] = []
+        self.reports_versions = False
+        self.has_restarted = False
+        self.memory = ALL_MEMORY
+        self.offloaded = False
+        self._launcher = launcher
+        self._restarts = restarts
+        self._start_timeout_s = start_timeout_s
+        self._clock = clock
+        self._updating = False
+        self._knows_places = False
+        #: Counts the changes after which an observation or a copy that began earlier is out of date.
+        self._epoch = 0
+        self._had_gpus_at = clock()
+        self._routed_at = clock()
+        for server in self.servers:
+            self._adopt(server)
+        self._route()
+
+    # What is wanted
+
+    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+        """Record where the servers should run. A server with other GPUs than before gets a new restart budget."""
+        for number, place in places.items():
+            server = self.servers[number]
+            if not self._knows_places:
+                server.started_on = place
+            elif place != server.place:
+                server.restarts = []
+                server.failures = 0
+                server.retries = 0
+                server.given_up = False
+                server.start_at = -math.inf
+            server.place = place
+        self._knows_places = True
+
+    def set_memory(self, memory: Memory, offloaded: bool) -> None:
+        """Record what colocated servers hold, and whether a trainer has their GPUs. The caller tells those that joined."""
+        self.memory = memory
+        self.offloaded = offloaded
+        self.observe_again()
+
+    def drop(self, number: int, cause: str) -> None:
+        """Stop a server that has failed a call."""
+        if self.servers[number].joined:
+            self._stop(self.servers[number], cause)
+            self._route()
+
+    def observe_again(self) -> None:
+        """Probe all servers in the next round. `observed` says when they have answered."""
+        self._epoch += 1
+        for server in self.servers:
+            server.probe_at = -math.inf
+            server.version_at = -math.inf
+
+    def begin_update(self) -> None:
+        """Let no server join except through `admit`, so that none misses the weight update."""
+        self._updating = True
+        self.set_memory(self.memory, offloaded=False)
+
+    def admit(self, wait_for_all: bool) -> bool:
+        """Add the waiting servers to the update. Return whether it can start, or else must be asked again later."""
+        if any(server.step and server.step.copies for server in self.servers):
+            return False
+        for server in self._in(ServerState.WAITING):
+            if server.step is None and server.memory == self._memory_of(server):
+                self._join(server, ServerState.UPDATING)
+        if self._in(ServerState.WAITING) or (wait_for_all and any(map(self._is_coming, self.servers))):
+            return False
+        return not self.servers or any(server.joined for server in self.servers)
+
+    def end_update(self, version: int) -> None:
+        """Record that all servers that have joined hold `version`."""
+        for server in self._in(ServerState.SERVING):
+            server.failures = 0
+            server.retries = 0
+        for server in self._in(ServerState.UPDATING):
+            server.state = ServerState.SERVING
+        self.version = version
+        self._updating = False
+        self.observe_again()
+        self._route()
+
+    # What is observed
+
+    @property
+    def observed(self) -> bool:
+        """Whether all servers were probed since `observe_again`, and the dead ones have been killed."""
+        stopping = any(server.step for server in self._in(ServerState.DOWN))
+        return not stopping and all(server.probed_epoch == self._epoch for server in self.servers if server.joined)
+
+    @property
+    def memory_settled(self) -> bool:
+        """Whether the colocated servers that have not joined hold just `memory`, and none is starting or copying."""
+        pending = [server for server in self.servers if server.colocated and not server.joined]
+        return all(one.step is None and (one.process is None or one.memory == self.memory) for one in pending)
+
+    @property
+    def serves(self) -> bool:
+        """Whether a server has the current weights."""
+        return bool(self._in(ServerState.SERVING))
+
+    @property
+    def needs_trainer(self) -> bool:
+        """Whether a replacement waits for weights that only a trainer still has."""
+        waits = any(server.step is None for server in self._in(ServerState.WAITING))
+        return waits and not (self.serves or self._updating or self.offloaded)
+
+    @property
+    def failure(self) -> str:
+        """Why no server will come back, or ""."""
+        if not self.servers or any(server.process for server in self.servers):
+            return ""
+        if self._restarts is None:
+            return "all rollout servers have died"
+        placed = [server for server in self.servers if server.place is not None]
+        if placed and all(server.given_up and (server.retries or server.start_at == math.inf) for server in placed):
+            return "all rollout servers have died, and have used up their restarts (--max-cell-restarts)"
+        if self._clock() > self._had_gpus_at + self._start_timeout_s:
+            return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
+        return ""
+
+    @property
+    def holds_requests(self) -> bool:
+        """Whether a request should wait, because it would fail now and can succeed later."""
+        if self.serves:
+            return self._routed_at < self._clock() < self._routed_at + _UNLISTED_S and not self._is_routed()
+        return bool(self.servers) and self._restarts is not None and not self.failure
+
+    # One round
+
+    def reconcile(self) -> None:
+        """Take in what has finished since the last call, and start what is due."""
+        for server in self.servers:
+            self._finish_step(server)
+            self._observe(server)
+        for server in self.servers:
+            self._advance(server)
+        if not self._knows_places or any(server.process or server.place is not None for server in self.servers):
+            self._had_gpus_at = self._clock()
+        self._route()
+        self.routing.reconcile()
+        if not self.serves or self._is_routed():
+            self._routed_at = self._clock()
+
+    def _route(self) -> None:
+        processes = [server.process for server in self._in(ServerState.SERVING)]
+        self.routing.want({process.url for process in processes if process and process.url})
+
+    def _is_routed(self) -> bool:
+        listed = self.routing.listed or ()
+        return any(server.process and server.process.url in listed for server in self._in(ServerState.SERVING))
+
+    def _finish_step(self, server: SupervisedServer) -> None:
+        if (step := server.step) is None:
+            return
+        if step.future.done():
+            error = step.future.exception()
+            server.step = None
+            step.finish("" if error is None else first_line(error))
+        elif self._clock() > step.deadline:
+            server.step = None
+            self._stop(server, step.timeout)
+
+    def _observe(self, server: SupervisedServer) -> None:
+        if server.probe is not None and server.probe.done():
+            probe = Probe() if server.probe.exception() else server.probe.result()
+            server.probe = None
+            server.probed_epoch = server.probe_epoch
+            if cause := probe.failure or self._wrong_version(server, probe.version):
+                self._stop(server, cause)
+        now = self._clock()
+        if server.process is None or server.state is ServerState.STARTING or server.probe or now < server.probe_at:
+            return
+        with_version = now >= server.version_at and self._must_be_current(server)
+        server.probe = server.process.probe(with_version)
+        server.probe_epoch = self._epoch
+        server.probe_at = now + min(_PROBE_MAX_S, max(_PROBE_MIN_S, _PROBE_PER_SERVER_S * len(self.servers)))
+        if with_version:
+            server.version_at = now + _VERSION_S
+
+    def _must_be_current(self, server: SupervisedServer) -> bool:
+        at_rest = self.version is not None and not self._updating
+        return at_rest and server.state is ServerState.SERVING and self._memory_of(server) == ALL_MEMORY
+
+    def _wrong_version(self, server: SupervisedServer, found: str | None) -> str:
+        if found is None or server.probe_epoch != self._epoch or not self._must_be_current(server):
+            return ""
+        if found == str(self.version):
+            self.reports_versions = True
+        elif self.reports_versions:
+            return f"it holds weight version {found} instead of {self.version}"
+        return ""
+
+    def _advance(self, server: SupervisedServer) -> None:
+        if self._restarts is None:
+            if server.process is None and server.step is None:
+                self._adopt(server)
+        elif server.process is None:
+            if server.step is None:
+                self._restart(server, self._restarts)
+        elif server.started_on != server.place and (self._updating or not server.joined):
+            self._stop(server, "its GPUs were lost or excluded")  # A server that still works finishes its rollout.
+        elif server.state is ServerState.WAITING and server.step is None:
+            if server.memory != self._memory_of(server):
+                self._change_memory(server, server.process)
+            else:
+                self._copy_weights(server, server.process)
+
+    # The steps
+
+    def _adopt(self, server: SupervisedServer) -> None:
+        if (process := self._launcher.find(server.number)) is not None:
+            server.process = process
+            server.state = ServerState.SERVING
+
+    def _restart(self, server: SupervisedServer, policy: RestartPolicy) -> None:
+        if server.place is None:
+            return
+        now = self._clock()
+        server.restarts = [at for at in server.restarts if at > self.rollout_id - policy.window_steps]
+        if not server.given_up and len(server.restarts) >= policy.max_restarts:
+            server.given_up = True
+            server.start_at = now + policy.retry_delay_s(server.retries) if policy.max_restarts else math.inf
+            cause = f"it failed after {len(server.restarts)} restarts"
+            logger.warning("Rollout server %d is given up: %s.", server.number, cause)
+            self._report("cell_given_up", server, cause)
+        if now < server.start_at or (server.colocated and self.offloaded):
+            return
+
+        def finish(failure: str) -> None:
+            if failure:
+                self._stop(server, failure)
+            else:
+                server.state = ServerState.WAITING
+
+        server.retries += server.given_up
+        server.given_up = False
+        server.failures += 1
+        server.restarts.append(self.rollout_id)
+        server.process, started = self._launcher.start(server.number, server.place)
+        server.state = ServerState.STARTING
+        server.started_on = server.place
+        server.memory = ALL_MEMORY
+        server.copy_at = -math.inf
+        self.has_restarted = True
+        timeout = f"it did not start within {self._start_timeout_s:g} s (--cell-start-timeout)"
+        server.step = PendingStep(started, now + self._start_timeout_s, timeout, finish)
+
+    def _change_memory(self, server: SupervisedServer, process: ServerProcess) -> None:
+        def finish(failure: str) -> None:
+            if failure:
+                self._stop(server, failure)
+
+        changed = process.change_memory(server.memory, self.memory)
+        server.memory = self.memory
+        deadline = self._clock() + self._start_timeout_s
+        server.step = PendingStep(changed, deadline, "it hangs while it moves its GPU memory", finish)
+
+    def _copy_weights(self, server: SupervisedServer, process: ServerProcess) -> None:
+        copying = any(one.step and one.step.copies for one in self.servers)
+        current = [one.process for one in self.servers if one.process and self._must_be_current(one)]
+        sources = [source for source in current if process.can_copy_from(source)]
+        if copying or not sources or self._clock() < server.copy_at:
+            return
+        version = self.version
+
+        def finish(failure: str) -> None:
+            if failure:
+                log = logger.warning if server.copy_at == -math.inf else logger.debug
+                log("Rollout server %d could not copy the weights of another: %s", server.number, failure)
+                server.copy_at = self._clock() + _COPY_AGAIN_S
+            elif self.version == version and not self._updating and self._memory_of(server) == ALL_MEMORY:
+                self._join(server, ServerState.SERVING)
+
+        copied = process.copy_from(sources[server.number % len(sources)])
+        server.step = PendingStep(copied, self._clock() + _COPY_S, "it hangs while it copies weights", finish, True)
+
+    def _join(self, server: SupervisedServer, state: ServerState) -> None:
+        assert server.process is not None
+        server.process.join()
+        server.state = state
+        logger.warning("Rollout server %d has restarted.", server.number)
+        self._report("cell_restarted", server)
+
+    def _stop(self, server: SupervisedServer, cause: str) -> None:
+        if server.process is None:
+            return
+        if server.joined:
+            logger.warning("Rollout server %d at %s is out of service: %s", server.number, server.process.url, cause)
+            self._report("cell_dead", server, cause)
+            server.incarnation += 1
+        else:
+            logger.warning("Rollout server %d did not restart: %s", server.number, cause)
+        now = self._clock()
+        stopped: Future[None] = server.process.stop()
+        server.step = PendingStep(stopped, now + _STOP_S, "", lambda _: None)
+        server.process = None
+        server.probe = None
+        server.state = ServerState.DOWN
+        server.start_at = now + (self._restarts.delay_s(server.failures) if self._restarts else 0.0)
+
+    def _report(self, kind: str, server: SupervisedServer, cause: str = "") -> None:
+        self.events.append(ServerEvent(kind, server.number, server.incarnation, cause))
+
+    def _in(self, state: ServerState) -> list[SupervisedServer]:
+        return [server for server in self.servers if server.state is state]
+
+    def _memory_of(self, server: SupervisedServer) -> Memory:
+        return self.memory if server.colocated else ALL_MEMORY
+
+    def _is_coming(self, server: SupervisedServer) -> bool:
+        """Return whether a server is on its way back, as opposed to serving, given up or without GPUs."""
+        return not server.joined and server.place is not None and not server.given_up

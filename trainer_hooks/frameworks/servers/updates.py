@@ -1,0 +1,109 @@
+"""Trainer cells that send weights to supervised servers: when the training script asks, and when all servers are new."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import threading
+from typing import Any
+
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.cell_group import FrameworkCells
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.run import Run
+from trainer_hooks.frameworks.servers.pool import ServerPool
+
+logger = logging.getLogger(__name__)
+
+#: Seconds within which a server gives up a broadcast whose sender has vanished.
+LEAVE_BROADCAST_S = 150.0
+#: Held while the trainers work for the script or for a rescue. The actor and the critic share their GPUs, and so this.
+_TRAINERS = threading.RLock()
+#: The servers of each run that has sent weights.
+_POOLS: dict[Run, ServerPool] = {}
+
+
+class UpdatingCells(FrameworkCells):
+    """A subclass provides `_send_weights`."""
+
+    #: The version of the last weight update, and whether the weights have changed since.
+    _version = 0
+    _has_trained = False
+
+    @functools.cached_property
+    def _pool(self) -> ServerPool:
+        return ServerPool(self.args, self._manager, self.run.slots, self.run.log)
+
+    def _send_weights(self) -> None:
+        """Send the weights as `_version + 1` to all servers in service. Call `_pool.repair` before each try."""
+        raise NotImplementedError
+
+    def update_weights(self) -> None:
+        """Send the weights to all live servers, and retry if a cell or a server dies meanwhile.
+
+        Raises:
+            NoLiveCells: No trainer cell is left.
+            NoLiveEngines: No server is left.
+            RuntimeError: The update keeps failing although nothing dies.
+        """
+        if self.args.debug_train_only:
+            return
+        with _TRAINERS:
+            if self.run not in _POOLS:
+                _POOLS[self.run] = self._pool
+                self._pool.watch(self._rescue)
+            self._update()
+            self.run.begin(self.next_rollout)
+
+    def _update(self) -> None:
+        self._send_weights()
+        self._version += 1
+        self._has_trained = False
+        self.cells.version = self._version
+        self._pool.control.end_update(self._version)
+
+    def _rescue(self) -> None:
+        """Give weights to new servers in the middle of a rollout, whose requests wait meanwhile."""
+        control = self._pool.control
+        with _TRAINERS, contextlib.suppress(NoLiveEngines):  # The script notices a dead manager itself.
+            if not control.begin_rescue():
+                return
+            logger.warning("No rollout server has the weights, so the trainers send them again.")
+            failure = ""
+            version = self._version
+            try:
+                if not self._has_trained:  # The same weights keep their version.
+                    self._version -= 1
+                self._update()
+            except Exception as error:
+                self._version = max(self._version, version)  # The next weights must not reuse a version.
+                logger.exception("The trainers could not send their weights")
+                failure = f"all rollout servers have died, and new ones got no weights ({first_line(error)})"
+            control.end_rescue(failure)
+
+    def async_train(self, *arguments: Any, **options: Any) -> list[Any]:
+        with _TRAINERS:
+            if pool := _POOLS.get(self.run):
+                pool.log_events()  # The check of a rollout's weight versions comes before its samples.
+            self._has_trained = True
+            return super().async_train(*arguments, **options)
+
+    def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
+        with _TRAINERS:
+            return super().save_model(rollout_id, force_sync)
+
+    def _all(self, name: str, *arguments: object, **options: object) -> list[object]:
+        with _TRAINERS:
+            return super()._all(name, *arguments, **options)
+
+    def export_hf(self, rollout_id: int, path: str) -> None:
+        with _TRAINERS:
+            super().export_hf(rollout_id, path)
+
+    def _end(self) -> None:
+        if pool := _POOLS.pop(self.run, None):
+            pool.close()
+        super()._end()
+        if pool:
+            pool.threads.join(self.timeouts.kill_s)

@@ -1,0 +1,85 @@
+"""Convert and store a rollout's samples with slime's own function, but leave the split among cells to the driver."""
+
+from __future__ import annotations
+
+import array
+from argparse import Namespace
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from types import ModuleType, SimpleNamespace
+
+import numpy as np
+import ray
+from slime.utils.misc import Box
+
+from megatron_rollout.patches import patched
+from trainer_hooks.frameworks.stored_batch import Put, redirected_puts, store_batch
+from trainer_hooks.frameworks.trainer_protocols import Batch
+
+#: The per-token columns that slime converts from lists to tensors, with an `array` type code that loses no precision.
+_TYPE_CODES = {"tokens": "q", "loss_masks": "q", "rollout_log_probs": "d", "teacher_log_probs": "d"}
+
+
+@dataclass(frozen=True)
+class Splitter:
+    """slime's method that splits a batch over data-parallel ranks, and the module whose functions that method calls."""
+
+    module: ModuleType
+    method: Callable[[object, Batch], Sequence[Box]]
+
+    def split(self, args: Namespace, config: dict[str, int], batch: Batch) -> Sequence[Box]:
+        """Split `batch` over the data-parallel ranks of one cell."""
+        return self.method(SimpleNamespace(args=args, train_parallel_config=config), batch)
+
+    def store(self, args: Namespace, batch: Batch) -> Batch:
+        """Store the samples of `batch` as slime's own split converts them. See `store_batch`."""
+        splitting = self.module
+
+        def package(padded: Batch, put: Put) -> None:
+            rows = [[row] for row in range(len(padded["tokens"]))]
+            with (
+                redirected_puts(splitting, put),
+                _fast_tensors(splitting),
+                patched(
+                    splitting,
+                    "build_dp_schedule",
+                    lambda *_, **__: (rows, [[[0]]] * len(rows), [1], [len(rows)]),
+                    params=("total_lengths", "global_batch_size"),
+                    reason="Convert each sample separately, because the driver assigns them to cells later.",
+                ),
+            ):
+                self.split(args, {"dp_size": len(rows)}, padded)
+
+        return store_batch(batch, package)
+
+    def unsplit(self, args: Namespace, batch: Batch) -> list[Box]:
+        """Return what the rollout manager hands to the driver in place of one shard per rank."""
+        return [Box(ray.put(self.store(args, batch)))]
+
+
+def _fast_tensors(splitting: ModuleType) -> AbstractContextManager[object]:
+    """Return a context in which slime builds its tensors from arrays. `array` reads a list 8 times faster than torch."""
+
+    def tensorize_arrays(shard: Batch) -> None:
+        for name in _TYPE_CODES.keys() & shard.keys():
+            shard[name] = [_as_array(row, _TYPE_CODES[name]) for row in shard[name]]
+        tensorize(shard)
+
+    if not hasattr(splitting, "tensorize_rollout_data_for_training"):
+        return nullcontext()
+    tensorize = splitting.tensorize_rollout_data_for_training
+    return patched(
+        splitting,
+        "tensorize_rollout_data_for_training",
+        tensorize_arrays,
+        reason="torch converts lists of Python numbers slowly.",
+    )
+
+
+def _as_array(row: object, type_code: str) -> object:
+    """Convert a flat list of numbers. Leave anything else to slime."""
+    if isinstance(row, list):
+        with suppress(TypeError, OverflowError):
+            return np.asarray(array.array(type_code, row))
+    return row

@@ -1,0 +1,216 @@
+"""Trainer cells for slime 0.4.0. This was written from its source, and has never run on it."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+import ray
+from ray.actor import ActorHandle
+from slime.data import batch_builder
+from slime.utils.tensor_backper import TensorBackuper
+
+from megatron_rollout.patches import patch
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.servers.actors import failures
+from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
+from trainer_hooks.frameworks.servers.pool import ServerPool
+from trainer_hooks.frameworks.servers.states import Place, ServerEvent
+from trainer_hooks.frameworks.slime.actor import SlimeRank
+from trainer_hooks.frameworks.slime.batches import Splitter
+from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
+
+#: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
+#: because they may legitimately change.
+_WITHHELD = (
+    "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
+    "max_run_restarts", "cell_save_timeout",
+)  # fmt: skip
+_SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
+
+
+class _Rank(SlimeRank):
+    """Emulates --keep-old-actor, which this version lacks and a retried rollout needs for its old logprobs."""
+
+    def init(self, args: Namespace, role: str, **options: object) -> int:
+        vars(args).setdefault("keep_old_actor", False)
+        start = super().init(args, role, **options)
+        if not hasattr(self.weights_backuper, "copy"):
+            self.weights_backuper.copy = self._copy_backup  # type: ignore[method-assign]
+        return start
+
+    def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
+        return super()._new_backuper(weights) if hasattr(TensorBackuper, "create") else TensorBackuper(weights)
+
+    def _guard_updater(self) -> None:
+        """Patch nothing, because the source of this version's weight updaters was not available."""
+
+    def _copy_backup(self, *, src_tag: str, dst_tag: str) -> None:
+        for name, tensor in self.weights_backuper.get(src_tag).items():
+            self.weights_backuper.get(dst_tag)[name].copy_(tensor)
+
+    def compute_log_prob(self, *arguments: object, **options: object) -> object:
+        switches = self.args.keep_old_actor and self._active_model_tag == "actor"
+        if switches:
+            self._switch_model("old_actor")
+        found = super().compute_log_prob(*arguments, **options)  # type: ignore[misc]
+        if switches:
+            self._switch_model("actor")
+        return found
+
+
+class _Cells(SlimeCells):
+    #: The values of `_WITHHELD`, and the groups that are running.
+    withheld: ClassVar[dict[str, object]] = {}
+    running: ClassVar[list[_Cells]] = []
+
+    def __init__(self, args: Namespace, *arguments: Any, **options: Any) -> None:
+        args = copy.copy(args)
+        vars(args).update(self.withheld)
+        super().__init__(args, *arguments, **options)
+
+    def _rank_class(self) -> type[SlimeRank]:
+        return _Rank
+
+    def _splitter(self) -> Splitter:
+        return _SPLITTER
+
+    @functools.cached_property
+    def _pool(self) -> ServerPool:
+        pool = ServerPool(self.args, self._manager, None, self.run.log)
+        pool.control = _SlimeRestarts(self.args, self._manager)
+        return pool
+
+    def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
+        if rollout_manager is not None:
+            # This returns the role's checkpoint. No actors are registered, because cells replace theirs.
+            registered = rollout_manager.register_training_actors.remote(self.role, [], self.args)
+            vars(self.args).update(ray.get(registered))
+        starts = super().create(rollout_manager)
+        self.running.append(self)
+        return starts
+
+    def _end(self) -> None:
+        if self in self.running:
+            self.running.remove(self)
+        super()._end()
+
+
+class _SlimeRestarts:
+    """A `ServerControl` without our supervisor: slime restarts dead servers in place, and only at a weight update."""
+
+    def __init__(self, args: Namespace, manager: ActorHandle) -> None:
+        self._args = args
+        self._manager = manager
+        self._entries: list[LogEntry] = []
+        self._dead: set[int] = set()
+        self._incarnations: Counter[int] = Counter()
+
+    def roster(self) -> list[RolloutServer]:
+        handles, _, _, counts, offsets, configs = ray.get(self._manager.get_updatable_engines_and_lock.remote())
+        rows = zip(handles, counts, offsets, configs, strict=True)
+        return [RolloutServer(number, *row) for number, row in enumerate(rows)]
+
+    def report(self, received: int) -> ServerReport:
+        return ServerReport(self._entries[received:])
+
+    def find_deaths(self) -> None:
+        pings = {one.number: one.handle.get_url.remote() for one in self.roster() if one.handle is not None}
+        for number, error in failures(pings, self._args.cross_cell_timeout):
+            if not self._args.rollout_external:
+                self.drop(number, first_line(error))
+
+    def drop(self, number: int, cause: str) -> None:
+        ray.get(self._manager.remove_engine.remote(number))
+        self._note_changes(cause)
+
+    def prepare_update(self, rollout_id: int, paused: bool, wait_for_all: bool) -> None:
+        ray.get(self._manager.health_monitoring_pause.remote())
+        if paused or self._args.offload_rollout:  # slime's check would kill paused and offloaded servers.
+            self.find_deaths()
+        elif not self._args.rollout_external:
+            ray.get(self._manager.remove_unhealthy_engines.remote())
+        self._note_changes("it failed slime's health check")
+        if any(self._incarnations[number] > self._args.max_cell_restarts for number in self._dead):
+            if len(self._dead) == len(self.roster()):
+                raise NoLiveEngines("all rollout servers have died, and one has used up its restarts")
+        elif self._dead:  # slime restarts all or none.
+            ray.get(self._manager.recover_updatable_engines.remote(), timeout=2 * self._args.cell_start_timeout)
+            self._note_changes("")
+
+    def _note_changes(self, cause: str) -> None:
+        dead = {server.number for server in self.roster() if server.handle is None}
+        for number in sorted(dead - self._dead):
+            self._entries.append(
+                entry_of(ServerEvent("cell_dead", number, self._incarnations[number], cause or "it died"))
+            )
+            self._incarnations[number] += 1
+        for number in sorted(self._dead - dead):
+            self._entries.append(entry_of(ServerEvent("cell_restarted", number, self._incarnations[number])))
+        self._dead = dead
+
+    def follow_hardware(self, places: Mapping[int, Place]) -> None:
+        """Do nothing, because slime owns the GPUs."""
+
+    def end_update(self, version: int) -> None:
+        ray.get(self._manager.clear_updatable_num_new_engines.remote())
+
+    def begin_rescue(self) -> bool:
+        return False
+
+    def end_rescue(self, failure: str) -> None:
+        """Do nothing, because no rescue begins."""
+
+
+def _with_borrowed_engines(manager: type) -> type:
+    """The actor `serving` owns and restarts the engines, and `servers` is only a copy."""
+
+    class BorrowingManager(manager):
+        def __init__(self, *args: object, **kwargs: object) -> None:
+            super().__init__(*args, **kwargs)
+            unsplit = functools.partial(_SPLITTER.unsplit, self.args)
+            patch(self.batch_builder, "split_by_dp", unsplit, reason="The driver splits batches among live cells.")
+
+        def remove_engine(self, number: int) -> None:
+            self.servers = ray.get(self.serving.__ray_call__.remote(_remove_engine, number))
+
+        def remove_unhealthy_engines(self) -> None:
+            self.servers = ray.get(self.serving.finish_rollout.remote())
+
+    return BorrowingManager
+
+
+def _remove_engine(serving: Any, number: int) -> object:
+    """Stop one engine as slime's health check would, so that slime restarts it. This runs in `ServingCluster`."""
+    groups = serving._updatable_server().server_groups
+    group, index = [(group, index) for group in groups for index in range(len(group.engines))][number]
+    next(monitor for monitor in serving._health_monitors if monitor._server_group is group)._kill_engine(index)
+    return serving.servers
+
+
+def _end_cells_first() -> None:
+    def close_after_cells(startup: object, **options: object) -> None:
+        try:
+            for group in _Cells.running[::-1]:
+                group._end()
+        finally:
+            close(startup, **options)
+
+    close = patch(
+        "slime.ray.placement_group.RolloutStartup",
+        "close",
+        close_after_cells,
+        reason="slime 0.4.0 releases the GPUs before its script ends, which would look like the death of all cells.",
+    )
+
+
+def use_trainer_cells(args: Namespace) -> None:
+    """Patch slime in the driver, so that its training scripts create trainer cells."""
+    _install(_Cells, _with_borrowed_engines)
+    _Cells.withheld = {name: vars(args).pop(name) for name in _WITHHELD if hasattr(args, name)}
+    _end_cells_first()

@@ -1,0 +1,64 @@
+"""The server supervisor in slime's rollout manager, with or without trainer cells.
+
+slime disables its router's health checks, and its own check is optional and runs only during generation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from argparse import Namespace
+
+from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.actor_start import use_engine_spares
+from trainer_hooks.frameworks.servers.manager import WatchingManager, with_mixin
+from trainer_hooks.frameworks.servers.service import ServerService
+from trainer_hooks.frameworks.servers.states import EXIT_S
+
+
+def with_watch(manager: type) -> type:
+    """Derive a class from slime's rollout manager that takes dead servers out of service within seconds."""
+    return with_mixin(_SlimeWatchingManager, manager)
+
+
+class _SlimeWatchingManager(WatchingManager):
+    """Without trainer cells, slime restarts dead servers itself at a weight update, given --use-fault-tolerance."""
+
+    rollout_id: int
+
+    def __init__(self, args: Namespace, *more: object, **named: object) -> None:
+        use_engine_spares("slime.ray.rollout", args)
+        super().__init__(args, *more, **named)
+        _stop_aborting_dead_servers(self._service)
+
+    def recover_updatable_engines(self) -> None:
+        self._service.check()  # A server may have died since the last round.
+        super().recover_updatable_engines()  # type: ignore[misc]
+
+    def await_dead_engine(self) -> bool:
+        """After a failed weight update, wait briefly and return whether slime has a server to restart."""
+        deadline = time.monotonic() + EXIT_S
+        while all(server.handle for server in self._service.roster()):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(0.25)
+        return self.rollout_id != -1  # slime restarts none before the first rollout.
+
+
+def _stop_aborting_dead_servers(service: ServerService) -> None:
+    async def abort_while_alive(url: str, *args: object, **kwargs: object) -> None:
+        task = asyncio.ensure_future(abort(url, *args, **kwargs))
+        while not task.done():
+            await asyncio.wait([task], timeout=1.0)
+            if url in service.dead_urls:
+                task.cancel()
+                return
+        task.result()
+
+    abort = patch(
+        "slime.backends.sglang_utils.server_control",
+        "abort_server_until_idle",
+        abort_while_alive,
+        params=("url",),
+        reason="slime retries /abort_request on a dead server for a minute.",
+    )
