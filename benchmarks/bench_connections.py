@@ -25,7 +25,7 @@ def step_ms() -> float:
     from megatron_rollout import device
 
     device.setup_process()
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     logits = torch.randn(_REQUESTS, _VOCAB, device="cuda").mul(8).bfloat16()

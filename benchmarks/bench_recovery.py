@@ -73,7 +73,7 @@ class BareActor:
 
         from megatron_rollout.device import on_gpu
         from megatron_rollout.ray_utils import kill_actors, start_actors
-        from trainer_hooks.cells.health import CellTimeouts
+        from trainer_hooks.cells.supervision.health import CellTimeouts
         from trainer_hooks.trainer.step.driver import TrainSpec
         from trainer_hooks.trainer.step.worker import TrainerWorker
 

@@ -34,7 +34,7 @@ _ANSWER = [{"name": f"the item with the number {i}", "count": 37 * i} for i in r
 
 def step_ms(requests: int, repeats: int) -> dict[str, float]:
     """Time all cases in turn, so that a busy machine slows them alike."""
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     logits = torch.randn(requests, _VOCAB, device=device.device()).mul(4).bfloat16()
@@ -60,7 +60,7 @@ def grammar_times(directory: str) -> dict[str, float]:
     """Follow a JSON answer token by token, on one thread."""
     from transformers import AutoTokenizer
 
-    from megatron_rollout.engine._grammars import Grammars
+    from megatron_rollout.engine.grammar.compiler import Grammars
     from megatron_rollout.types import SamplingParams
 
     tokenizer = AutoTokenizer.from_pretrained(directory)

@@ -16,8 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from megatron_rollout._seeds import skip_draws
-from megatron_rollout.engine.sampling import _random_bits, _token_noise, signed_seed
+from megatron_rollout.engine.sampler.sampler import _random_bits, _token_noise, signed_seed
+from megatron_rollout.seeds import skip_draws
 
 DRAFTS, VOCABULARY, HEAD_WIDTH = 3, 4096, 64
 #: Each new sample is trained on once, followed by this many that are drawn from all samples so far.

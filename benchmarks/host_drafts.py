@@ -24,9 +24,9 @@ from shapes import SHAPES, write_config
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine import engine as engine_module
 from megatron_rollout.engine import runner as runner_module
-from megatron_rollout.engine.attention_plan import PLAN_SLACK, DecodePlanner
+from megatron_rollout.engine.attention.plan import PLAN_SLACK, DecodePlanner
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.cache_size import CacheSize
+from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cuda_graphs import CudaGraphs
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.rank.rollout_rank import RolloutRank

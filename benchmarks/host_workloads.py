@@ -36,17 +36,17 @@ warnings.filterwarnings("ignore")
 device.setup_process()  # This must precede the import of megatron-core.
 
 from megatron_rollout.engine import engine as engine_module  # noqa: E402
-from megatron_rollout.engine.attention_plan import plan_decode  # noqa: E402
-from megatron_rollout.engine.cache_size import CacheSize  # noqa: E402
+from megatron_rollout.engine.attention.plan import plan_decode  # noqa: E402
+from megatron_rollout.engine.cache.cache_size import CacheSize  # noqa: E402
 from megatron_rollout.engine.runner import Launched  # noqa: E402
-from megatron_rollout.engine.sampling import Draws  # noqa: E402
+from megatron_rollout.engine.sampler.sampler import Draws  # noqa: E402
 from megatron_rollout.http.app import build_app, serve  # noqa: E402
 from megatron_rollout.http.leader import LeaderClient  # noqa: E402
 from megatron_rollout.rank.rollout_rank import RolloutRank  # noqa: E402
 from megatron_rollout.rank.step_loop import StepLoop  # noqa: E402
 
 try:
-    from megatron_rollout.engine._block_table import TableMirror
+    from megatron_rollout.engine.cache.block_table import TableMirror
 except ImportError:  # Release a5018e4 uploads the whole table.
     TableMirror = None
 

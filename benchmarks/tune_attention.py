@@ -17,7 +17,7 @@ import numpy as np
 import torch
 import triton
 
-from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
+from megatron_rollout.engine.attention.plan import plan_decode, plan_prefill
 from megatron_rollout.kernels.planned_attention import PlannedAttention, Tiling
 
 #: Query heads, KV heads, key width and value width of Qwen3-4B, Moonlight and Qwen3.5-4B.

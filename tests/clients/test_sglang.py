@@ -14,9 +14,9 @@ from safetensors.torch import load_file
 
 from megatron_rollout.http import control
 from megatron_rollout.http.protocol import parse
-from megatron_rollout.serve._sglang_plugin import VARIABLE
 from megatron_rollout.serve.args import option_problems, parser
 from megatron_rollout.serve.ignored_flags import HARMLESS
+from megatron_rollout.serve.sglang_plugin import VARIABLE
 
 
 @pytest.fixture(scope="module")

@@ -6,8 +6,8 @@ import torch
 from engine_scenarios import gpu_like_engine, live
 from tiny_models import make_model
 
-from megatron_rollout.model.layers._chunked_attention import chunked_attention
 from megatron_rollout.model.layers.attention import varlen_attention
+from megatron_rollout.model.layers.chunked_attention import chunked_attention
 
 SHAPES = {
     "gpt-oss": dict(heads=64, kv_heads=8, width=64, window=128, sinks=True),

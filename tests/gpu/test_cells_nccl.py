@@ -8,7 +8,7 @@ import pytest
 from cells_processes import MemberError, Members, digest, mixed_tensors, sample_state
 from gpu_ranks import GPUS, devices
 
-from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 pytestmark = [pytest.mark.gpus(3), pytest.mark.timeout(300)]
 

@@ -59,7 +59,7 @@ def test_the_nucleus_holds_the_token_and_renormalizes_its_logprob(make_rank):
 
 def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     """Slow decay makes the states matter. The prefills start from nothing and from a snapshot, and two save one."""
-    from megatron_rollout.engine.attention_plan import plan_chunked
+    from megatron_rollout.engine.attention.plan import plan_chunked
     from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
 
     assert has_chunked_kernels(), "install the fla extra"

@@ -11,12 +11,12 @@ from refit_ranks import on_both
 from training_support import _batch, _trainer
 
 from megatron_rollout.device import device
-from trainer_hooks.cells.checksums import checksums, fingerprint
-from trainer_hooks.cells.collectives import CrossCellGroup, StoreServer
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.memory import measure_rank
-from trainer_hooks.cells.state import live_optimizer_state, load_optimizer_state
-from trainer_hooks.cells.state_transfer import receive_state, send_state
+from trainer_hooks.cells.ranks.checksums import checksums, fingerprint
+from trainer_hooks.cells.ranks.collectives import CrossCellGroup, StoreServer
+from trainer_hooks.cells.ranks.state import live_optimizer_state, load_optimizer_state
+from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
 pytestmark = pytest.mark.timeout(600)

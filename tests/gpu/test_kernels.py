@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from megatron_rollout.engine.sampling import RequestSampler
+from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.types import SamplingParams
 
 
@@ -172,7 +172,7 @@ def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: fl
 @pytest.mark.parametrize("backend", ["triton", "flash"])
 def test_paged_attention_equals_torch(backend: str) -> None:
     """Decode and prefill through the block table, on requests of different lengths."""
-    from megatron_rollout.engine import paged_attention
+    from megatron_rollout.engine.attention import reference as paged_attention
     from megatron_rollout.kernels import attention as attention_kernels
 
     torch.manual_seed(3)

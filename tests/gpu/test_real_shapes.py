@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
+from megatron_rollout.engine.attention.plan import plan_decode, plan_prefill
 
 TOLERANCE = 0.02
 #: A rank's query heads, and the widths of the keys and values of its one KV head.

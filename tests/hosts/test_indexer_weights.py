@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from megatron_rollout.model._indexer_config import IndexerConfig
+from megatron_rollout.model.indexer_config import IndexerConfig
 from trainer_hooks.chaos.testbed.no_gpu import framework_module
 
 

@@ -14,13 +14,13 @@ from worlds import Harness, TrainActor, World, answers, call, distance, weights,
 
 from megatron_rollout.config import ConfigError
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos._random import _SERVER_MODULES
-from trainer_hooks.chaos.testbed import _forks
-from trainer_hooks.chaos.testbed._fork_servers import fork_servers
+from trainer_hooks.chaos.random_trials import _SERVER_MODULES
+from trainer_hooks.chaos.testbed import forks
+from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
-from trainer_hooks.frameworks._on_policy import use_exact_training
 from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.on_policy import use_exact_training
 from trainer_hooks.log import iter_events
 
 ROOT = Path(__file__).parents[2]
@@ -31,7 +31,7 @@ TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 EP2 = "--expert-model-parallel-size 2 --expert-tensor-parallel-size 1"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 SITE = """
-from trainer_hooks.chaos.testbed._forks import hand_over
+from trainer_hooks.chaos.testbed.forks import hand_over
 hand_over()
 from true_on_policy import use_interpreter
 use_interpreter()
@@ -66,7 +66,7 @@ def interpreted_servers(tmp_path_factory):
         fork_servers({PLAIN_PYTHON: _SERVER_MODULES}, {"PYTHONPATH": paths}) as servers,
         pytest.MonkeyPatch.context() as patch,
     ):
-        python, variables = directory / "python", f"PYTHONPATH={paths} {_forks.VARIABLE}={servers.directory}"
+        python, variables = directory / "python", f"PYTHONPATH={paths} {forks.VARIABLE}={servers.directory}"
         python.write_text(f'#!/bin/sh\n[ "$2" = sglang_router ] || export {variables}\nexec {PLAIN_PYTHON} "$@"\n')
         python.chmod(0o755)
         patch.setattr("launched.PYTHON", python)

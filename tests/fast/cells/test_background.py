@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from trainer_hooks.cells import _background
+from trainer_hooks.cells.supervision import idle_imports
 
 #: Raising a priority needs a privilege. For a user without it, this keeps the policies in files instead.
 SCHEDULER = """
@@ -22,7 +22,7 @@ os.sched_getscheduler = lambda thread: int(_file(thread).read_text()) if _file(t
 """
 WORKER = """
 import json, os, subprocess, sys, threading, time
-from trainer_hooks.cells import _background
+from trainer_hooks.cells import idle_imports
 
 def idle(ids): return [os.sched_getscheduler(one) == os.SCHED_IDLE for one in ids]
 def sleeper(**options): return subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, **options)
@@ -40,9 +40,9 @@ else:
     ids = [os.getpid(), thread.native_id, child.pid, orphan, int(sys.argv[1])]
     for one in ids:
         os.sched_setscheduler(one, os.SCHED_IDLE, os.sched_param(0))
-    _background.leave(children=False)
+    idle_imports.leave(children=False)
     seen["alone"] = idle(ids)
-    _background.leave()
+    idle_imports.leave()
     seen["all"] = idle(ids)
     child.kill()
     os.kill(orphan, 9)
@@ -53,10 +53,10 @@ print(json.dumps(seen))
 def run_worker(directory, seconds, argument):
     (script := directory / "worker.py").write_text(WORKER)
     environment = os.environ | {"POLICIES": str(directory)}
-    if _background.launcher({}) is None:
+    if idle_imports.launcher({}) is None:
         (directory / "sitecustomize.py").write_text(SCHEDULER)
         environment["PYTHONPATH"] = os.pathsep.join([str(directory), *filter(None, [os.environ.get("PYTHONPATH")])])
-    command = [sys.executable, _background.__file__, str(seconds), str(script), argument]
+    command = [sys.executable, idle_imports.__file__, str(seconds), str(script), argument]
     return json.loads(subprocess.check_output(command, env=environment, start_new_session=True, timeout=100))
 
 
@@ -88,11 +88,11 @@ def test_there_is_a_launcher_only_if_the_priority_can_be_restored(monkeypatch, r
 
     monkeypatch.setattr(os, "sched_getscheduler", lambda thread: os.SCHED_OTHER)
     monkeypatch.setattr(os, "sched_setscheduler", set_policy)
-    command = shlex.join([sys.executable, _background.__file__]) if refused is None else None
-    assert _background.launcher({"env_vars": {"A": "1"}, "pip": None}) == command
+    command = shlex.join([sys.executable, idle_imports.__file__]) if refused is None else None
+    assert idle_imports.launcher({"env_vars": {"A": "1"}, "pip": None}) == command
 
 
 @pytest.mark.parametrize("field", ["py_executable", "conda", "pip", "uv", "image_uri", "nsight"])
 def test_a_runtime_environment_with_its_own_interpreter_or_wrapper_keeps_it(monkeypatch, field):
-    monkeypatch.setattr(_background, "_can_return", lambda: True)
-    assert _background.launcher({field: "anything"}) is None
+    monkeypatch.setattr(idle_imports, "_can_return", lambda: True)
+    assert idle_imports.launcher({field: "anything"}) is None

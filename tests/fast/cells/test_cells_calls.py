@@ -8,8 +8,8 @@ import pytest
 from cells_threads import RANK, Worker, batches
 from train_groups import PATIENT, after, group_of, train, weights
 
-from trainer_hooks.cells import calls
-from trainer_hooks.cells.health import DeathKind
+from trainer_hooks.cells.supervision import calls
+from trainer_hooks.cells.supervision.health import DeathKind
 
 NO_HEARTBEATS = replace(PATIENT, heartbeat_s=600.0)
 

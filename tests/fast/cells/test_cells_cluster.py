@@ -16,17 +16,18 @@ from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 from megatron_rollout import ray_utils
 from megatron_rollout.sharding import split_train_data_by_dp
 from trainer_hooks.audit import audit
-from trainer_hooks.cells import calls, train_group
-from trainer_hooks.cells.early_stop import count_stop_points
-from trainer_hooks.cells.fleet import RestartPolicy, State
-from trainer_hooks.cells.hardware import Hardware
-from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind, Pulse
+from trainer_hooks.cells import train_group
 from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.ranks.early_stop import count_stop_points
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
+from trainer_hooks.cells.supervision import calls
+from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
+from trainer_hooks.cells.supervision.hardware import Hardware
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Pulse
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks._saves import Saver
+from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.log import read_events
 
 

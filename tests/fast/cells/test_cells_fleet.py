@@ -15,9 +15,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from trainer_hooks.cells.fleet import Cell, Fleet, RestartPolicy, State
-from trainer_hooks.cells.health import CellTimeouts, DeathCause, DeathKind
-from trainer_hooks.cells.rollout_fleet import RolloutFleet
+from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, State
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
+from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.log import EventLog, read_events
 
 KILLED = DeathCause(DeathKind.EXIT, "killed")

@@ -14,8 +14,8 @@ import torch
 from cells_processes import SIGNALS, Member, MemberError, Members, mixed_tensors
 from dist_utils import listeners
 
-from trainer_hooks.cells.collectives import CrossCellGroup, GroupError, StoreServer
-from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.ranks.collectives import CrossCellGroup, GroupError, StoreServer
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 pytestmark = pytest.mark.timeout(600)
 

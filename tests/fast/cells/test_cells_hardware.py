@@ -8,10 +8,10 @@ import ray
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
-from trainer_hooks.cells import hardware
-from trainer_hooks.cells._exclusions import Exclusions
-from trainer_hooks.cells.hardware import SharedHardware, Slot, SlotTable
-from trainer_hooks.cells.spares import ActorRequest
+from trainer_hooks.cells.supervision import hardware
+from trainer_hooks.cells.supervision.exclusions import Exclusions
+from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.supervision.spares import ActorRequest
 from trainer_hooks.frameworks import actor_start
 
 

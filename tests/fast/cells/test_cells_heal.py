@@ -9,9 +9,9 @@ from cells_processes import BothEnds, heal
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.cells.checksums import checksums, fingerprint
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.state import (
+from trainer_hooks.cells.ranks.checksums import checksums, fingerprint
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.state import (
     live_optimizer_state,
     load_model_state,
     load_optimizer_state,

@@ -13,9 +13,9 @@ import ray
 import torch
 from cells_threads import Threads
 
-from trainer_hooks.cells import health
-from trainer_hooks.cells.health import Beat, CellTimeouts, DeathCause, DeathKind, Heartbeat, Pulse, death_of
-from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.supervision import health
+from trainer_hooks.cells.supervision.health import Beat, CellTimeouts, DeathCause, DeathKind, Heartbeat, Pulse, death_of
 
 TIMES = CellTimeouts(heartbeat_s=1, heartbeat_misses=3, progress_s=10, checkpoint_s=25)
 

@@ -11,11 +11,11 @@ import torch
 from dist_utils import wait_for
 
 from megatron_rollout.distributed import nccl
-from trainer_hooks.cells import collectives as group_module
-from trainer_hooks.cells import link as link_module
-from trainer_hooks.cells.collectives import CrossCellGroup, GroupError, StoreServer
-from trainer_hooks.cells.health import CellTimeouts
-from trainer_hooks.cells.link import NcclLink
+from trainer_hooks.cells.ranks import collectives as group_module
+from trainer_hooks.cells.ranks import link as link_module
+from trainer_hooks.cells.ranks.collectives import CrossCellGroup, GroupError, StoreServer
+from trainer_hooks.cells.ranks.link import NcclLink
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 IN_PROGRESS, REMOTE_ERROR = 7, 6
 

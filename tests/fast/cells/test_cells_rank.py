@@ -7,12 +7,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from trainer_hooks.cells import early_stop
-from trainer_hooks.cells import rank as rank_module
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.early_stop import EarlyStop
-from trainer_hooks.cells.health import CellTimeouts
-from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.ranks import early_stop
+from trainer_hooks.cells.ranks import rank as rank_module
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.early_stop import EarlyStop
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 
 def make_rank(model, **watch):

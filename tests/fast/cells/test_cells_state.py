@@ -94,7 +94,7 @@ def test_rng_generators_are_restored_in_place(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """On GPUs the tracker holds generators, which cannot be serialized and which CUDA graphs refer to."""
-    from trainer_hooks.cells.state import load_random_states, random_states
+    from trainer_hooks.cells.ranks.state import load_random_states, random_states
 
     class Tracker:
         def __init__(self, seed: int) -> None:
@@ -133,7 +133,7 @@ def _offloaded_state(rank: int, world: int, steps: int) -> tuple[list[float], li
     from megatron.core.optimizer.cpu_offloading import HybridDeviceOptimizer
     from megatron.core.optimizer.distrib_optimizer import DistributedOptimizer
 
-    from trainer_hooks.cells.state import load_optimizer_state, optimizer_state
+    from trainer_hooks.cells.ranks.state import load_optimizer_state, optimizer_state
 
     def build(value: float) -> tuple[Any, Any]:
         parameter = torch.nn.Parameter(torch.full((2,), value, dtype=torch.bfloat16))

@@ -23,11 +23,11 @@ from hypothesis import strategies as st
 from megatron_rollout.driver.cell import CellDead, RolloutCell
 from megatron_rollout.driver.dispatch import Dispatcher, Router, StaticRouter
 from megatron_rollout.types import GenerationOutput, GenerationRequest
-from trainer_hooks.cells.fleet import Cell as TrainerCell
-from trainer_hooks.cells.fleet import RestartPolicy, State
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.refit import WeightSync, pairing
-from trainer_hooks.cells.rollout_fleet import RolloutFleet
+from trainer_hooks.cells.supervision.fleet import Cell as TrainerCell
+from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.log import EventLog
 
 

@@ -16,8 +16,8 @@ from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 
 from megatron_rollout import ray_utils
 from trainer_hooks.audit import audit
-from trainer_hooks.cells.fleet import State
 from trainer_hooks.cells.quorum import NoLiveCells, Step
+from trainer_hooks.cells.supervision.fleet import State
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.log import read_events
 

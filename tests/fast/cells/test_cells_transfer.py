@@ -15,7 +15,7 @@ from cells_processes import MemberError, Members, digest, sample_state, sent
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 pytestmark = pytest.mark.timeout(600)
 # These timeouts are far longer than `failure` waits, so a member that waits for one of them fails its test.

@@ -5,10 +5,10 @@ from argparse import Namespace
 from types import SimpleNamespace
 from unittest import mock
 
-from trainer_hooks.cells._ray_threads import RayThreads
+from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.frameworks.cell_group import FrameworkCells
-from trainer_hooks.frameworks.servers import _updates
-from trainer_hooks.frameworks.servers._pool import ServerPool
+from trainer_hooks.frameworks.servers import updates
+from trainer_hooks.frameworks.servers.pool import ServerPool
 
 
 def test_the_wait_for_stuck_threads_is_bounded():
@@ -44,9 +44,9 @@ def test_the_end_of_a_run_kills_the_trainers_and_then_waits_for_a_rescue_that_us
 
     pool = ServerPool(Namespace(colocate=True), mock.Mock(), None, mock.Mock())
     pool.control = mock.Mock(report=lambda _: SimpleNamespace(entries=[], incomplete=False, needs_trainer=True))
-    cells = object.__new__(_updates.UpdatingCells)
+    cells = object.__new__(updates.UpdatingCells)
     cells.run, cells.timeouts = object(), SimpleNamespace(kill_s=600)
-    with mock.patch.dict(_updates._POOLS, {cells.run: pool}), mock.patch.object(FrameworkCells, "_end", killed.set):
+    with mock.patch.dict(updates._POOLS, {cells.run: pool}), mock.patch.object(FrameworkCells, "_end", killed.set):
         pool.watch(rescue)
         assert rescuing.wait(60)
         cells._end()

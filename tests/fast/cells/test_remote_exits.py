@@ -8,7 +8,7 @@ import ray
 
 from megatron_rollout.placement import start_ray
 from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.cells._remote_exits import RemoteExits
+from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 
 
 @pytest.mark.e2e

@@ -13,13 +13,14 @@ from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.world import simulate
 
-from trainer_hooks.cells import calls, fleet, health
-from trainer_hooks.cells._remote_exits import RemoteExits
-from trainer_hooks.cells.hardware import SlotTable
 from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.supervision import calls, fleet, health
+from trainer_hooks.cells.supervision.hardware import SlotTable
+from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks import _checkpoints, run
-from trainer_hooks.frameworks.servers import _routing
+from trainer_hooks.frameworks import run
+from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
 #: These have found rare faults. A change of the plans gives them other schedules.
@@ -65,7 +66,7 @@ REVERTED = {
     ),
     "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
     "repeat a change that the router has lost": (
-        (_routing, "_REPEAT_S", 1e9),
+        (routing, "_REPEAT_S", 1e9),
         {"router_loses_changes", "server_killed"},
         "a request failed|not back at full size",
     ),
@@ -76,7 +77,7 @@ REVERTED = {
     ),
     "wait for slow saves": ((Membership, "save_on_one", save_with_a_deadline), {"slow"}, "healthy cell . is killed"),
     "keep complete checkpoints": (
-        (_checkpoints, "is_complete", lambda *_: False),
+        (checkpoint_dirs, "is_complete", lambda *_: False),
         {"kill"},
         "was complete and is destroyed",
     ),

@@ -12,8 +12,8 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import kill_actors, process_stat
-from trainer_hooks.cells import _background
-from trainer_hooks.cells.spares import ActorRequest, WarmSpares
+from trainer_hooks.cells.supervision import idle_imports
+from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 ALL_VISIBLE = {"RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES": "1", "LD_PRELOAD": "libm.so.6"}
@@ -101,7 +101,7 @@ def test_a_spare_imports_in_the_background_and_takes_over_with_the_usual_priorit
         job.spares = WarmSpares(delay_s=0.1, background_s=100)
         cell = job.start(0)
         spares = wait_for(job.spares.warm, 200)
-        lowered = os.SCHED_IDLE if _background.launcher({}) else os.SCHED_OTHER
+        lowered = os.SCHED_IDLE if idle_imports.launcher({}) else os.SCHED_OTHER
         assert ask(spares, "policies") == [(lowered, os.SCHED_OTHER, lowered)]
         kill(cell)
         assert job.start(0) == spares

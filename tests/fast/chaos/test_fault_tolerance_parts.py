@@ -11,7 +11,7 @@ from dist_utils import wait_for
 from megatron_rollout.driver.cell import CellDead
 from megatron_rollout.driver.dispatch import Dispatcher, Router
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
-from trainer_hooks.cells.health import DeathKind, death_of
+from trainer_hooks.cells.supervision.health import DeathKind, death_of
 
 # -- dispatcher ------------------------------------------------------------------------------------------------------
 

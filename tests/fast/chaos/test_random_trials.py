@@ -13,12 +13,13 @@ import pytest
 from dist_utils import wait_for
 
 from megatron_rollout.ray_utils import process_stat
-from trainer_hooks.chaos import _random, _schedules
-from trainer_hooks.chaos._schedules import Mishap, Schedule, draw
+from trainer_hooks.chaos import random_trials
+from trainer_hooks.chaos import schedules as trial_schedules
 from trainer_hooks.chaos.cli import chosen
+from trainer_hooks.chaos.schedules import Mishap, Schedule, draw
 from trainer_hooks.chaos.slime import Slime
-from trainer_hooks.chaos.testbed import _forks
-from trainer_hooks.chaos.testbed._fork_servers import fork_servers
+from trainer_hooks.chaos.testbed import forks
+from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.log import Event
 
 
@@ -26,8 +27,8 @@ def test_seeds_cover_every_layout_point_and_fault():
     schedules = [draw(seed) for seed in range(300)]
     assert schedules == [draw(seed) for seed in range(300)]
     assert len({(one.parallelism, one.server_tp, one.dynamic_batches, one.colocated) for one in schedules}) == 24
-    assert {one.point for one in schedules} == set(_schedules._PHASES)
-    assert {one.faults[1].kind for one in schedules} == set(_schedules._SECOND)
+    assert {one.point for one in schedules} == set(trial_schedules._PHASES)
+    assert {one.faults[1].kind for one in schedules} == set(trial_schedules._SECOND)
     assert all(one.faults[0] != one.faults[1] for one in schedules)
 
 
@@ -64,19 +65,19 @@ SOUND = [
     ],
 )
 def test_a_trial_fails_on_any_harm_beyond_its_faults(entries, problem, monkeypatch):
-    monkeypatch.setattr(_random, "audit", lambda events: SimpleNamespace(problems=[]))
-    found = _random.problem_of(SCHEDULE, [Event(0, 0.0, kind, fields) for kind, fields in entries])
+    monkeypatch.setattr(random_trials, "audit", lambda events: SimpleNamespace(problems=[]))
+    found = random_trials.problem_of(SCHEDULE, [Event(0, 0.0, kind, fields) for kind, fields in entries])
     assert problem in found and bool(found) == bool(problem)
 
 
 def test_a_forked_process_has_its_proxys_input_status_and_lifetime(tmp_path_factory):
     directory = tmp_path_factory.mktemp("f")
-    variables = os.environ | Slime(Path(), sys.executable)._variables() | {_forks.VARIABLE: str(directory)}
+    variables = os.environ | Slime(Path(), sys.executable)._variables() | {forks.VARIABLE: str(directory)}
 
     def start(*words):
         return subprocess.Popen([sys.executable, *words], env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
-    with start("-m", _forks.__name__, "decimal") as server:
+    with start("-m", forks.__name__, "decimal") as server:
         try:
             assert server.stdout.readline() == b"ready\n"
             with start(

@@ -12,7 +12,7 @@ from dist_utils import wait_for
 
 from megatron_rollout.fault_injection import InjectedFault, arm_fault, fault_point
 from trainer_hooks import faults
-from trainer_hooks.cells.fleet import Cell
+from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.chaos.slime import Slime, distance, framework_trials
 from trainer_hooks.chaos.trials import (
     Setup,

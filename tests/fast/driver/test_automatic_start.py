@@ -13,8 +13,8 @@ from megatron_rollout import placement
 from megatron_rollout.config import RolloutConfig
 from megatron_rollout.generation import Generation
 from megatron_rollout.ray_utils import forbid_automatic_start
-from trainer_hooks.cells.fleet import Fleet
-from trainer_hooks.cells.health import CellTimeouts
+from trainer_hooks.cells.supervision.fleet import Fleet
+from trainer_hooks.cells.supervision.health import CellTimeouts
 
 
 @pytest.fixture

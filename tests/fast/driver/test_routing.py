@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from megatron_rollout.driver import _routers
+from megatron_rollout.driver import routers
 from megatron_rollout.driver.dispatch import Router, StaticRouter
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
@@ -44,7 +44,7 @@ def test_affinity_ends_when_the_cell_goes_down() -> None:
 
 
 def test_affinity_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_routers, "_REMEMBERED_GROUPS", 2)
+    monkeypatch.setattr(routers, "_REMEMBERED_GROUPS", 2)
     router = Router([0, 1])
     for name in "abcd":
         router.submit(request(name, group=name))

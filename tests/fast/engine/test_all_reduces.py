@@ -38,7 +38,7 @@ def test_a_layer_with_a_shared_expert_reduces_twice(two_ranks, checkpoints, fami
 
 def _try(rank, group, fault, hidden_size):
     """Check a stand-in for the GPU's all-reduce, which has `fault` on rank 1. Return it and the sizes of its calls."""
-    from megatron_rollout.distributed import _one_shot
+    from megatron_rollout.distributed import one_shot as one_shot_module
 
     calls = []
 
@@ -55,8 +55,8 @@ def _try(rank, group, fault, hidden_size):
         slow = rank == 1 and len(x) >= {"slow": 1, "slow from 32": 32}.get(fault, 1000)
         return 1.0 if function is not reduce else 2.0 if slow else 0.5
 
-    with mock.patch.multiple(_one_shot, _connect=lambda *_: reduce, _milliseconds=milliseconds):
-        return _one_shot.OneShotAllReduce(group, hidden_size, torch.float32), calls
+    with mock.patch.multiple(one_shot_module, _connect=lambda *_: reduce, _milliseconds=milliseconds):
+        return one_shot_module.OneShotAllReduce(group, hidden_size, torch.float32), calls
 
 
 def _decisions(rank, world):
@@ -72,7 +72,7 @@ def test_all_ranks_fall_back_where_one_is_wrong_or_slower(two_ranks):
 
 def _applied(rank, world, checkpoint):
     engine = build_rank(checkpoint, tp=2, one_shot_all_reduce=True, enable_prefix_caching=False).engine
-    assert engine.runner._one_shot.limit == 0, "a CPU falls back"
+    assert engine.runner.one_shot_module.limit == 0, "a CPU falls back"
     expected = _generate(engine)
     one_shot, calls = _try(rank, engine.groups.tp, "", engine.architecture.hidden_size)
     one_shot.limit = engine.architecture.hidden_size

@@ -111,7 +111,7 @@ def test_the_estimate_of_the_weights_is_that_of_a_rank(four_ranks, models):
 
 def _scores(rank, world, checkpoint, prompts):
     from megatron_rollout.engine import prompt_logprobs
-    from megatron_rollout.model.layers import _expert_exchange
+    from megatron_rollout.model.layers import expert_exchange
 
     def reserve(size):  # Only the last rank lacks memory, and only for the last prompt.
         if rank == world - 1 and size > 50 * (6 * 64 + 8 * 2 * 24) * 4:
@@ -123,7 +123,7 @@ def _scores(rank, world, checkpoint, prompts):
         engine.add(GenerationRequest(str(number), tuple(prompt), sampling))
     with (
         mock.patch.multiple(prompt_logprobs, _MLP_POSITIONS=16, _reserve=reserve),
-        mock.patch.object(_expert_exchange, "_GATHERED_TOKENS", 14),
+        mock.patch.object(expert_exchange, "_GATHERED_TOKENS", 14),
     ):
         return drain(engine)
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from megatron_rollout.engine.attention_plan import DecodePlanner, plan_decode
+from megatron_rollout.engine.attention.plan import DecodePlanner, plan_decode
 
 
 def _plan(groups, prefixes, own, workers, queries, width=1):

@@ -6,7 +6,12 @@ from dataclasses import replace
 import pytest
 
 from megatron_rollout.config import ConfigError, EngineConfig
-from megatron_rollout.engine.cache_size import cache_size, default_max_requests, kv_bytes_per_sample, kv_bytes_per_token
+from megatron_rollout.engine.cache.cache_size import (
+    cache_size,
+    default_max_requests,
+    kv_bytes_per_sample,
+    kv_bytes_per_token,
+)
 from megatron_rollout.model.architecture import MLAConfig
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse

@@ -7,8 +7,8 @@ import torch
 from chat_model import EOS, VOCAB, chat_tokenizer, make_chat_model
 from constraint_scenarios import constrained_lives
 
-from megatron_rollout.engine import _grammars
-from megatron_rollout.engine.sampling import RequestSampler
+from megatron_rollout.engine.grammar import compiler
+from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.types import SamplingParams
 
 DRAFTS = dict(speculative_algorithm="ngram", speculative_adaptive=False)
@@ -98,15 +98,15 @@ CHAIN = {"$defs": {f"d{i}": {"$ref": f"#/$defs/d{i + 1}"} for i in range(5000)} 
     ids=range(9),
 )
 def test_a_bad_grammar_is_refused_in_one_line_and_harms_no_process(monkeypatch, fields, message):
-    monkeypatch.setattr(_grammars, "MAX_CPU_S", 1 if "takes more" in message else 30)
+    monkeypatch.setattr(compiler, "MAX_CPU_S", 1 if "takes more" in message else 30)
     with pytest.raises(ValueError, match=message) as error:
-        _grammars.Grammars(chat_tokenizer(tags=()), VOCAB, [EOS]).check(SamplingParams(**fields))
+        compiler.Grammars(chat_tokenizer(tags=()), VOCAB, [EOS]).check(SamplingParams(**fields))
     assert "\n" not in str(error.value)
 
 
 def test_a_schema_of_hundreds_of_optional_properties_compiles():
     schema = {"properties": {f"p{i}": {"type": "string"} for i in range(300)}}
-    assert _grammars.Grammars(chat_tokenizer(), VOCAB, [EOS]).check(SamplingParams(json_schema=json.dumps(schema)))
+    assert compiler.Grammars(chat_tokenizer(), VOCAB, [EOS]).check(SamplingParams(json_schema=json.dumps(schema)))
 
 
 def test_a_tiktoken_tokenizer_gives_masks():
@@ -116,7 +116,7 @@ def test_a_tiktoken_tokenizer_gives_masks():
         ranks = {bytes([byte]): byte for byte in range(256)} | {b"ab": 256}
         model = Encoding("tiny", pat_str=r"\w+|\W", mergeable_ranks=ranks, special_tokens={"[EOS]": 257})
 
-    matcher = _grammars.Grammars(Kimi(range(258)), 260, [257]).check(SamplingParams(regex="[ab]+"))
+    matcher = compiler.Grammars(Kimi(range(258)), 260, [257]).check(SamplingParams(regex="[ab]+"))
     assert [token for token, allowed in enumerate(matcher.compute_logit_bias()) if allowed] == [97, 98, 256]
 
 

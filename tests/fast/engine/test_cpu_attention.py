@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from megatron_rollout.engine._cpu_attention import InPlaceAttention
-from megatron_rollout.engine.paged_attention import kvcache
+from megatron_rollout.engine.attention.cpu import InPlaceAttention
+from megatron_rollout.engine.attention.reference import kvcache
 
 
 @pytest.mark.parametrize(("heads", "kv_heads", "width", "size"), [(9, 3, 1, 16), (4, 1, 3, 4), (2, 2, 2, 64)])

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.sampling import gumbel_noise
-from megatron_rollout.engine.speculation._timed_length import TimedDraftLength
+from megatron_rollout.engine.sampler.sampler import gumbel_noise
+from megatron_rollout.engine.speculation.timed_length import TimedDraftLength
 
 
 class Machine:

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from megatron_rollout.engine._attention_dp.placement import Placement
+from megatron_rollout.engine.attention_dp.placement import Placement
 
 BLOCK = 16
 

@@ -9,10 +9,10 @@ import pytest
 import torch
 from engine_scenarios import gpu_like_engine, run_alone
 
-from megatron_rollout.engine.sampling import RequestSampler
-from megatron_rollout.engine.speculation import _suffix_table
-from megatron_rollout.engine.speculation._groups import Groups
-from megatron_rollout.engine.speculation._suffix_table import SUFFIX, SuffixTable
+from megatron_rollout.engine.sampler.sampler import RequestSampler
+from megatron_rollout.engine.speculation import suffix_table
+from megatron_rollout.engine.speculation.groups import Groups
+from megatron_rollout.engine.speculation.suffix_table import SUFFIX, SuffixTable
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint
 
@@ -150,8 +150,8 @@ def test_later_turns_find_their_group_and_other_questions_do_not():
 
 @pytest.fixture
 def small_tables(monkeypatch):
-    monkeypatch.setattr(_suffix_table, "_RECORDS", 256)
-    monkeypatch.setattr(_suffix_table, "_BUCKET_BITS", 16)
+    monkeypatch.setattr(suffix_table, "_RECORDS", 256)
+    monkeypatch.setattr(suffix_table, "_BUCKET_BITS", 16)
 
 
 def _write(table, group, text):

@@ -135,7 +135,7 @@ def _largest_noise(rank: int, world: int) -> float:
     """Return the sampling RNG's largest value, by inverting its hash to find a seed that gives all ones."""
     import torch
 
-    from megatron_rollout.engine.sampling import _MASK, _MIX, signed_seed, uniform
+    from megatron_rollout.engine.sampler.sampler import _MASK, _MIX, signed_seed, uniform
 
     def undo_shift(x: int, bits: int) -> int:
         found = x
@@ -158,7 +158,7 @@ def _convention_case(rank: int, world: int, checkpoint: str) -> dict[str, Any]:
     import torch
     from megatron_ranks import build_rank, drain
 
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import GenerationRequest, SamplingParams
 
     result: dict[str, Any] = {}

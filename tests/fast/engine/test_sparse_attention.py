@@ -13,7 +13,7 @@ import pytest
 from tiny_models import load_reference, logprobs, make_model
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache_size import cache_size, kv_bytes_per_token
+from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_token
 from megatron_rollout.model.hf_config import architecture_from_config
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
@@ -76,12 +76,12 @@ def _before_and_after_refit(rank, world, first, second, options):
     from fp8_support import send
     from megatron_ranks import build_rank
 
-    from megatron_rollout.model.layers import _sparse_mla
+    from megatron_rollout.model.layers import sparse_mla
 
     ours = build_rank(str(first[0]), return_indexer_topk=True, max_tokens=37, max_requests=4, **options)
     _generate_and_compare(ours.engine, first[1], rank == 0)
     send(ours, second[0])
-    with patch.object(_sparse_mla, "MOST_ELEMENTS", 3000):  # This cuts all work into pieces, as at real sizes.
+    with patch.object(sparse_mla, "MOST_ELEMENTS", 3000):  # This cuts all work into pieces, as at real sizes.
         _generate_and_compare(ours.engine, second[1], rank == 0)
     return [name for name, weight in ours.model.named_parameters() if weight.element_size() == 1]
 
@@ -249,7 +249,7 @@ def test_the_memory_estimate_counts_the_indexers_and_the_record():
 
 
 def test_a_record_that_the_host_cannot_hold_is_rejected():
-    from megatron_rollout.engine._selected_keys import SelectedKeys
+    from megatron_rollout.engine.selected_keys import SelectedKeys
 
     with pytest.raises(ValueError, match="GB of host memory .* lower --rollout-kv-cache-gb"):
         SelectedKeys(10**8, architecture_from_config(GLM_5_2), EngineConfig())

@@ -69,7 +69,7 @@ def run():
 def _interpreted(rank, world, function, *arguments):
     if "TRITON_INTERPRET" not in os.environ:
         use_interpreter()
-    from megatron_rollout.kernels._exact import attention
+    from megatron_rollout.kernels.exact import attention
 
     attention.SPLIT = 64  # Short prompts then have several splits.
     return function(*arguments)
@@ -199,9 +199,9 @@ def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, 
 
 def _check_guards(layout, path):
     from megatron_rollout.config import ConfigError
-    from megatron_rollout.model._exact.agreement import require_same_bits
-    from megatron_rollout.model._exact.probe import fingerprint
     from megatron_rollout.model.batch_invariant import make_invariant
+    from megatron_rollout.model.exact.agreement import require_same_bits
+    from megatron_rollout.model.exact.probe import fingerprint
 
     trainer = value_model_support.build(path, "actor", micro_batch_size=4)
     model, mlp = trainer.model, trainer.model.decoder.layers[0].mlp

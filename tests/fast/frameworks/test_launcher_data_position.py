@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from trainer_hooks.frameworks.data_position import with_early_position
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 
 
 class Manager:

@@ -8,7 +8,7 @@ import pytest
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.device import nccl_version
-from trainer_hooks.frameworks._nccl import check_nccl, dotted
+from trainer_hooks.frameworks.nccl import check_nccl, dotted
 from trainer_hooks.frameworks.servers.process import check_backend
 
 

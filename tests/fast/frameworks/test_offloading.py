@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks import train_actor
 from trainer_hooks.frameworks.train_actor import FrameworkRank, cell_actor
 

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from megatron_rollout.serve.args import make_settings, parser
-from trainer_hooks.cells.hardware import Slot
+from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.frameworks.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers._actors import ActorServer, GroupLayout
+from trainer_hooks.frameworks.servers.actors import ActorServer, GroupLayout
 from trainer_hooks.frameworks.servers.process import _client, server_command
 
 

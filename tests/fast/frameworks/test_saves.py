@@ -7,22 +7,23 @@ from types import SimpleNamespace
 import pytest
 from train_groups import PATIENT, group_of
 
-from trainer_hooks.cells import _writes
-from trainer_hooks.cells.health import DeathCause, DeathKind
-from trainer_hooks.frameworks import _checkpoints, hooks
-from trainer_hooks.frameworks._saves import Saver
+from trainer_hooks.cells.supervision import writes
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
+from trainer_hooks.frameworks import hooks
+from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
+from trainer_hooks.frameworks.checkpoints.saves import Saver
 from trainer_hooks.log import read_events
 
 
 def finish_checkpoint(directory, rollout):
-    path = _checkpoints.path_of(directory, rollout)
+    path = checkpoint_dirs.path_of(directory, rollout)
     path.mkdir(exist_ok=True)
     (path / "metadata.json").write_text("{}")
 
 
 def test_a_save_may_outlast_its_limit_while_its_files_grow(tmp_path, monkeypatch):
     sizes = iter(range(1, 10**6))
-    monkeypatch.setattr(_writes, "_size", lambda directories: next(sizes))
+    monkeypatch.setattr(writes, "_size", lambda directories: next(sizes))
     with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, save_stall_s=0.04)) as (group, _):
         for cell in group.live:
             cell.actors[0].worker.save_model = lambda rollout, force_sync: time.sleep(0.3) or "saved"
@@ -36,7 +37,7 @@ def test_a_complete_checkpoint_is_kept_when_another_cell_repeats_the_save(tmp_pa
         first.save_model = lambda rollout, force_sync: finish_checkpoint(tmp_path, rollout) or first.die()
         second.save_model = lambda rollout, force_sync, keep_checkpoint=False: keep_checkpoint
         assert Saver(SimpleNamespace(save=str(tmp_path)), group).save(3, force_sync=True) == [True]
-    assert _checkpoints.tracked(tmp_path) == 3
+    assert checkpoint_dirs.tracked(tmp_path) == 3
 
 
 def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
@@ -49,7 +50,7 @@ def test_an_asynchronous_save_is_repeated_when_its_cell_dies(tmp_path):
         group.mark_dead(first, DeathCause(DeathKind.EXIT))
         saver.finalize()
     kinds = [event.kind for event in read_events(log.path) if event.kind.startswith("checkpoint")]
-    assert kinds == ["checkpoint_failed", "checkpoint"] and _checkpoints.tracked(tmp_path) == 3
+    assert kinds == ["checkpoint_failed", "checkpoint"] and checkpoint_dirs.tracked(tmp_path) == 3
 
 
 @pytest.mark.parametrize("awaits_heal", [False, True])
@@ -63,6 +64,6 @@ def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
 
     monkeypatch.setattr(hooks, "patch", patch)
     model = SimpleNamespace(__name__="framework.model", __package__="framework")
-    hooks._checkpoints(SimpleNamespace(awaits_heal=awaits_heal), model)
+    hooks.checkpoint_dirs(SimpleNamespace(awaits_heal=awaits_heal), model)
     patched["load_checkpoint"]()
     assert loads == ([] if awaits_heal else ["load_checkpoint"])

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from trainer_hooks.frameworks.restart import NoLiveEngines, fatal_loss
-from trainer_hooks.frameworks.servers._link import LinkServer
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
+from trainer_hooks.frameworks.servers.link import LinkServer
 
 
 class Target:

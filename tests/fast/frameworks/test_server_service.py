@@ -12,10 +12,11 @@ import pytest
 from dist_utils import wait_for
 from simulated_servers import ServerWorld
 
-from trainer_hooks.frameworks.restart import NoLiveEngines, fatal_loss
-from trainer_hooks.frameworks.servers import _manager, _service
-from trainer_hooks.frameworks.servers._control import LogEntry, ServerReport
-from trainer_hooks.frameworks.servers._pool import ServerPool
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines, fatal_loss
+from trainer_hooks.frameworks.servers import manager as manager_module
+from trainer_hooks.frameworks.servers import service
+from trainer_hooks.frameworks.servers.control import LogEntry, ServerReport
+from trainer_hooks.frameworks.servers.pool import ServerPool
 
 
 class InstantWorld(ServerWorld):
@@ -70,15 +71,15 @@ def start(monkeypatch):
     world = InstantWorld()
     managers = []
     monkeypatch.setattr(httpx.AsyncClient, "send", httpx.AsyncClient.send)  # The service patches it.
-    monkeypatch.setattr(_manager.CellProcess, "begin_process", lambda self: None)
-    monkeypatch.setattr(_service, "ActorLauncher", lambda *_: world)
-    monkeypatch.setattr(_service, "HttpRouter", lambda *_: world.router)
+    monkeypatch.setattr(manager_module.CellProcess, "begin_process", lambda self: None)
+    monkeypatch.setattr(service, "ActorLauncher", lambda *_: world)
+    monkeypatch.setattr(service, "HttpRouter", lambda *_: world.router)
 
     def start(max_cell_restarts=5):
         args = Namespace(
             cell_start_timeout=30.0, max_cell_restarts=max_cell_restarts, rollout_external=False, offload_rollout=False
         )
-        managers.append(_manager.with_mixin(_manager.BlockingManager, Framework)(args, world))
+        managers.append(manager_module.with_mixin(manager_module.BlockingManager, Framework)(args, world))
         managers[0]._service.follow_hardware(world.places)
         update(managers[0])
         return managers[0]

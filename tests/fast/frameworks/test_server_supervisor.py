@@ -3,8 +3,8 @@
 import pytest
 from simulated_servers import START_TIMEOUT_S, ServerWorld, SimulatedServer
 
-from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.frameworks.servers._states import ALL_MEMORY
+from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY
 
 
 def started(**options):

@@ -15,8 +15,8 @@ import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
 from megatron_rollout.engine.routed_experts import RoutedExperts, _Int32Bytes, _Page
-from megatron_rollout.http import _encoding
-from megatron_rollout.http._encoding import Base64, Pacer, Rows, json_pieces
+from megatron_rollout.http import encoding
+from megatron_rollout.http.encoding import Base64, Pacer, Rows, json_pieces
 from megatron_rollout.types import GenerationOutput
 
 TOKENIZER = byte_level_tokenizer()
@@ -42,8 +42,8 @@ def random_content(rng, depth):
 
 
 def test_the_pieces_add_up_to_the_plain_json(monkeypatch):
-    monkeypatch.setattr(_encoding, "_BINARY_BYTES", 12)
-    monkeypatch.setattr(_encoding, "_ROWS_BYTES", 64)
+    monkeypatch.setattr(encoding, "_BINARY_BYTES", 12)
+    monkeypatch.setattr(encoding, "_ROWS_BYTES", 64)
     for seed in range(200):
         content, expected = random_content(random.Random(seed), 3)
         assert json.loads(b"".join(json_pieces(content))) == expected, seed
@@ -65,7 +65,7 @@ def test_exported_experts_act_as_int32_bytes_also_after_their_blocks_are_reused(
 
 
 def test_other_work_runs_while_replies_are_encoded(monkeypatch):
-    monkeypatch.setattr(_encoding, "_SLICE_S", 0.0)
+    monkeypatch.setattr(encoding, "_SLICE_S", 0.0)
     made = []
 
     async def main():

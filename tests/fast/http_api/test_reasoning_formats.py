@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_tool_formats import TOOLS, WRITERS, chunkings, combine, read, seeded
 
-from megatron_rollout.engine._grammars import Grammars
-from megatron_rollout.http._tool_grammars import tool_grammar
+from megatron_rollout.engine.grammar.compiler import Grammars
+from megatron_rollout.http.tool_grammars import tool_grammar
 from megatron_rollout.http.tools import MessageReader
 from megatron_rollout.types import SamplingParams
 

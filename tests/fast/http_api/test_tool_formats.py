@@ -9,10 +9,10 @@ from frontend_support import FakeEngine, served
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout._reasoning_tags import THINK
-from megatron_rollout.http._harmony import message_reader
+from megatron_rollout.http.harmony import message_reader
 from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import TOOL_CALL_PARSERS, ends_in_reasoning
+from megatron_rollout.reasoning_tags import THINK
 
 TYPES = dict(text="string", n="integer", x="number", on="boolean", tags="array", opt="object")
 PARAMETERS = {

@@ -9,12 +9,12 @@ import pytest
 from chat_model import EOS, chat_tokenizer, tags_of
 from test_tool_formats import WRITERS, named
 
-from megatron_rollout._reasoning_tags import THINK
-from megatron_rollout.engine._grammars import Grammars
-from megatron_rollout.http._harmony import message_reader
-from megatron_rollout.http._tool_grammars import _LAYOUTS, _MISTRAL_ARGS, format_name, tool_grammar
+from megatron_rollout.engine.grammar.compiler import Grammars
+from megatron_rollout.http.harmony import message_reader
 from megatron_rollout.http.tool_arguments import parameter_types
+from megatron_rollout.http.tool_grammars import _LAYOUTS, _MISTRAL_ARGS, format_name, tool_grammar
 from megatron_rollout.http.tools import TOOL_CALL_PARSERS
+from megatron_rollout.reasoning_tags import THINK
 from megatron_rollout.types import SamplingParams
 
 SAVE = {

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 
-from megatron_rollout.model.layers import _chunked_attention
+from megatron_rollout.model.layers import chunked_attention
 from megatron_rollout.model.layers.attention import varlen_attention
 
 
@@ -24,8 +24,8 @@ def one_sequence(q, k, v, scale, window, soft_cap, sinks):
 def test_outputs_and_gradients_follow_the_formula(seed, monkeypatch):
     rng = random.Random(seed)
     torch.manual_seed(seed)
-    monkeypatch.setattr(_chunked_attention, "_MOST_QUERIES", rng.choice((5, 16, 512)))
-    monkeypatch.setattr(_chunked_attention, "_SHARED_SCORES", rng.choice((1, 400, 2**14)))
+    monkeypatch.setattr(chunked_attention, "_MOST_QUERIES", rng.choice((5, 16, 512)))
+    monkeypatch.setattr(chunked_attention, "_SHARED_SCORES", rng.choice((1, 400, 2**14)))
     kind = seed % 7 + 1
     window = rng.choice((1, 7, 20)) if kind & 1 else None
     soft_cap = 1.5 if kind & 2 else None

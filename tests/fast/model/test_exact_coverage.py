@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.model._exact.agreement import compare_in_job
-from megatron_rollout.model._exact.coverage import exact_problems
 from megatron_rollout.model.architecture import AttentionConfig
+from megatron_rollout.model.exact.agreement import compare_in_job
+from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 
 COVERED = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3-yarn", "glm", "glm4", "qwen3_moe", "qwen2_moe", "mixtral")

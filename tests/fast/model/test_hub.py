@@ -2,7 +2,7 @@
 
 import pytest
 
-from megatron_rollout.model._hub import local_checkpoint, model_name
+from megatron_rollout.model.hub import local_checkpoint, model_name
 from megatron_rollout.serve.args import parse
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.tiny_checkpoint import make_checkpoint

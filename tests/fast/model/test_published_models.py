@@ -107,7 +107,7 @@ def _update(rollout, tensors, at_once=16):
 def _serve(rank, world, first, second, layout):
     from megatron_ranks import build_rank
 
-    from megatron_rollout.engine.cache_size import kv_bytes_per_token
+    from megatron_rollout.engine.cache.cache_size import kv_bytes_per_token
     from megatron_rollout.model.hf_config import read_architecture
 
     sizes = dict(tp=layout.get("tp", 1), pp=layout.get("pp", 1))

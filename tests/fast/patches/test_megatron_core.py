@@ -26,9 +26,9 @@ def test_ranks_use_the_release_that_the_tests_were_started_with(one_rank):
 
 def _unchecked_names(rank, world, checkpoint):
     """Return the members of megatron-core's classes that our subclasses use or override, and that no check names."""
-    from megatron_rollout.engine import _megatron_checks
+    from megatron_rollout.engine import megatron_checks
     from megatron_rollout.engine.speculation.context import SpeculativeContext
-    from megatron_rollout.patches import _megatron_versions
+    from megatron_rollout.patches import megatron_versions
 
     engine = gpu_like_engine(checkpoint, 16)
     used, upstream = set(), set()
@@ -45,7 +45,7 @@ def _unchecked_names(rank, world, checkpoint):
         elif cls.__module__.startswith("megatron_rollout.engine."):
             nodes = ast.walk(ast.parse(inspect.getsource(cls)))
             used |= {*vars(cls), *(node.attr for node in nodes if isinstance(node, ast.Attribute))}
-    checks = "".join(Path(module.__file__).read_text() for module in (_megatron_checks, _megatron_versions))
+    checks = "".join(Path(module.__file__).read_text() for module in (megatron_checks, megatron_versions))
     shared = {name for name in used & upstream if not name.startswith(("__", "_abc"))}
     return len(shared), sorted(shared - set(re.findall(r"\w+", checks)))
 
@@ -61,7 +61,7 @@ def _start_with_change(rank, world, checkpoint, change):
     from megatron.core.inference.contexts.kv_block_allocator import KVBlockAllocator as Allocator
     from megatron.core.inference.engines.dynamic_engine import DynamicInferenceEngine as Engine
 
-    from megatron_rollout.engine._megatron_checks import check_names
+    from megatron_rollout.engine.megatron_checks import check_names
 
     def after(owner, name, action):
         original = getattr(owner, name)

@@ -162,7 +162,7 @@ def test_a_trainer_that_drives_both_sides(runtime: Any) -> None:
     """Like NeMo RL, the test hosts the store, joins the trainer ranks and waits for both sides."""
     from megatron_rollout.nemo_rl import refit_group
     from megatron_rollout.ray_utils import get
-    from trainer_hooks.cells.collectives import StoreServer
+    from trainer_hooks.cells.ranks.collectives import StoreServer
 
     run, generation = runtime, runtime.generation
     _train(run, 100)

@@ -353,7 +353,7 @@ def test_released_weights_are_neither_read_nor_written(one_rank: RankPool, check
 def test_released_weights_come_back_from_their_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 
-    from megatron_rollout.engine import memory
+    from megatron_rollout.engine.cache import memory
 
     monkeypatch.setattr(memory, "_PIECE", 64)
     model = torch.nn.Linear(7, 5)

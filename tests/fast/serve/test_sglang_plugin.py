@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from megatron_rollout.serve._sglang_plugin import VARIABLE
+from megatron_rollout.serve.sglang_plugin import VARIABLE
 
 PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 (ENTRY,) = PROJECT["entry-points"]["sglang.srt.plugins"].values()

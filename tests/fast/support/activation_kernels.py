@@ -5,8 +5,8 @@ TRITON_INTERPRET=1 python activation_kernels.py
 
 import torch
 
-from megatron_rollout.model._activation import SILU, Activation
-from megatron_rollout.model.layers._elementwise import gated
+from megatron_rollout.model.activation import SILU, Activation
+from megatron_rollout.model.layers.elementwise import gated
 
 ACTIVATIONS = (SILU, Activation("gelu"), Activation("clamped", 1.702, 1.5))
 
@@ -46,7 +46,7 @@ def check_experts(device, dtype, activation, tokens, hidden, size, *, biased, ad
 
 
 def check_elementwise(device, dtype):
-    from megatron_rollout.kernels._activations import soft_cap
+    from megatron_rollout.kernels.activations import soft_cap
     from megatron_rollout.kernels.fused import swiglu
 
     torch.manual_seed(0)

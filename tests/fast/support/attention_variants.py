@@ -9,9 +9,9 @@ import sys
 import numpy as np
 import torch
 
-from megatron_rollout.engine._fp8_cache import FP8, quantize, read_places
-from megatron_rollout.engine.attention_plan import plan_decode, plan_prefill
-from megatron_rollout.model.layers._chunked_attention import chunked_attention
+from megatron_rollout.engine.attention.plan import plan_decode, plan_prefill
+from megatron_rollout.engine.cache.fp8 import FP8, quantize, read_places
+from megatron_rollout.model.layers.chunked_attention import chunked_attention
 
 #: The options of `check_attention`: each variant alone, and all together.
 VARIANTS = (

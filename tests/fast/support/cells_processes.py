@@ -87,7 +87,7 @@ class Members:
     """A set of members and their rendezvous store."""
 
     def __init__(self, count: int, *, devices: list[str] | None = None, **options: Any) -> None:
-        from trainer_hooks.cells.collectives import StoreServer
+        from trainer_hooks.cells.ranks.collectives import StoreServer
 
         self._context = multiprocessing.get_context("spawn") if devices and "cuda" in devices[0] else fork_context()
         self._options = options
@@ -138,7 +138,7 @@ def _serve(index: int, pipe: Connection, side: Connection, options: dict[str, An
     os.environ["OMP_NUM_THREADS"] = "1"
     import torch
 
-    from trainer_hooks.cells.collectives import CrossCellGroup
+    from trainer_hooks.cells.ranks.collectives import CrossCellGroup
 
     torch.set_num_threads(1)
     if "device" in options:
@@ -264,7 +264,7 @@ class _Cell:
 
     def do_send(self, peer: int, chunk_bytes: int = 1 << 20) -> int:
         """Send the state to `peer`."""
-        from trainer_hooks.cells.state_transfer import send_state
+        from trainer_hooks.cells.ranks.state_transfer import send_state
 
         self.group.piece_bytes = chunk_bytes
         return send_state(self.group, peer, self.state)
@@ -273,7 +273,7 @@ class _Cell:
         self, peer: int, chunk_bytes: int = 1 << 20, refuse: bool = False, leave: bool = False
     ) -> dict[str, Any]:
         """Receive the state from `peer`. With `refuse`, loading it fails."""
-        from trainer_hooks.cells.state_transfer import receive_state
+        from trainer_hooks.cells.ranks.state_transfer import receive_state
 
         def load(state: Any) -> None:
             if refuse:
@@ -317,7 +317,7 @@ class BothEnds:
 def _transfer(group: Any, state: Any, load: Any, **options: Any) -> None:
     import torch
 
-    from trainer_hooks.cells.state_transfer import receive_state, send_state
+    from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
 
     with ThreadPoolExecutor(1) as sender:
         nbytes = sender.submit(send_state, group, 1, state)

@@ -22,11 +22,11 @@ import torch
 from dist_utils import wait_for
 
 from megatron_rollout.fault_injection import InjectedFault
-from trainer_hooks.cells import rank as cell_rank
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Step
-from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.ranks import rank as cell_rank
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.rank import CellRank
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import Share
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ BLOCK = EngineConfig().block_size_tokens
 
 def gpu_like_engine(checkpoint, blocks, tp=1, pp=1, **options):
     """Build a float32 engine with a GPU's block size, asynchronous scheduling, a real context and `blocks` KV blocks."""
-    from megatron_rollout.engine.cache_size import _selection_bytes, kv_bytes_per_token, state_bytes
+    from megatron_rollout.engine.cache.cache_size import _selection_bytes, kv_bytes_per_token, state_bytes
     from megatron_rollout.model.hf_config import read_architecture
 
     architecture, layout = (

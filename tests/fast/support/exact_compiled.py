@@ -18,12 +18,12 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
-from megatron_rollout.kernels._exact import attention, products
-from megatron_rollout.kernels._exact.logprobs import exact_logprobs
-from megatron_rollout.model._exact.layer import ExactLayer, Step
-from megatron_rollout.model._exact.ranks import Ranks
-from megatron_rollout.model._exact.weights import Experts, Mlp, Weights
+from megatron_rollout.kernels.exact import attention, products
+from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 from megatron_rollout.model.architecture import Architecture, MoEConfig
+from megatron_rollout.model.exact.layer import ExactLayer, Step
+from megatron_rollout.model.exact.ranks import Ranks
+from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
 from megatron_rollout.model.families import ExpertNames
 
 SHARED_KB = {80: 163, 89: 99, 90: 227, 100: 227}

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from megatron_rollout.kernels._exact import attention, products
-from megatron_rollout.kernels._exact.logprobs import exact_logprobs
+from megatron_rollout.kernels.exact import attention, products
+from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
 
 class Numbers:

@@ -31,7 +31,7 @@ def check_engine(checkpoint):
 
 
 def check_top_k_top_p(device, vocab):
-    from megatron_rollout.engine.sampling import apply_top_k_top_p
+    from megatron_rollout.engine.sampler.sampler import apply_top_k_top_p
     from megatron_rollout.kernels.top_k_top_p import truncate
 
     torch.manual_seed(0)
@@ -54,7 +54,7 @@ def check_top_k_top_p(device, vocab):
 
 
 def check_sampling(device, gumbel):
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     torch.manual_seed(0)
@@ -72,7 +72,7 @@ def check_sampling(device, gumbel):
 
 def check_filters(device):
     """Filtered rows in bfloat16 beside plain ones, with the kernels and with torch."""
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     torch.manual_seed(0)
@@ -95,7 +95,7 @@ def check_filters(device):
 
 def check_non_finite_logits(device):
     """However few logits are not finite, the logprob is not either, and the token can still be embedded."""
-    from megatron_rollout.engine.sampling import RequestSampler
+    from megatron_rollout.engine.sampler.sampler import RequestSampler
     from megatron_rollout.types import SamplingParams
 
     logits = torch.randn(5, 4100, device=device).bfloat16()

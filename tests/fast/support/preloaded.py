@@ -12,7 +12,7 @@ import torch._dynamo  # torch's optimizers import it on first use.
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
 
 import megatron_rollout.rank.rollout_rank
-import trainer_hooks.cells.collectives
+import trainer_hooks.cells.ranks.collectives
 import trainer_hooks.trainer.step.training_rank
 
 gc.freeze()  # Forked processes then skip these objects during garbage collection.

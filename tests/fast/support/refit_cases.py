@@ -192,7 +192,7 @@ def _colocated(rank: int, world: int, case: Case, checkpoint: str, saved: str, n
     """
     from refit_ranks import checksums, colocated_rollout, greedy, load_scaled, moved_bytes, save, shard_of
 
-    from megatron_rollout.engine.memory import WeightMemory
+    from megatron_rollout.engine.cache.memory import WeightMemory
 
     trainer = shard_of(checkpoint, case.source, case.dtypes[0])
     rollout = colocated_rollout(checkpoint, trainer, case)

@@ -5,10 +5,10 @@ import itertools
 import random
 from concurrent.futures import Future
 
-from trainer_hooks.cells.hardware import Slot
-from trainer_hooks.cells.restarts import RestartPolicy
-from trainer_hooks.frameworks.servers._states import ALL_MEMORY, Probe
-from trainer_hooks.frameworks.servers._supervisor import ServerSupervisor
+from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.cells.supervision.restarts import RestartPolicy
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
+from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
 
 START_TIMEOUT_S = 300.0
 

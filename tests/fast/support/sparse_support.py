@@ -13,9 +13,9 @@ import torch
 
 def check_kernels(device, dtype, *, heads, width, top_k, rank, rope, positions):
     """Compare the kernels with torch on a shuffled cache, in which every row that they must not read is NaN."""
-    from megatron_rollout.engine._fp8_cache import quantize
-    from megatron_rollout.kernels import _sparse_mla as kernels
-    from megatron_rollout.model.layers._sparse_mla import select_keys
+    from megatron_rollout.engine.cache.fp8 import quantize
+    from megatron_rollout.kernels import sparse_mla as kernels
+    from megatron_rollout.model.layers.sparse_mla import select_keys
 
     torch.manual_seed(0)
     with torch.device(device):
@@ -90,7 +90,7 @@ def compile_for_hopper():
     from triton.backends.compiler import GPUTarget
     from triton.runtime.jit import JITFunction
 
-    from megatron_rollout.kernels import _sparse_mla as kernels
+    from megatron_rollout.kernels import sparse_mla as kernels
 
     compiled, launch = [], JITFunction.run
     JITFunction.run = lambda self, *args, **named: compiled.append(launch(self, *args, **named | {"warmup": True}))

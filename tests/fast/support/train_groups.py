@@ -11,9 +11,9 @@ from typing import Any
 from cells_threads import Threads, gradient_of, split, stepped
 
 from megatron_rollout.ray_utils import get
-from trainer_hooks.cells.fleet import RestartPolicy
-from trainer_hooks.cells.health import CellTimeouts
 from trainer_hooks.cells.quorum import Arbiter, Step
+from trainer_hooks.cells.supervision.fleet import RestartPolicy
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.log import EventLog
 

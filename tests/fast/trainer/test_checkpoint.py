@@ -13,7 +13,7 @@ import torch
 
 from megatron_rollout.fault_injection import InjectedFault, arm_fault
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.cells.snapshot import CheckpointDamaged, Snapshot, read_state
+from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged, Snapshot, read_state
 from trainer_hooks.log import EventLog, read_events
 from trainer_hooks.trainer.checkpoint import Checkpoints, RunLost, complete
 from trainer_hooks.trainer.data import Sample

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.only("slime")
 
 def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, **layout):
     """Run an update in which `fails(cell, engine)` decides. Return (cell, engine, success) of each push, and the deaths."""
-    from trainer_hooks.frameworks.servers import _pool
+    from trainer_hooks.frameworks.servers import pool
     from trainer_hooks.frameworks.slime import cells as slime_cells
 
     class FailingRank(slime_cells.SlimeRank):
@@ -25,7 +25,7 @@ def update_with_a_fault(dense, tmp_path, monkeypatch, fails, *options, **layout)
             return {}
 
     monkeypatch.setattr(slime_cells, "SlimeRank", FailingRank)
-    monkeypatch.setattr(_pool, "EXIT_S", 0.0)
+    monkeypatch.setattr(pool, "EXIT_S", 0.0)
     manager = ManagerWithoutSpares([(RecordingEngine(tmp_path / str(number)), 1, number) for number in range(2)])
     with cells.cells_of(dense, tmp_path, *options, manager=manager, **layout) as (group,):
         group.update_weights()

@@ -7,7 +7,7 @@ from cells import cells_of, whole_batch
 from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
 from worlds import distance
 
-from trainer_hooks.cells.health import DeathCause, DeathKind
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 
 pytestmark = pytest.mark.only("slime")
 

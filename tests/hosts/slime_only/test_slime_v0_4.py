@@ -34,7 +34,7 @@ class Manager:
 def v0_4(monkeypatch):
     monkeypatch.setitem(sys.modules, "slime.data", mock.Mock())
     monkeypatch.setattr(ray, "get", lambda value, **_: value)
-    return importlib.import_module("trainer_hooks.frameworks.slime._v0_4_cells")
+    return importlib.import_module("trainer_hooks.frameworks.slime.v0_4_cells")
 
 
 @pytest.fixture

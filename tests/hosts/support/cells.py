@@ -22,7 +22,7 @@ from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.frameworks.args import add_launcher_arguments
-from trainer_hooks.frameworks.servers._control import LogEntry, RolloutServer, ServerReport
+from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport
 from trainer_hooks.log import read_events
 
 

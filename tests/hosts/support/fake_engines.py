@@ -8,8 +8,8 @@ import torch.distributed as dist
 from cells import Engine, Manager
 from worlds import TrainActor
 
-from trainer_hooks.frameworks.servers._control import entry_of
-from trainer_hooks.frameworks.servers._states import ServerEvent
+from trainer_hooks.frameworks.servers.control import entry_of
+from trainer_hooks.frameworks.servers.states import ServerEvent
 
 
 class RecordingEngine(Engine):

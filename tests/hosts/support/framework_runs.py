@@ -17,8 +17,8 @@ from typing import Any
 
 import psutil
 
-from trainer_hooks.chaos._random import _SERVER_MODULES
-from trainer_hooks.chaos.testbed._fork_servers import ForkServers, fork_servers
+from trainer_hooks.chaos.random_trials import _SERVER_MODULES
+from trainer_hooks.chaos.testbed.fork_servers import ForkServers, fork_servers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, on_gpu
 
 LIMIT_S = 900.0

@@ -42,7 +42,7 @@ if GPU and RANK:  # SGLang checks for CUDA once, and requires its kernels if it 
 import cells as harness  # noqa: E402
 import worlds  # noqa: E402
 
-from trainer_hooks.cells.state import optimizer_state  # noqa: E402
+from trainer_hooks.cells.ranks.state import optimizer_state  # noqa: E402
 from trainer_hooks.chaos.testbed import no_gpu  # noqa: E402, F401, F811
 from trainer_hooks.chaos.testbed.job import ROLLOUTS, make_job  # noqa: E402
 from trainer_hooks.frameworks import cell_group as host_group  # noqa: E402

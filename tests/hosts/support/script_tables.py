@@ -3,13 +3,13 @@
 from dataclasses import dataclass, replace
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.engine.cache_size import kv_bytes_per_sample
+from megatron_rollout.engine.cache.cache_size import kv_bytes_per_sample
 from megatron_rollout.model.fp8_layout import with_fp8
 from megatron_rollout.model.hf_config import read_architecture
-from megatron_rollout.serve._attention_dp import obstacle
-from megatron_rollout.serve._slowdowns import Server, slowdowns
 from megatron_rollout.serve.args import _SGLANG_FRACTION, layout
+from megatron_rollout.serve.attention_dp import obstacle
 from megatron_rollout.serve.memory import weight_bytes
+from megatron_rollout.serve.slowdowns import Server, slowdowns
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}

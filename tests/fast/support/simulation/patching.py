@@ -17,11 +17,14 @@ from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, ranks, servers
 from simulation.plan import ATTEMPT_S
 from trainer_hooks import log
-from trainer_hooks.cells import _remote_exits, rank
-from trainer_hooks.cells.fleet import Fleet
-from trainer_hooks.cells.health import CellTimeouts
-from trainer_hooks.frameworks import actor_start, cell_group, restart, run
-from trainer_hooks.frameworks.servers import _manager, _pool, _service, _updates
+from trainer_hooks.cells.ranks import rank
+from trainer_hooks.cells.supervision import remote_exits
+from trainer_hooks.cells.supervision.fleet import Fleet
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.frameworks import actor_start, cell_group, run
+from trainer_hooks.frameworks.checkpoints import restart
+from trainer_hooks.frameworks.servers import manager, pool, updates
+from trainer_hooks.frameworks.servers import service as service_module
 
 #: The running schedule.
 world = None
@@ -75,7 +78,7 @@ def simulated(verbose=False):
         groups = ("placement_group", "placement_group_table", "remove_placement_group")
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
         replace(ray_utils, forbid_automatic_start=lambda: None)
-        replace(_remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
+        replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(CellTimeouts, attempt_s=ATTEMPT_S)
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None)
@@ -87,16 +90,18 @@ def simulated(verbose=False):
         replace(run, StoreServer=lambda host: SimpleNamespace(address=""))
         replace(restart, _replace_process=_raise_restart, print=print if verbose else lambda *_, **__: None)
         replace(
-            _manager,
+            manager,
             CellProcess=lambda: SimpleNamespace(begin_process=lambda: None),
             recording_routers=lambda: contextlib.nullcontext({}),
         )
-        replace(_service, ActorLauncher=lambda *_: world.servers, HttpRouter=lambda *_: world.servers.router)
-        replace(_service, LinkServer=lambda service, *_: SimpleNamespace(link=service), patch=lambda *_, **__: None)
-        replace(_service, ActorServer=servers.Server, _ROUND_S=3.0)
-        replace(_pool, _POLL_S=5.0)
-        replace(_updates, _TRAINERS=None, _POOLS={})  # Each driver gets its own.
-        for module in (Fleet.__module__, _service.__name__, _pool.__name__):
+        replace(service_module, ActorLauncher=lambda *_: world.servers, HttpRouter=lambda *_: world.servers.router)
+        replace(
+            service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), patch=lambda *_, **__: None
+        )
+        replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
+        replace(pool, _POLL_S=5.0)
+        replace(updates, _TRAINERS=None, _POOLS={})  # Each driver gets its own.
+        for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)
         stack.callback(run.run_of.cache_clear)
         if not verbose:

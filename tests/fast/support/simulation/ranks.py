@@ -9,10 +9,10 @@ from ray.exceptions import ActorDiedError, RayTaskError
 
 from simulation import cluster, kernel
 from simulation.storage import TRACKER, InjectedError
-from trainer_hooks.cells.collectives import GroupError
-from trainer_hooks.cells.rank import CellRank
+from trainer_hooks.cells.ranks.collectives import GroupError
+from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
-from trainer_hooks.frameworks.servers._updates import UpdatingCells
+from trainer_hooks.frameworks.servers.updates import UpdatingCells
 from trainer_hooks.frameworks.train_actor import CellData
 
 INITIAL_WEIGHTS = 1

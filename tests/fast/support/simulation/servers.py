@@ -8,7 +8,7 @@ import httpx
 
 from simulation import kernel
 from simulation.kernel import Future
-from trainer_hooks.frameworks.servers._states import ALL_MEMORY, Probe
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
 
 ROUTER = "router", 1
 #: slime tries each request this often, once per second.

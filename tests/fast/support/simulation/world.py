@@ -18,9 +18,10 @@ from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.train_group import StepFailed
-from trainer_hooks.frameworks import restart, resume, run
-from trainer_hooks.frameworks.servers import _updates
-from trainer_hooks.frameworks.servers._manager import BlockingManager, with_mixin
+from trainer_hooks.frameworks import run
+from trainer_hooks.frameworks.checkpoints import restart, resume
+from trainer_hooks.frameworks.servers import updates
+from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED
 
 #: How long after the last fault the run must have trained a rollout at its full size.
@@ -90,8 +91,8 @@ class World:
         self.counts["drivers"] += 1
         run.run_of.cache_clear()
         resume._resumed.clear()
-        _updates._POOLS.clear()
-        _updates._TRAINERS = kernel.RLock()
+        updates._POOLS.clear()
+        updates._TRAINERS = kernel.RLock()
         self._phase = "launch"
         try:
             try:
