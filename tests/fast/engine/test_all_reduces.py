@@ -72,7 +72,7 @@ def test_all_ranks_fall_back_where_one_is_wrong_or_slower(two_ranks):
 
 def _applied(rank, world, checkpoint):
     engine = build_rank(checkpoint, tp=2, one_shot_all_reduce=True, enable_prefix_caching=False).engine
-    assert engine.runner.one_shot_module.limit == 0, "a CPU falls back"
+    assert engine.runner._one_shot.limit == 0, "a CPU falls back"
     expected = _generate(engine)
     one_shot, calls = _try(rank, engine.groups.tp, "", engine.architecture.hidden_size)
     one_shot.limit = engine.architecture.hidden_size

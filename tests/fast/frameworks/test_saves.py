@@ -64,6 +64,6 @@ def test_a_replacement_loads_no_checkpoint(awaits_heal, monkeypatch):
 
     monkeypatch.setattr(hooks, "patch", patch)
     model = SimpleNamespace(__name__="framework.model", __package__="framework")
-    hooks.checkpoint_dirs(SimpleNamespace(awaits_heal=awaits_heal), model)
+    hooks._checkpoints(SimpleNamespace(awaits_heal=awaits_heal), model)
     patched["load_checkpoint"]()
     assert loads == ([] if awaits_heal else ["load_checkpoint"])
