@@ -56,7 +56,7 @@ def patches() -> Iterator[str]:
             for target, kind, reason in _patch_calls(trees[path], {}, wrappers):
                 targets.setdefault((kind, reason), {})[f"`{target}`"] = None
             if targets:
-                yield f"\n### [{path.relative_to(package.parent)}](../{path.relative_to(DOCS.parent)})\n"
+                yield f"\n### [{path.relative_to(package.parent)}](../../{path.relative_to(DOCS.parent)})\n"
                 yield "| Target | Kind | Reason |\n| --- | --- | --- |"
                 yield from (_row(", ".join(names), *key) for key, names in targets.items())
 
@@ -134,7 +134,7 @@ def pages() -> dict[Path, str]:
     """Return the up-to-date text of each generated page."""
     return {
         path: path.read_text().partition(MARKER)[0] + MARKER + "\n".join(lines) + "\n"
-        for path, lines in ((DOCS / "options.md", options()), (DOCS / "patches.md", patches()))
+        for path, lines in ((DOCS / "reference/options.md", options()), (DOCS / "reference/patches.md", patches()))
     }
 
 

@@ -52,7 +52,7 @@ def test_every_benchmark_is_in_the_index_or_used_by_one():
 
 def test_source_files_named_in_the_developer_pages_exist():
     roots = (ROOT, ROOT / "plugins", ROOT / "plugins/megatron_rollout", ROOT / "trainer_hooks")
-    text = prose(ROOT / "docs/architecture.md") + prose(ROOT / "docs/contributing.md")
+    text = prose(ROOT / "docs/design/architecture.md") + prose(ROOT / "docs/design/contributing.md")
     paths = re.findall(r"`([\w/]+(?:\.py|/))`", text)
     assert paths and [path for path in paths if not any((root / path).exists() for root in roots)] == []
 

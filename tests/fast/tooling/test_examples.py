@@ -23,18 +23,18 @@ def examples(page):
 def test_every_example_has_a_test():
     pages = [str(page.relative_to(ROOT)) for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))]
     # tests/fast/images/test_image_server.py runs the example of the HTTP API, which needs a vision model.
-    tested = [f"docs/{name}.md" for name in ("contributing", "generation", "http_api", "patches")]
+    tested = [f"docs/{name}.md" for name in ("design/contributing", "generation", "http_api", "reference/patches")]
     assert sorted(page for page in pages for _ in examples(page)) == tested
 
 
 def test_the_model_family():
-    (line,) = examples("docs/contributing.md")
+    (line,) = examples("docs/design/contributing.md")
     assert eval(f"{{{line}}}", {"Family": Family})["ernie4_5"].interleaved_rope
 
 
 def test_the_patch(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(torch, "save", torch.save)  # This undoes the patch afterwards.
-    exec(*examples("docs/patches.md"), {})
+    exec(*examples("docs/reference/patches.md"), {})
     torch.save([1], tmp_path / "file")
     assert "saving" in capsys.readouterr().out and torch.load(tmp_path / "file") == [1]
 

@@ -1,4 +1,4 @@
-"""Estimate the rollout memory of example scripts, and render docs/scripts_FRAMEWORK.md."""
+"""Estimate the rollout memory of example scripts, and render docs/reference/scripts_FRAMEWORK.md."""
 
 from dataclasses import dataclass, replace
 
@@ -112,10 +112,10 @@ launcher and the framework's parser, with a `config.json` reconstructed from tho
 
 Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
 KV cache of at least one full-length response. The KV cache capacity per server is in parentheses; a small one limits the
-batch size. With [attention DP](layouts.md#attention-dp), it is the number of groups × the capacity of each. Activations,
+batch size. With [attention DP](../layouts.md#attention-dp), it is the number of groups × the capacity of each. Activations,
 the trainer's memory and per-group settings in `--sglang-config` are not included.
 
-[INT4 checkpoints](models.md) run in bfloat16, so they need more memory than in SGLang.
+[INT4 checkpoints](../models.md) run in bfloat16, so they need more memory than in SGLang.
 If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem-fraction-static`.
 
 """
@@ -127,7 +127,7 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 ## Probably slower than with SGLang
 
 The server warns at its start about these **{len(slower)}** scripts. The reasons follow from the
-[design](layouts.md) and are not measured. The suggested layouts fit an H200.
+[design](../layouts.md) and are not measured. The suggested layouts fit an H200.
 
 """
         rows = [[script, "; ".join(why), "; ".join(map(_quoted, instead))] for script, why, instead in slower]

@@ -1,4 +1,4 @@
-"""Check which example scripts of an RL framework work with Megatron rollouts, and write docs/scripts_FRAMEWORK.md.
+"""Check which example scripts of an RL framework work with Megatron rollouts, and write their page in docs/reference.
 
     DIR/bin/python tests/hosts/support/scripts.py CHECKOUT      (DIR is an environment from make_env.sh)
 
@@ -337,4 +337,4 @@ def page(found: list[Example]) -> str:
 
 if __name__ == "__main__":
     made = page(list(examples(Path(sys.argv[1]).resolve())))
-    (HERE.parents[2] / f"docs/scripts_{FRAMEWORK}.md").write_text(made)
+    (HERE.parents[2] / f"docs/reference/scripts_{FRAMEWORK}.md").write_text(made)
