@@ -76,7 +76,7 @@ def _pixel_limits(http, reference):
 
 
 def _documented_example(url, directory):
-    page = (Path(__file__).parents[3] / "docs/http_api.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/http_api.md").read_text()
     with contextlib.chdir(directory):
         Path("figure.png").write_bytes(base64.b64decode(WIDE.partition(",")[2]))
         exec(re.search("```python(.*?)```", page, re.S)[1].replace("http://127.0.0.1:30000", url), names := {})

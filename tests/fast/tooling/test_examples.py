@@ -23,7 +23,8 @@ def examples(page):
 def test_every_example_has_a_test():
     pages = [str(page.relative_to(ROOT)) for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))]
     # tests/fast/images/test_image_server.py runs the example of the HTTP API, which needs a vision model.
-    tested = [f"docs/{name}.md" for name in ("design/contributing", "generation", "http_api", "reference/patches")]
+    names = ("design/contributing", "reference/generation", "reference/http_api", "reference/patches")
+    tested = [f"docs/{name}.md" for name in names]
     assert sorted(page for page in pages for _ in examples(page)) == tested
 
 
@@ -42,7 +43,7 @@ def test_the_patch(monkeypatch, capsys, tmp_path):
 @pytest.mark.e2e
 def test_the_python_api(tmp_path):
     """A tiny model stands in the Hub's cache under the example's name."""
-    (program,) = examples("docs/generation.md")
+    (program,) = examples("docs/reference/generation.md")
     repository = tmp_path / f"models--{re.search('model = .(.*).', program)[1].replace('/', '--')}"
     (repository / "refs").mkdir(parents=True)
     (repository / "refs/main").write_text("abc")
