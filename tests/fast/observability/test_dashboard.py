@@ -190,14 +190,24 @@ def clicked(run: Path) -> Iterator[str]:
     server.stop()
 
 
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs Chromium (Debian: apt-get install chromium)")
-def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
+needs_chromium = pytest.mark.skipif(
+    shutil.which("chromium") is None, reason="needs Chromium (Debian: apt-get install chromium)"
+)
+
+
+def rendered(url: str, profile: Path) -> tuple[str, str]:
+    """Return the markup of a page after its scripts have run, and its text."""
     quiet = ["background-networking", "component-update", "sync", "gpu", "quic"]
     browser = ["chromium", "--headless", "--no-first-run", *(f"--disable-{what}" for what in quiet)]
-    browser += [f"--user-data-dir={tmp_path}", "--virtual-time-budget=4000", "--dump-dom", clicked]
+    browser += [f"--user-data-dir={profile}", "--virtual-time-budget=4000", "--dump-dom", url]
     browser += ["--no-sandbox"] * (os.geteuid() == 0)  # The browser does not start as root without this.
     page = subprocess.run(browser, capture_output=True, text=True, timeout=120).stdout.partition("<script>")[0]
-    text = re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
+    return page, re.sub(r"\s+", " ", re.sub(r"<[^>]+>", " ", page))
+
+
+@needs_chromium
+def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
+    page, text = rendered(clicked, tmp_path)
     assert "run demo finished" in text and "rollouts trained 4" in text and "cells ready 4 of 4" in text
     assert page.count("<svg") == 9 and "held out" in text
     assert "deaths 1 redone steps 0" in text and re.search(r"goodput 9\d\.\d%", text)
@@ -213,6 +223,30 @@ def test_dashboard_renders_in_a_browser(clicked: str, tmp_path: Path) -> None:
     axes = [re.findall(r'text-anchor="end">([^<]+)', chart) for chart in page.split("<svg")[1:]]
     assert min(map(len, axes)) >= 2 and axes.count(["0", "1", "2"]) == 2, "the live cells are whole numbers"
     assert "1 of 8 samples" in text and "sample 29 of rollout 3" in text
+
+
+@needs_chromium
+def test_the_pause_before_a_run_is_extended_takes_no_room_on_the_timeline(tmp_path, monkeypatch):
+    now = SimpleNamespace(seconds=1_700_000_000)
+    monkeypatch.setattr(log, "time", SimpleNamespace(time=lambda: now.seconds))
+    for rollout in range(2):
+        with log.EventLog(tmp_path / "events.jsonl") as events:
+            events.append("run_started", run="demo", trainer_cells=1, rollout_cells=0, resumed=rollout > 0)
+            step = dict(role="actor", rollout_id=rollout, step_index=0, quorum_id=1, attempt=0)
+            events.append("attempt", **step, cells=[0])
+            now.seconds += 10
+            events.append("trained", **step, cell=0, samples=[rollout])
+            events.append("committed", **step, samples=[rollout], version=rollout + 1, loss=0.5)
+            events.append("run_finished", rollouts=rollout + 1)
+        now.seconds += 52 * 3600
+    server = serve(Starlette(routes=view.routes(tmp_path)), bind_socket("127.0.0.1", 0))
+    try:
+        page, text = rendered(server.url, tmp_path / "profile")
+    finally:
+        server.stop()
+    assert "goodput 100.0%" in text and "time 20 s paused 52.0 h" in text
+    bars = re.findall(r'<i class="(train|end pause)"[^>]* style="left: ([\d.]+)%; width: ([\d.]+)%', page)
+    assert bars == [("train", "0", "50"), ("train", "50", "50"), ("end pause", "50", "0")]
 
 
 def test_damaged_log_is_reported_in_one_line(run, tmp_path, capsys):
