@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 import subprocess
 import sys
 from dataclasses import replace
@@ -11,7 +12,7 @@ import attention_variants
 import pytest
 from engine_scenarios import gpu_like_engine, live, run_alone
 from megatron_ranks import drain
-from tiny_models import load_reference, logprobs, random_prompts
+from tiny_models import load_reference, logprobs, make_model, random_prompts
 
 from megatron_rollout.model.hf_config import architecture_from_config, read_architecture
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -73,18 +74,51 @@ def test_a_sample_may_be_longer_than_the_cache_of_its_windowed_layers(one_rank, 
 
 def _hits_after_an_eviction(rank, world, checkpoint):
     engine = _engine(checkpoint, 8)
-    prompt, other = random_prompts(2, shortest=100, longest=100)
+    prompt, *others = random_prompts(6, shortest=100, longest=100)
     outputs = [run_alone(engine, _request("first", prompt, 2))]
-    for name, tokens in (("other", other), ("miss", prompt), ("hit", prompt)):
+    for name, tokens in (*(("other", other) for other in others), ("miss", prompt), ("hit", prompt)):
         engine.add(_request(name, tokens, 2))
         outputs.append(drain(engine)[name])
     return outputs
 
 
 def test_a_prefix_that_has_lost_its_window_is_computed_and_cached_again(one_rank, mistral):
-    [(first, _, miss, hit)] = one_rank.run(_hits_after_an_eviction, str(mistral))
+    [(first, *_, miss, hit)] = one_rank.run(_hits_after_an_eviction, str(mistral))
     assert (miss.cached_tokens, hit.cached_tokens) == (0, 96)
     assert miss.logprobs == pytest.approx(first.logprobs, abs=1e-5) == hit.logprobs
+
+
+def _reuse(rank, world, checkpoint, first, added, answer):
+    """Return the share of their earlier full blocks that eight conversations reuse, and then hits on a shared prefix."""
+    engine, rng = _engine(checkpoint, 1000, max_tokens=256, max_sequence_length=8192), random.Random(0)
+
+    def text(length):
+        return rng.choices(range(3, 90), k=length)
+
+    def run(prompt, tokens):
+        engine.add(GenerationRequest("a", tuple(prompt), SamplingParams(max_new_tokens=tokens, ignore_eos=True)))
+        return drain(engine)["a"]
+
+    conversations, reused, earlier = [[] for _ in range(8)], 0, 0
+    for length in (first, added, added):
+        for tokens in conversations:
+            earlier += max(len(tokens) - 1, 0) // BLOCK * BLOCK
+            output = run(tokens + text(length), answer)
+            tokens[:] = output.prompt_ids + output.output_ids
+            reused += output.cached_tokens
+    for _ in range(engine.size.window_pages // 2):  # Last windows that nobody continues fill the pool.
+        run(text(40), 1)
+    system = text(96)
+    return reused / earlier, [run(system + text(150), 1).cached_tokens for _ in range(5)]
+
+
+@pytest.mark.parametrize(
+    "lengths", [(200, 30, 2), *(pytest.param(one, marks=pytest.mark.slow) for one in ((90, 150, 1), (100, 20, 50)))]
+)
+def test_conversations_and_shared_prompts_keep_the_windows_that_they_need(one_rank, tmp_path, lengths):
+    checkpoint = make_model("olmo3", tmp_path, sliding_window=32, max_position_embeddings=8192)
+    [(share, hits)] = one_rank.run(_reuse, str(checkpoint), *lengths)
+    assert share >= 0.9 and hits[2:] == [96] * 3, (share, hits)
 
 
 def _with_a_soft_cap(rank, world, checkpoint):

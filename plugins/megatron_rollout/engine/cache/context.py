@@ -169,10 +169,11 @@ class PagedContext(ContextWithoutCache):
             self.request_to_kv_block_ids[row, : len(self._chunked_blocks)] = self._chunked_blocks
         else:
             self.slots[req.request_id] = self._free_slots.pop()
+        known = len(self.kv_block_allocator.match(req.precomputed_block_hashes)) if self.windows else 0
         super().add_request(req, prefill_chunk_length)
         self._row_slots[row] = self.slots[req.request_id]
         if self.windows is not None:
-            self._hold_pages(self.windows, req, row, continued)
+            self._hold_pages(self.windows, req, row, continued, known)
         if shared := self._count_shared(row):
             last = self.request_to_kv_block_ids.numpy()[: row + 1, shared - 1]
             holders = np.flatnonzero(last == last[row])
@@ -187,12 +188,15 @@ class PagedContext(ContextWithoutCache):
         snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
         self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))
 
-    def _hold_pages(self, windows: WindowPages, req: DynamicInferenceRequest, row: int, continued: bool) -> None:
+    def _hold_pages(
+        self, windows: WindowPages, req: DynamicInferenceRequest, row: int, continued: bool, known: int
+    ) -> None:
         """Give a new row the pages of its prefill, and of the window before it."""
         table, block, rows = self.request_to_kv_block_ids.numpy(), self.block_size_tokens, slice(row, row + 1)
         start = int(self.request_kv_length_offsets[row])
         if not continued:
-            windows.start(self.slots[req.request_id], table[row, : start // block].tolist(), len(req.prompt_tokens))
+            matched = table[row, : start // block].tolist()
+            windows.start(self.slots[req.request_id], matched, len(req.prompt_tokens), known)
         windows.extend(self._row_slots[rows], table[rows], self.request_kv_block_counts.numpy()[rows])
         hashes = req.precomputed_block_hashes[start // block : (start + int(self.request_query_lengths[row])) // block]
         self.kv_block_allocator.supersede(table[row, start // block :][: len(hashes)].tolist(), hashes)

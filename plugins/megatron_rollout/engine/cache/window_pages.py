@@ -17,6 +17,11 @@ from megatron_rollout.engine.cache.cache_size import CacheSize
 
 #: Admission leaves room for this share of the pages that the running requests need until their windows are their own.
 _RESERVED_SHARE = 0.5
+#: What an idle page is part of, in the order of reuse. Other requests rarely begin with a part of a response. They branch
+#: off where a prompt ends or leaves a cached prefix, and a conversation's next turn begins at its last window.
+_UNNEEDED, _PROMPT, _BRANCH, _LAST_WINDOW = range(4)
+#: Branches keep one page for so many of last windows, which would otherwise fill the pool as conversations end.
+_LAST_PER_BRANCH = 3
 
 
 class WindowPages:
@@ -34,16 +39,20 @@ class WindowPages:
         self.page_of = np.full(size.blocks + 1, self._spare, np.int32)
         self._block_of = np.full(size.window_pages, size.blocks)
         self._holders = np.zeros(size.window_pages, np.int32)
-        #: The pages that nobody holds, in the order of their reuse.
-        self._idle = OrderedDict.fromkeys(range(size.window_pages))
+        #: The pages of each kind that nobody holds, oldest first.
+        self._idle: list[OrderedDict[int, None]] = [OrderedDict() for _ in range(_LAST_WINDOW + 1)]
+        self._idle[_UNNEEDED].update(dict.fromkeys(range(size.window_pages)))
         self._held: list[deque[int]] = [deque() for _ in range(config.max_requests)]
         #: For each slot, the columns of the block table whose pages it holds, and the full blocks of its prompt.
         self._firsts, self._ends, self._prompt_blocks = np.zeros((3, config.max_requests), np.int64)
+        #: For each slot, the blocks that the prefix cache had at its start, and those that may be full by now.
+        self._known, self._filled = np.zeros((2, config.max_requests), np.int64)
+        self._lookahead = config.lookahead
 
     @property
     def available(self) -> int:
         """The number of pages that no request holds."""
-        return len(self._idle)
+        return sum(map(len, self._idle))
 
     def held(self) -> list[int]:
         """Return the pages that some request holds."""
@@ -77,8 +86,13 @@ class WindowPages:
         growth = np.minimum(np.append(tokens_left, new_tokens) / self._block_size, self._behind - generated)
         return int(_RESERVED_SHARE * growth.clip(min=0).sum())
 
-    def start(self, slot: int, matched: list[int], prompt_tokens: int) -> None:
-        """Begin a request with the window at the end of its `matched` blocks, which must be `usable`."""
+    def start(self, slot: int, matched: list[int], prompt_tokens: int, known: int = 0) -> None:
+        """Begin a request with the window at the end of its `matched` blocks, which must be `usable`.
+
+        `known` is the number of its blocks in the prefix cache, with or without pages.
+        """
+        self._known[slot] = known
+        self._filled[slot] = len(matched)
         self._firsts[slot] = max(0, len(matched) - self._behind)
         self._ends[slot] = len(matched)
         self._prompt_blocks[slot] = prompt_tokens // self._block_size
@@ -91,7 +105,7 @@ class WindowPages:
             slot = slots[row]
             for block in table[row, self._ends[slot] : counts[row]].tolist():
                 if self.page_of[block] == self._spare:
-                    page = next(iter(self._idle))
+                    page = self._least_needed()
                     self.page_of[self._block_of[page]] = self._spare
                     self.page_of[block] = page
                     self._block_of[page] = block
@@ -103,27 +117,41 @@ class WindowPages:
 
         A step that has been put together may still read them, because only later steps can overwrite them.
         """
+        self._filled[slots] = (computed + self._lookahead) // self._block_size
         firsts = computed // self._block_size - self._behind
         for row in np.flatnonzero(firsts > self._firsts[slots]).tolist():
             slot = slots[row]
             for column in range(self._firsts[slot], firsts[row]):
-                # Other requests rarely begin with a part of a response.
-                self._release(self._held[slot].popleft(), worth_keeping=column < self._prompt_blocks[slot])
+                self._release(self._held[slot].popleft(), self._kind(slot, column))
             self._firsts[slot] = firsts[row]
 
     def remove(self, slots: Iterable[int]) -> None:
         """Let go of all pages of these requests."""
         for slot in slots:
-            while self._held[slot]:
-                self._release(self._held[slot].pop(), worth_keeping=True)
+            while held := self._held[slot]:
+                is_full = self._firsts[slot] + len(held) <= self._filled[slot]
+                self._release(held.pop(), _LAST_WINDOW if is_full else _UNNEEDED)
+
+    def _kind(self, slot: int, column: int) -> int:
+        """Return what a page that has left a request's window is part of."""
+        prompt = self._prompt_blocks[slot]
+        if column >= prompt:
+            return _UNNEEDED
+        # A hit may end one block before the prompt, whose last tokens are computed again or rendered differently.
+        at_branch = column >= prompt - self._behind - 1 or 0 < self._known[slot] - column <= self._behind
+        return _BRANCH if at_branch else _PROMPT
+
+    def _least_needed(self) -> int:
+        unneeded, prompts, branches, last = self._idle
+        return next(iter(unneeded or prompts or (last if len(last) > _LAST_PER_BRANCH * len(branches) else branches)))
 
     def _hold(self, slot: int, page: int) -> None:
-        self._idle.pop(page, None)
+        for idle in self._idle:
+            idle.pop(page, None)
         self._holders[page] += 1
         self._held[slot].append(page)
 
-    def _release(self, page: int, *, worth_keeping: bool) -> None:
+    def _release(self, page: int, kind: int) -> None:
         self._holders[page] -= 1
         if not self._holders[page]:
-            self._idle[page] = None
-            self._idle.move_to_end(page, last=worth_keeping)
+            self._idle[kind][page] = None
