@@ -4,7 +4,7 @@ import re
 import runpy
 from pathlib import Path
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "benchmarks/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
@@ -20,6 +20,20 @@ def anchors(page):
 def test_generated_pages_are_up_to_date():
     pages = runpy.run_path(str(ROOT / "docs/generate.py"))["pages"]()
     assert [path.name for path, text in pages.items() if path.read_text() != text] == [], "run python docs/generate.py"
+
+
+def test_the_pages_that_are_not_generated_stay_within_the_word_limit():
+    generated = ("options.md", "patches.md", "scripts_")
+    words = sum(len(page.read_text().split()) for page in PAGES if not page.name.startswith(generated))
+    assert words <= 25_000, "shorten a page, or move its details into the code's docstrings"
+
+
+def test_every_page_can_be_reached_from_the_readme():
+    reached = [ROOT / "README.md"]
+    for page in reached:
+        linked = {(page.parent / path).resolve() for path in re.findall(r"\]\(([\w./]+\.md)", prose(page))}
+        reached += sorted(linked - set(reached))
+    assert [page for page in PAGES if page not in reached] == []
 
 
 def test_links_resolve():
@@ -50,9 +64,9 @@ def test_every_benchmark_is_in_the_index_or_used_by_one():
     assert [path.name for path in scripts if path.name not in index and path.stem not in used] == []
 
 
-def test_source_files_named_in_the_developer_pages_exist():
+def test_source_files_named_in_the_design_pages_exist():
     roots = (ROOT, ROOT / "plugins", ROOT / "plugins/megatron_rollout", ROOT / "trainer_hooks")
-    text = prose(ROOT / "docs/design/architecture.md") + prose(ROOT / "docs/design/contributing.md")
+    text = "".join(prose(page) for page in PAGES if page.parent.name == "design")
     paths = re.findall(r"`([\w/]+(?:\.py|/))`", text)
     assert paths and [path for path in paths if not any((root / path).exists() for root in roots)] == []
 
