@@ -1,161 +1,118 @@
 """Where the interfaces of b584427 are now. `megatron_rollout.compat.aliases.install` explains the tables."""
 
+from megatron_rollout.compat.tables import moved_names, split_modules
+
+_PACKAGE = "megatron_rollout"
+
+#: Current path of the module that had the names -> the module that has them now.
+NAMES = moved_names(
+    _PACKAGE,
+    """
+    config -> compat.frozen.config: ATTENTION_BACKENDS DTYPES LOGPROBS_MODES RELEASE_MODES TRANSFORMER_IMPLS
+    distributed.ports -> distributed.ports: hold_port=HeldPort
+    fault_injection -> fault_injection: arm=arm_fault
+    generation -> compat.frozen.generation: MegatronGeneration
+    generation -> driver.dispatch: NoCells
+    generation -> nemo_rl: WorkerGroup
+    model.checkpoint -> model.weights: load_hf
+    patches.cpu_runtime -> patches.cpu_runtime: install=install_cpu_runtime
+    placement -> compat.frozen.placement: STRATEGIES cell_bundles check_room rank_placement
+    placement -> compat.frozen.generation: init_cluster_placement_groups
+    seeds -> types: sample_seed
+    sharding -> compat.frozen.sharding.batches: merge_batches shard_by_batch_size
+    sharding -> compat.frozen.sharding.costs: BalanceOptions FlopsCost
+    sharding -> compat.frozen.sharding.micro_batches: MicroBatchOptions pack_micro_batches schedule_cell
+    sharding -> compat.frozen.sharding.partitions: strided_partitions
+    sharding -> compat.frozen.sharding.schedule: DpSchedule StepSchedule build_dp_schedule
+    sharding -> compat.frozen.sharding.schema: DEFAULT_SCHEMA ColumnSchema
+    sharding -> compat.frozen.sharding.split: merge_shards
+    sharding -> compat.frozen.sharding.steps: StepPlan check_global_batch_size
+    """,
+)
+
+#: Removed module -> the modules in which its names are looked up. A removed package has none.
+SPLIT_MODULES = split_modules(
+    _PACKAGE,
+    """
+    actors -> driver.nemo_rl_setup
+    addresses -> compat.frozen.generation driver.nemo_rl_setup
+    cell_types -> types compat.frozen.status
+    construction -> config compat.frozen.construction
+    engine.bookkeeping -> compat.frozen.dynamic_engine
+    engine.cpu_runtime -> patches.cpu_runtime
+    engine.invariant -> model.batch_invariant
+    engine.prompt_scores -> engine.prompt_logprobs
+    engine.static_memory -> engine.cache.memory
+    engine.triton_decode_attention -> compat.frozen.decode_attention
+    engine.triton_invariant -> kernels.rmsnorm kernels.logprobs
+    engine.triton_rope -> kernels.rope
+    engine.triton_sampling -> kernels.sampling
+    engine.weight_memory -> engine.cache.memory
+    faults -> fault_injection
+    frontend ->
+    frontend.app -> http.app http.control
+    frontend.client -> http.calls
+    frontend.context -> http.calls
+    frontend.control -> http.control compat.frozen.handlers
+    frontend.detokenize -> http.tokenization
+    frontend.errors -> http.errors
+    frontend.inflight -> http.calls
+    frontend.leader -> http.calls
+    frontend.openai -> http.openai
+    frontend.openai_schema -> http.openai
+    frontend.ports -> distributed.ports
+    frontend.prompts -> http.tokenization
+    frontend.schema -> http.protocol
+    frontend.server -> http.app
+    frontend.settings -> distributed.ports
+    frontend.sglang -> http.sglang
+    frontend.sglang_format -> http.sglang
+    frontend.sglang_schema -> http.sglang http.control
+    frontend.wire -> http.protocol
+    health -> compat.frozen.restarts
+    layout -> compat.frozen.layout
+    lifecycle -> compat.frozen.lifecycle
+    lifecycle_calls -> compat.frozen.generation
+    lifecycle_states -> compat.frozen.lifecycle_states
+    local_cell -> compat.frozen.local_cell
+    megatron_cfg -> compat.frozen.megatron_cfg compat.frozen.generation driver.nemo_rl_setup
+    policy_config -> compat.frozen.generation driver.nemo_rl_setup
+    rank_process -> compat.frozen.local_rank
+    ray_cluster -> placement
+    refit_calls -> compat.frozen.generation nemo_rl
+    requests -> types compat.frozen.types
+    routing -> driver.dispatch
+    sharding.batches -> compat.frozen.sharding.batches
+    sharding.checks -> compat.frozen.sharding.checks
+    sharding.costs -> compat.frozen.sharding.costs
+    sharding.micro_batches -> compat.frozen.sharding.micro_batches
+    sharding.partitions -> compat.frozen.sharding.partitions
+    sharding.schedule -> compat.frozen.sharding.schedule
+    sharding.schema -> compat.frozen.sharding.schema
+    sharding.shard -> compat.frozen.sharding.shard
+    sharding.split -> compat.frozen.sharding.split
+    sharding.steps -> compat.frozen.sharding.steps
+    timeline -> tracing
+    weight_sync ->
+    weight_sync.broadcast -> compat.frozen.transports
+    weight_sync.buckets -> refit.buckets refit.tensors model.weights
+    weight_sync.checksum -> refit.checksums
+    weight_sync.commands -> refit.sglang_updates
+    weight_sync.disk -> compat.frozen.transports refit.transports
+    weight_sync.group -> distributed.cross_world compat.frozen.transports
+    weight_sync.loader -> refit.tensors model.weights
+    weight_sync.member -> compat.frozen.refit_member refit.transports
+    weight_sync.membership -> compat.frozen.membership
+    weight_sync.names -> refit.tensors
+    weight_sync.order -> refit.order
+    weight_sync.reshard -> compat.frozen.transports refit.reshard
+    weight_sync.schedule -> compat.frozen.transports refit.reshard
+    weight_sync.transport -> compat.frozen.transports
+    weight_sync.versions -> directories
+    weight_sync.wire -> refit.payload
+    weight_version -> types compat.frozen.lifecycle
+    """,
+)
+
 #: A released name. Adapters are now decorators at the definitions that they adapt.
 ADAPTERS: dict[str, str] = {}
-
-NAMES = {
-    "megatron_rollout.seeds": {"sample_seed": "megatron_rollout.types"},
-    "megatron_rollout.fault_injection": {"arm": "megatron_rollout.fault_injection:arm_fault"},
-    "megatron_rollout.model.checkpoint": {"load_hf": "megatron_rollout.model.weights"},
-    "megatron_rollout.patches.cpu_runtime": {"install": "megatron_rollout.patches.cpu_runtime:install_cpu_runtime"},
-    "megatron_rollout.config": {
-        "ATTENTION_BACKENDS": "megatron_rollout.compat.frozen.config",
-        "DTYPES": "megatron_rollout.compat.frozen.config",
-        "LOGPROBS_MODES": "megatron_rollout.compat.frozen.config",
-        "RELEASE_MODES": "megatron_rollout.compat.frozen.config",
-        "TRANSFORMER_IMPLS": "megatron_rollout.compat.frozen.config",
-    },
-    "megatron_rollout.distributed.ports": {"hold_port": "megatron_rollout.distributed.ports:HeldPort"},
-    "megatron_rollout.generation": {
-        "MegatronGeneration": "megatron_rollout.compat.frozen.generation",
-        "NoCells": "megatron_rollout.driver.dispatch",
-        "WorkerGroup": "megatron_rollout.nemo_rl",
-    },
-    "megatron_rollout.placement": {
-        "STRATEGIES": "megatron_rollout.compat.frozen.placement",
-        "cell_bundles": "megatron_rollout.compat.frozen.placement",
-        "check_room": "megatron_rollout.compat.frozen.placement",
-        "rank_placement": "megatron_rollout.compat.frozen.placement",
-        "init_cluster_placement_groups": "megatron_rollout.compat.frozen.generation",
-    },
-    "megatron_rollout.sharding": {
-        "merge_batches": "megatron_rollout.compat.frozen.sharding.batches",
-        "shard_by_batch_size": "megatron_rollout.compat.frozen.sharding.batches",
-        "BalanceOptions": "megatron_rollout.compat.frozen.sharding.costs",
-        "FlopsCost": "megatron_rollout.compat.frozen.sharding.costs",
-        "MicroBatchOptions": "megatron_rollout.compat.frozen.sharding.micro_batches",
-        "pack_micro_batches": "megatron_rollout.compat.frozen.sharding.micro_batches",
-        "schedule_cell": "megatron_rollout.compat.frozen.sharding.micro_batches",
-        "strided_partitions": "megatron_rollout.compat.frozen.sharding.partitions",
-        "DpSchedule": "megatron_rollout.compat.frozen.sharding.schedule",
-        "StepSchedule": "megatron_rollout.compat.frozen.sharding.schedule",
-        "build_dp_schedule": "megatron_rollout.compat.frozen.sharding.schedule",
-        "DEFAULT_SCHEMA": "megatron_rollout.compat.frozen.sharding.schema",
-        "ColumnSchema": "megatron_rollout.compat.frozen.sharding.schema",
-        "merge_shards": "megatron_rollout.compat.frozen.sharding.split",
-        "StepPlan": "megatron_rollout.compat.frozen.sharding.steps",
-        "check_global_batch_size": "megatron_rollout.compat.frozen.sharding.steps",
-    },
-}
-
-SPLIT_MODULES = {
-    "megatron_rollout.actors": ["megatron_rollout.driver.nemo_rl_setup"],
-    "megatron_rollout.addresses": [
-        "megatron_rollout.compat.frozen.generation",
-        "megatron_rollout.driver.nemo_rl_setup",
-    ],
-    "megatron_rollout.cell_types": ["megatron_rollout.types", "megatron_rollout.compat.frozen.status"],
-    "megatron_rollout.construction": ["megatron_rollout.config", "megatron_rollout.compat.frozen.construction"],
-    "megatron_rollout.engine.bookkeeping": ["megatron_rollout.compat.frozen.dynamic_engine"],
-    "megatron_rollout.engine.cpu_runtime": ["megatron_rollout.patches.cpu_runtime"],
-    "megatron_rollout.engine.invariant": ["megatron_rollout.model.batch_invariant"],
-    "megatron_rollout.engine.prompt_scores": ["megatron_rollout.engine.prompt_logprobs"],
-    "megatron_rollout.engine.static_memory": ["megatron_rollout.engine.cache.memory"],
-    "megatron_rollout.engine.triton_decode_attention": ["megatron_rollout.compat.frozen.decode_attention"],
-    "megatron_rollout.engine.triton_invariant": [
-        "megatron_rollout.kernels.rmsnorm",
-        "megatron_rollout.kernels.logprobs",
-    ],
-    "megatron_rollout.engine.triton_rope": ["megatron_rollout.kernels.rope"],
-    "megatron_rollout.engine.triton_sampling": ["megatron_rollout.kernels.sampling"],
-    "megatron_rollout.engine.weight_memory": ["megatron_rollout.engine.cache.memory"],
-    "megatron_rollout.faults": ["megatron_rollout.fault_injection"],
-    "megatron_rollout.frontend": [],
-    "megatron_rollout.frontend.app": ["megatron_rollout.http.app", "megatron_rollout.http.control"],
-    "megatron_rollout.frontend.client": ["megatron_rollout.http.calls"],
-    "megatron_rollout.frontend.context": ["megatron_rollout.http.calls"],
-    "megatron_rollout.frontend.control": ["megatron_rollout.http.control", "megatron_rollout.compat.frozen.handlers"],
-    "megatron_rollout.frontend.detokenize": ["megatron_rollout.http.tokenization"],
-    "megatron_rollout.frontend.errors": ["megatron_rollout.http.errors"],
-    "megatron_rollout.frontend.inflight": ["megatron_rollout.http.calls"],
-    "megatron_rollout.frontend.leader": ["megatron_rollout.http.calls"],
-    "megatron_rollout.frontend.openai": ["megatron_rollout.http.openai"],
-    "megatron_rollout.frontend.openai_schema": ["megatron_rollout.http.openai"],
-    "megatron_rollout.frontend.ports": ["megatron_rollout.distributed.ports"],
-    "megatron_rollout.frontend.prompts": ["megatron_rollout.http.tokenization"],
-    "megatron_rollout.frontend.schema": ["megatron_rollout.http.protocol"],
-    "megatron_rollout.frontend.server": ["megatron_rollout.http.app"],
-    "megatron_rollout.frontend.settings": ["megatron_rollout.distributed.ports"],
-    "megatron_rollout.frontend.sglang": ["megatron_rollout.http.sglang"],
-    "megatron_rollout.frontend.sglang_format": ["megatron_rollout.http.sglang"],
-    "megatron_rollout.frontend.sglang_schema": ["megatron_rollout.http.sglang", "megatron_rollout.http.control"],
-    "megatron_rollout.frontend.wire": ["megatron_rollout.http.protocol"],
-    "megatron_rollout.health": ["megatron_rollout.compat.frozen.restarts"],
-    "megatron_rollout.layout": ["megatron_rollout.compat.frozen.layout"],
-    "megatron_rollout.lifecycle": ["megatron_rollout.compat.frozen.lifecycle"],
-    "megatron_rollout.lifecycle_calls": ["megatron_rollout.compat.frozen.generation"],
-    "megatron_rollout.lifecycle_states": ["megatron_rollout.compat.frozen.lifecycle_states"],
-    "megatron_rollout.local_cell": ["megatron_rollout.compat.frozen.local_cell"],
-    "megatron_rollout.megatron_cfg": [
-        "megatron_rollout.compat.frozen.megatron_cfg",
-        "megatron_rollout.compat.frozen.generation",
-        "megatron_rollout.driver.nemo_rl_setup",
-    ],
-    "megatron_rollout.policy_config": [
-        "megatron_rollout.compat.frozen.generation",
-        "megatron_rollout.driver.nemo_rl_setup",
-    ],
-    "megatron_rollout.rank_process": ["megatron_rollout.compat.frozen.local_rank"],
-    "megatron_rollout.ray_cluster": ["megatron_rollout.placement"],
-    "megatron_rollout.refit_calls": ["megatron_rollout.compat.frozen.generation", "megatron_rollout.nemo_rl"],
-    "megatron_rollout.requests": ["megatron_rollout.types", "megatron_rollout.compat.frozen.types"],
-    "megatron_rollout.routing": ["megatron_rollout.driver.dispatch"],
-    "megatron_rollout.sharding.batches": ["megatron_rollout.compat.frozen.sharding.batches"],
-    "megatron_rollout.sharding.checks": ["megatron_rollout.compat.frozen.sharding.checks"],
-    "megatron_rollout.sharding.costs": ["megatron_rollout.compat.frozen.sharding.costs"],
-    "megatron_rollout.sharding.micro_batches": ["megatron_rollout.compat.frozen.sharding.micro_batches"],
-    "megatron_rollout.sharding.partitions": ["megatron_rollout.compat.frozen.sharding.partitions"],
-    "megatron_rollout.sharding.schedule": ["megatron_rollout.compat.frozen.sharding.schedule"],
-    "megatron_rollout.sharding.schema": ["megatron_rollout.compat.frozen.sharding.schema"],
-    "megatron_rollout.sharding.shard": ["megatron_rollout.compat.frozen.sharding.shard"],
-    "megatron_rollout.sharding.split": ["megatron_rollout.compat.frozen.sharding.split"],
-    "megatron_rollout.sharding.steps": ["megatron_rollout.compat.frozen.sharding.steps"],
-    "megatron_rollout.timeline": ["megatron_rollout.tracing"],
-    "megatron_rollout.weight_sync": [],
-    "megatron_rollout.weight_sync.broadcast": ["megatron_rollout.compat.frozen.transports"],
-    "megatron_rollout.weight_sync.buckets": [
-        "megatron_rollout.refit.buckets",
-        "megatron_rollout.refit.tensors",
-        "megatron_rollout.model.weights",
-    ],
-    "megatron_rollout.weight_sync.checksum": ["megatron_rollout.refit.checksums"],
-    "megatron_rollout.weight_sync.commands": ["megatron_rollout.refit.sglang_updates"],
-    "megatron_rollout.weight_sync.disk": [
-        "megatron_rollout.compat.frozen.transports",
-        "megatron_rollout.refit.transports",
-    ],
-    "megatron_rollout.weight_sync.group": [
-        "megatron_rollout.distributed.cross_world",
-        "megatron_rollout.compat.frozen.transports",
-    ],
-    "megatron_rollout.weight_sync.loader": ["megatron_rollout.refit.tensors", "megatron_rollout.model.weights"],
-    "megatron_rollout.weight_sync.member": [
-        "megatron_rollout.compat.frozen.refit_member",
-        "megatron_rollout.refit.transports",
-    ],
-    "megatron_rollout.weight_sync.membership": ["megatron_rollout.compat.frozen.membership"],
-    "megatron_rollout.weight_sync.names": ["megatron_rollout.refit.tensors"],
-    "megatron_rollout.weight_sync.order": ["megatron_rollout.refit.order"],
-    "megatron_rollout.weight_sync.reshard": [
-        "megatron_rollout.compat.frozen.transports",
-        "megatron_rollout.refit.reshard",
-    ],
-    "megatron_rollout.weight_sync.schedule": [
-        "megatron_rollout.compat.frozen.transports",
-        "megatron_rollout.refit.reshard",
-    ],
-    "megatron_rollout.weight_sync.transport": ["megatron_rollout.compat.frozen.transports"],
-    "megatron_rollout.weight_sync.versions": ["megatron_rollout.directories"],
-    "megatron_rollout.weight_sync.wire": ["megatron_rollout.refit.payload"],
-    "megatron_rollout.weight_version": ["megatron_rollout.types", "megatron_rollout.compat.frozen.lifecycle"],
-}

@@ -1,0 +1,34 @@
+"""Reads the tables of `moved` and `first_release`, which are text.
+
+A row is `module -> successors`, or `module -> successor: name old_name=new_name ...` for names that have moved. Paths are
+relative to the table's package, unless they begin with `megatron_rollout`.
+"""
+
+from collections.abc import Iterator
+
+
+def _rows(package: str, text: str) -> Iterator[tuple[str, list[str], list[str]]]:
+    for row in text.strip().splitlines():
+        paths, _, names = row.partition(":")
+        module, _, *successors = paths.split()
+        absolute = [path if path.startswith("megatron_rollout.") else f"{package}.{path}" for path in successors]
+        yield f"{package}.{module}", absolute, names.split()
+
+
+def moved_modules(package: str, text: str) -> dict[str, str]:
+    """Return the table `MODULES` of `aliases.install`."""
+    return {module: successor for module, (successor,), _ in _rows(package, text)}
+
+
+def split_modules(package: str, text: str) -> dict[str, list[str]]:
+    """Return the table `SPLIT_MODULES`."""
+    return {module: successors for module, successors, _ in _rows(package, text)}
+
+
+def moved_names(package: str, text: str) -> dict[str, dict[str, str]]:
+    """Return the table `NAMES`."""
+    table: dict[str, dict[str, str]] = {}
+    for module, (successor,), names in _rows(package, text):
+        for old, _, new in (name.partition("=") for name in names):
+            table.setdefault(module, {})[old] = f"{successor}:{new}" if new else successor
+    return table
