@@ -39,7 +39,7 @@ def main() -> None:
     decoder.layers = layers
     seconds: dict[bool, list[float]] = {False: [], True: []}
     for in_place in (False, True) * args.steps:
-        rank.engine.runner.forward._reads_in_place = in_place
+        rank.engine.runner.forward.context.reads_in_place = in_place
         start = time.process_time()
         rank.engine.step()
         seconds[in_place].append(time.process_time() - start)

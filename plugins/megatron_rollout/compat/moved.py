@@ -11,7 +11,7 @@ _FROZEN = """config construction dynamic_engine generation handlers layout lifec
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
 _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
-    engine._selected_keys engine.speculation._delivery engine.speculation._groups engine.speculation._suffix_table
+    engine.speculation._delivery engine.speculation._groups engine.speculation._suffix_table
     engine.speculation._timed_length http._chat_template http._encoding http._harmony http._in_flight http._structured
     http._tool_grammars kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
     kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
@@ -41,7 +41,7 @@ MODULES = moved_modules(
     engine._fp8_cache -> engine.cache.fp8
     engine._grammar_check -> engine.grammar.check
     engine._grammars -> engine.grammar.compiler
-    engine._sparse_backends -> engine.attention.choose
+    engine._sparse_backends -> engine.backends
     engine._sparse_forward -> engine.attention.sparse
     engine._sparse_forward_fused -> engine.attention.sparse_fused
     engine._window_pages -> engine.cache.window_pages

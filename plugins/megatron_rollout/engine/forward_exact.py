@@ -7,13 +7,16 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from megatron_rollout.config import raise_if
+from megatron_rollout.config import EngineConfig, raise_if
+from megatron_rollout.engine.attention.base import Rope
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.step_inputs import padded
 from megatron_rollout.kernels.exact.attention import plan_attention, plan_sizes
 from megatron_rollout.kernels.exact.norms import add_norm
+from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.exact.layer import Step, rope_tables
 from megatron_rollout.model.exact.training import exact_layer
@@ -26,13 +29,17 @@ class InvariantForward(Forward):
     captures_decode = captures_prefill = True
     decodes_by_length = False
 
-    def __init__(self, model: Any, *args: Any, **kwargs: Any) -> None:
+    def __init__(
+        self, model: Any, architecture: Architecture, cache: KVCache, config: EngineConfig, **sizes: int
+    ) -> None:
         self._tp = model.decoder.pg_collection.tp
-        super().__init__(model, *args, **kwargs)
-        a = self.architecture
-        raise_if(exact_problems(a, tp=self._tp.size(), engine=self.config))
-        self._layers = {layer.layer_number - 1: exact_layer(layer, a, self._tp) for layer in model.decoder.layers}
-        self.rope = rope_tables(a, len(self.rope[0]), self.rope[0])
+        raise_if(exact_problems(architecture, tp=self._tp.size(), engine=config))
+        super().__init__(model, architecture, cache, config, **sizes)
+        layers = model.decoder.layers
+        self._layers = {layer.layer_number - 1: exact_layer(layer, architecture, self._tp) for layer in layers}
+
+    def _rope_tables(self, positions: int) -> Rope:
+        return rope_tables(self.architecture, positions, super()._rope_tables(positions)[0])
 
     @property
     def _group(self) -> int:
@@ -46,7 +53,8 @@ class InvariantForward(Forward):
         )
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        arrays, rows = super()._arrays(batch, size), np.arange(len(batch.slots))
+        arrays = super()._arrays(batch, size)
+        rows = np.arange(len(batch.slots))
         visible = np.arange(len(batch.tokens)) + (batch.cached + 1 - batch.bounds[:-1]).repeat(batch.counts)
         lengths = arrays["lengths"] + batch.lag * (rows < batch.decoding)
         plan = plan_attention(
@@ -55,7 +63,8 @@ class InvariantForward(Forward):
         return arrays | plan | {"visible": padded(visible, size)}
 
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:
-        hidden, update = residual.view(len(residual), -1), None
+        hidden = residual.view(len(residual), -1)
+        update = None
         for number, layer in self._layers.items():
             tokens = len(hidden) * (layer.ranks.size if layer.ranks.sequence_parallel else 1)
             step = Step(self.inputs, self.rope, decoded=min(tokens, self.config.max_decode_tokens))

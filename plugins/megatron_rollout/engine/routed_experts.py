@@ -1,14 +1,17 @@
-"""Records which MoE experts each token went through, for routing replay in the trainer."""
+"""Records which MoE experts each token went through, or which keys sparse attention selected, for replay in training."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Buffer
 from dataclasses import dataclass
 from typing import Any, cast
 
 import numpy as np
 
+from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.model.architecture import Architecture
 
 
 @dataclass(slots=True)
@@ -40,7 +43,9 @@ class _Int32Bytes:
     def _read(self, start: int, stop: int) -> np.ndarray:
         if start >= stop:
             return np.empty(0, np.uint8)
-        size, first, end = len(self._pages[0].values), start // 4, -(-stop // 4)
+        size = len(self._pages[0].values)
+        first = start // 4
+        end = (stop + 3) // 4
         offsets = range(first // size * size, end, size)
         wide = np.concatenate([self._pages[at // size].widened(slice(max(0, first - at), end - at)) for at in offsets])
         return wide.view(np.uint8)[start % 4 : start % 4 + stop - start]
@@ -59,14 +64,47 @@ class _Int32Bytes:
 
 
 class RoutedExperts:
-    """A host table beside the KV cache, with one entry per cached token, so that a prefix hit brings its routing along."""
+    """A host table beside the KV cache, with one entry per cached token, so that a prefix hit brings its routing along.
 
-    #: The attribute of `Sample` that holds its entries once it has lost its blocks.
-    _saved_as = "routing"
+    Args:
+        num_experts: The number of things that a token chooses from.
+        padded: Whether -1 stands for no choice.
+        saved_as: The attribute of `Sample` that holds its entries once it has lost its blocks.
 
-    def __init__(self, blocks: int, block_size: int, *, layers: int, top_k: int, num_experts: int) -> None:
-        self._table = np.zeros((blocks, block_size, layers, top_k), np.min_scalar_type(num_experts - 1))
+    Raises:
+        ValueError: The table is larger than the host's memory.
+    """
+
+    def __init__(
+        self,
+        blocks: int,
+        block_size: int,
+        *,
+        layers: int,
+        top_k: int,
+        num_experts: int,
+        padded: bool = False,
+        saved_as: str = "routing",
+    ) -> None:
+        dtype = np.min_scalar_type(-num_experts if padded else num_experts - 1)
+        needed = blocks * block_size * layers * top_k * dtype.itemsize
+        if needed > (memory := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")):
+            raise ValueError(
+                f"replay needs {needed / 1e9:.0f} GB of host memory for the {blocks * block_size:,} tokens of the KV "
+                f"cache, and the host has {memory / 1e9:.0f} GB; lower --rollout-kv-cache-gb"
+            )
+        self._table = np.zeros((blocks, block_size, layers, top_k), dtype)
         self._lent: dict[int, _Page] = {}  # Outputs may still refer to these blocks.
+        self._saved_as = saved_as
+
+    @classmethod
+    def of_selected_keys(cls, blocks: int, architecture: Architecture, config: EngineConfig) -> RoutedExperts:
+        """Return the table for indexer replay. It holds positions, and -1 where a token sees fewer keys than the top-k."""
+        assert architecture.indexer is not None
+        shape = dict(
+            layers=architecture.num_layers, top_k=architecture.indexer.top_k, num_experts=config.max_sequence_length
+        )
+        return cls(blocks, config.block_size_tokens, **shape, padded=True, saved_as="selections")
 
     def record(self, places: np.ndarray, experts: np.ndarray) -> None:
         """Store a step's `experts` [tokens, layers, k] under the tokens' `places` in the KV cache."""

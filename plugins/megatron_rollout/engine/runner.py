@@ -5,8 +5,6 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
-import importlib.util
-import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -21,15 +19,15 @@ from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 
 from megatron_rollout.config import EngineConfig
-from megatron_rollout.device import device, on_gpu, release_cached_memory, runs_triton, synchronize
+from megatron_rollout.device import device, on_gpu, release_cached_memory, synchronize
 from megatron_rollout.distributed.one_shot import OneShotAllReduce
-from megatron_rollout.engine.attention.choose import choose_sparse_forward
 from megatron_rollout.engine.attention.plan import MIN_CHUNKED
+from megatron_rollout.engine.backends import choose_forward
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.cache_size import CacheSize
 from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, graph_sizes
-from megatron_rollout.engine.forward import Forward, output_logits
+from megatron_rollout.engine.forward import output_logits
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.sample import Sample
@@ -37,54 +35,6 @@ from megatron_rollout.engine.sampler.sampler import Draws, RequestSampler
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.types import SamplingParams
-
-logger = logging.getLogger(__name__)
-
-#: The major compute capabilities on which FlashAttention 4 reads a paged cache: Hopper and data-center Blackwell.
-_FLASH_CAPABILITIES = (9, 10)
-
-
-def choose_forward(config: EngineConfig, architecture: Architecture) -> type[Forward]:
-    """Return the forward pass for `config.attention_backend`.
-
-    Raises:
-        ValueError: That backend cannot run here.
-    """
-    if config.kv_cache_dtype == "fp8_e4m3" and on_gpu() and torch.cuda.get_device_capability() < (8, 9):
-        raise ValueError("kv_cache_dtype 'fp8_e4m3' needs a GPU of compute capability 8.9 or later; use 'auto'")
-    if architecture.indexer:
-        return choose_sparse_forward(config)
-    backend = "triton" if config.true_on_policy else config.attention_backend
-    if backend == "torch" or (backend == "auto" and not on_gpu()):
-        return Forward
-    flash = on_gpu() and config.dtype != "float32" and importlib.util.find_spec("flash_attn") is not None
-    if backend == "flash" and not flash:
-        raise ValueError(
-            "attention backend 'flash' needs CUDA, a 16-bit dtype and the flash-attn-4 package; use 'auto'"
-        )
-    if not runs_triton():
-        raise ValueError("attention backend 'triton' needs CUDA; use 'auto'")
-    from megatron.core.transformer.attention import HAVE_FA4
-
-    from megatron_rollout.engine.forward_fused import FlashForward, FusedForward
-
-    if config.true_on_policy:
-        from megatron_rollout.engine.forward_exact import InvariantForward
-
-        return InvariantForward
-    if (
-        backend != "triton"
-        and flash
-        and HAVE_FA4
-        and torch.cuda.get_device_capability()[0] in _FLASH_CAPABILITIES
-        and not architecture.latent
-    ):
-        return FlashForward
-    if backend == "flash":
-        logger.warning(
-            "Using Triton attention: FlashAttention needs version 4, compute capability 9 or 10, and a model without MLA."
-        )
-    return FusedForward
 
 
 @contextlib.contextmanager

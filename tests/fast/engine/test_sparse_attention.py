@@ -155,8 +155,8 @@ def _bytes_per_step(rank, world, checkpoint, lengths):
             return out
 
     engine = build_rank(checkpoint, max_sequence_length=512).engine
-    forward, found = engine.runner.forward, []
-    attention, select = forward._latent_attention, forward._select
+    layers, found = engine.runner.forward.attention_layers, []
+    originals = {number: (attention, attention.select) for number, attention in layers.items()}
 
     def counted(function, reads):
         def run(*args):
@@ -166,11 +166,13 @@ def _bytes_per_step(rank, world, checkpoint, lengths):
         return run
 
     for length in lengths:
-        forward._latent_attention, forward._select = attention, select
+        for number, (attention, select) in originals.items():
+            layers[number], attention.select = attention, select
         engine.add(GenerationRequest("r", (TEXT * 5)[:length], SamplingParams(max_new_tokens=2)))
         engine.step()
         whole, indexer = Reads(), Reads()
-        forward._latent_attention, forward._select = counted(attention, whole), counted(select, indexer)
+        for number, (attention, select) in originals.items():
+            layers[number], attention.select = counted(attention, whole), counted(select, indexer)
         assert engine.step().finished
         found.append((indexer.total, whole.total - indexer.total))
     return found
@@ -249,10 +251,10 @@ def test_the_memory_estimate_counts_the_indexers_and_the_record():
 
 
 def test_a_record_that_the_host_cannot_hold_is_rejected():
-    from megatron_rollout.engine.selected_keys import SelectedKeys
+    from megatron_rollout.engine.routed_experts import RoutedExperts
 
     with pytest.raises(ValueError, match="GB of host memory .* lower --rollout-kv-cache-gb"):
-        SelectedKeys(10**8, architecture_from_config(GLM_5_2), EngineConfig())
+        RoutedExperts.of_selected_keys(10**8, architecture_from_config(GLM_5_2), EngineConfig())
 
 
 def test_a_config_class_that_a_framework_registers_is_not_used(monkeypatch):

@@ -1,0 +1,49 @@
+"""Gated DeltaNet with Triton kernels, and with flash-linear-attention for long prefills."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+import numpy as np
+from torch import Tensor
+
+from megatron_rollout.device import on_gpu
+from megatron_rollout.engine.attention.gated_delta import GatedDeltaAttention
+from megatron_rollout.engine.attention.plan import plan_chunked
+from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
+from megatron_rollout.kernels.gated_delta import gated_delta, has_chunked_kernels
+
+
+class FusedGatedDeltaAttention(GatedDeltaAttention):
+    """Only the steps that are too large for a CUDA graph use the chunked kernels, which read their lengths on the host."""
+
+    @functools.cached_property
+    def _has_chunked_kernels(self) -> bool:
+        config = self.context.config
+        wanted = on_gpu() and config.dtype == "bfloat16" and config.attention_backend == "flash"
+        return wanted and not config.deterministic and has_chunked_kernels()  # The library times its tiles to choose.
+
+    @property
+    def _chunked(self) -> list[Sequence[int]]:
+        """The step's work for the chunked kernels."""
+        return self.context.shared(plan_chunked, list)
+
+    def capacities(self, tokens: int) -> dict[str, int]:
+        sizes = super().capacities(tokens)
+        return sizes | {"after_chunks": sizes["state_requests"]} if self._has_chunked_kernels else sizes
+
+    def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays = super().arrays(batch, size)
+        self._chunked.clear()
+        if size > MAX_PREFILL_GRAPH and batch.has_prefill and self._has_chunked_kernels:
+            self._chunked[:], arrays["after_chunks"] = plan_chunked(arrays["state_requests"])
+        return arrays
+
+    def mix(self, x: Tensor) -> Tensor:
+        return self.advance(x, self._chunked)
+
+    def advance(self, x: Tensor, chunked: Sequence[Sequence[int]] = ()) -> Tensor:
+        requests = min(len(x), self.context.config.max_requests)
+        return gated_delta(self.module, x, self.history, self.states, self.context.inputs, requests, chunked)
