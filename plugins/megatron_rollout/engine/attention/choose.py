@@ -16,13 +16,13 @@ IMPLEMENTATIONS = {
         "flash+decode": "flash:FlashAttention",
     },
     "mla": {
-        "torch": "mla:LatentAttention",
-        "triton": "fused:FusedLatentAttention",
+        "torch": "mla:AbsorbedMLA",
+        "triton": "fused:FusedMLA",
     },
     "sparse_mla": {
-        "torch": "sparse:SparseAttention",
-        "triton": "sparse_fused:FusedSparseAttention",
-        "flashmla": "sparse_fused:FlashSparseAttention",
+        "torch": "sparse:SparseMLA",
+        "triton": "sparse_fused:FusedSparseMLA",
+        "flashmla": "sparse_fused:FlashSparseMLA",
     },
     "gated_delta": {
         "torch": "gated_delta:GatedDeltaAttention",

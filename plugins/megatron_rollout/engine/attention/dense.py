@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -60,25 +60,30 @@ class DenseAttention(Attention):
 
     def append(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         """Apply RoPE, cache the keys and values, and return the queries."""
-        self._store((self.keys, self.values), (self._rotate(k), v))
+        self._store(self._rotate(k), v)
         return self._rotate(q)
 
     def append_latent(self, q_rope: Tensor, down: Tensor, q: Tensor, norm: Any) -> None:
         """Cache MLA's latents and RoPE keys, which `down` holds, and write the rotated `q_rope` into the end of `q`."""
         rank = len(norm.weight)
         latent, k_rope = down[:, None].tensor_split([rank], -1)
-        self._store(self.keys.tensor_split([rank], -1), (norm(latent), self._rotate(deinterleave(k_rope))))
+        self._store(norm(latent), self._rotate(deinterleave(k_rope)))
         q[..., rank:] = self._rotate(deinterleave(q_rope))
 
-    def _store(self, targets: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
-        places = self.paging["places"][: len(parts[0])]
-        size = self.context.config.block_size_tokens
-        at = places // size, places % size
-        for index, (target, part) in enumerate(zip(targets, parts, strict=True)):
-            if self.scales is None:
-                target[at] = part
-            else:
-                target[at], self.scales[index][at] = quantize(part)
+    def _store(self, *parts: Tensor) -> None:
+        """Cache the step's keys and values, or its latents and RoPE keys, each [tokens, KV heads, width]."""
+        _, size, heads, _ = self.keys.shape
+        places = self.paging["places"][: len(parts[0]), None].long()
+        rows = (places // size * heads + torch.arange(heads, device=places.device)) * size + places % size
+        scales: tuple[Tensor, ...] = ()
+        if self.scales:
+            parts, scales = zip(*map(quantize, parts), strict=True)
+        if self.context.architecture.latent:
+            parts = (torch.cat(parts, -1),)
+        targets = (self.keys, self.values)[: len(parts)] + (self.scales or ())
+        for target, part in zip(targets, parts + scales, strict=True):
+            # In its deterministic mode, torch would copy the whole of a target that is not contiguous.
+            target.transpose(1, 2).view(-1, *target.shape[3:])[rows] = part
 
     def _rotate(self, x: Tensor) -> Tensor:
         cos, sin = (table[self.context.inputs["positions"][: len(x)], None] for table in self.rope)

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from megatron_rollout.engine.attention.dense import DenseAttention
 from megatron_rollout.engine.attention.kinds import AttentionKind
-from megatron_rollout.engine.attention.mla import LatentAttention
+from megatron_rollout.engine.attention.mla import AbsorbedMLA
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.kernels.kv_append import append_kv, append_latent
 from megatron_rollout.kernels.planned_attention import PlannedAttention
@@ -84,7 +84,7 @@ class FusedAttention(DenseAttention):
         return out
 
 
-class FusedLatentAttention(LatentAttention):
+class FusedMLA(AbsorbedMLA):
     """MLA on the same kernels."""
 
     core_class = FusedAttention

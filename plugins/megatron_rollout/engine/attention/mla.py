@@ -15,7 +15,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.model.layers.lora import adapter_of, add_product
 
 
-class LatentAttention(Attention):
+class AbsorbedMLA(Attention):
     """Projects the queries into the latent space, attends there with one KV head, and projects the result out of it.
 
     Both projections are views of the model's weight, so a refit leaves nothing to refresh.

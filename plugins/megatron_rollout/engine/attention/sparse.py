@@ -14,31 +14,23 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.engine.attention.base import Context, Rope
-from megatron_rollout.engine.attention.mla import LatentAttention
+from megatron_rollout.engine.attention.mla import AbsorbedMLA
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.fp8 import read_places
 from megatron_rollout.engine.step_inputs import padded
 from megatron_rollout.model.layers.sparse_mla import pieces, select_keys
 
 
-class Selection:
-    """The keys that the latest indexer has selected. A layer without an indexer attends to them too.
+class SparseMLA(AbsorbedMLA):
+    """MLA over the keys that the latest indexer has selected, which may be that of an earlier layer.
 
-    Both their positions and their places in the cache are int32 [tokens, top-k], padded with -1.
+    `context.derived` has their "positions" and their "places" in the cache, both int32 [tokens, top-k] and padded with -1.
     """
-
-    positions: Tensor
-    places: Tensor
-
-
-class SparseAttention(LatentAttention):
-    """MLA over the keys that an indexer selects."""
 
     def __init__(self, context: Context, layer: Any, rope: Rope) -> None:
         super().__init__(context, layer, rope)
         assert context.architecture.indexer is not None
         self.top_k = context.architecture.indexer.top_k
-        self.selection = context.shared(Selection, Selection)
 
     def capacities(self, tokens: int) -> dict[str, int]:
         return {"table_rows": tokens}
@@ -66,7 +58,8 @@ class SparseAttention(LatentAttention):
         if self.module.indexer is not None:
             self._run_indexer(self.module.whole(x), self.module.whole(compressed))
         if (record := self.context.selections) is not None:
-            record[: len(self.selection.positions), self.number] = self.selection.positions
+            positions = self.context.derived["positions"]
+            record[: len(positions), self.number] = positions
         return self.module.expand_query(compressed)
 
     def _run_indexer(self, x: Tensor, compressed: Tensor) -> None:
@@ -76,11 +69,11 @@ class SparseAttention(LatentAttention):
         keys = self._cache_index_keys(x, *angles)
         selected = self.select(indexer.queries(compressed, *angles)[:, 0], indexer.weights_proj(x)[:, 0], keys)
         blocks = self.context.table[self.context.inputs["table_rows"][: len(x), None], selected // block]
-        self.selection.positions = selected
-        self.selection.places = (blocks * block + selected % block).masked_fill_(selected < 0, -1)
+        self.context.derived["positions"] = selected
+        self.context.derived["places"] = (blocks * block + selected % block).masked_fill_(selected < 0, -1)
 
     def select(self, queries: Tensor, weights: Tensor, keys: Tensor) -> Tensor:
-        """Return `Selection.positions` for queries [tokens, heads, width], weights [tokens, heads] and the index keys."""
+        """Return the selected positions for queries [tokens, heads, width], weights [tokens, heads] and the index keys."""
         batch = self.context.batch
         n = batch.decoding
         bounds = batch.bounds.tolist()
@@ -103,7 +96,7 @@ class SparseAttention(LatentAttention):
         cache = self.core.keys, self.core.values
         out = q.new_zeros(*q.shape[:2], rank)
         for tokens in pieces(len(self.context.batch.tokens), self.top_k * q.shape[-1]):
-            places = self.selection.places[tokens]
+            places = self.context.derived["places"][tokens]
             # Unused entries repeat the first, because other places may hold NaN, which a mask does not remove.
             read = torch.where(places < 0, places[:, :1], places)
             keys = read_places(cache, self.core.scales, read, torch.float32, rank)[0][:, :, 0].float()

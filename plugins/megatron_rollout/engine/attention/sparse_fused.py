@@ -9,12 +9,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from megatron_rollout.engine.attention.fused import FusedAttention
-from megatron_rollout.engine.attention.sparse import SparseAttention
+from megatron_rollout.engine.attention.sparse import SparseMLA
 from megatron_rollout.kernels import sparse_mla as kernels
 from megatron_rollout.model.layers.sparse_mla import pieces
 
 
-class FusedSparseAttention(SparseAttention):
+class FusedSparseMLA(SparseMLA):
     """Triton kernels for the indexer and for attention."""
 
     core_class = FusedAttention
@@ -33,11 +33,11 @@ class FusedSparseAttention(SparseAttention):
     def attend(self, q: Tensor) -> Tensor:
         inputs = self.context.inputs
         latents = self.core.keys.view(-1, q.shape[-1])
-        at = self.selection.places, inputs["table_rows"], inputs["positions"]
+        at = self.context.derived["places"], inputs["table_rows"], inputs["positions"]
         return kernels.attend(q, latents, *at, self.latent.kv_lora_rank, self.kind.scale, self.core.scales)
 
 
-class FlashSparseAttention(FusedSparseAttention):
+class FlashSparseMLA(FusedSparseMLA):
     """FlashMLA's sparse attention, as the package sglang-kernel builds it."""
 
     def attend(self, q: Tensor) -> Tensor:
@@ -47,6 +47,6 @@ class FlashSparseAttention(FusedSparseAttention):
         multiple = 64 if torch.cuda.get_device_capability()[0] == 9 else 128
         q = F.pad(q, (0, 0, 0, -heads % multiple)) if heads % multiple else q
         latents = self.core.keys.view(-1, 1, width)
-        places = self.selection.places[:, None]
+        places = self.context.derived["places"][:, None]
         out, *_ = flash_mla_sparse_fwd(q, latents, places, self.kind.scale, self.latent.kv_lora_rank)
         return out[:, :heads]

@@ -99,7 +99,7 @@ class GatedDelta(MegatronModule):
         state = states[slots] * decay.exp()[..., None, None]
         change = (value - (state * key[..., None]).sum(-2)) * beta[..., None]
         state = state + key[..., None] * change[..., None, :]
-        states[slots] = state
+        states.mT[slots] = state.mT  # The cache holds the transpose, and a contiguous target is never copied whole.
         return self._output((state * query[..., None]).sum(-2), rest)
 
     def extend(self, tokens: Tensor, carried: tuple[Tensor, Tensor] | None) -> tuple[Tensor, tuple[Tensor, Tensor]]:
