@@ -1,6 +1,6 @@
 """Paged attention for GQA and MLA that follows a work list, so that one CUDA graph serves any sequence lengths.
 
-`engine.attention_plan` writes the lists. Decoding uses split-KV by actual length and cascade attention: a work item
+`engine.attention.plan` writes the lists. Decoding uses split-KV by actual length and cascade attention: a work item
 is a range of keys together with all the requests that share it, and a second kernel merges the partial results.
 Both kernels put all query heads of a KV head into the rows of one matrix product, so a key is read once.
 

@@ -33,7 +33,8 @@ class Context:
         windows: The block table and places of the layers with a sliding window, if they have their own pages.
         image_rope: In a step with images, the tables that replace each layer's own. They have a row per token.
         selections: Where sparse attention records its keys' positions, [tokens, layers, k], if they are recorded.
-        derived: What layers compute from the step and reuse. It is emptied whenever the step changes.
+        derived: What layers compute from the step and reuse. It is emptied whenever the step changes. Code that a CUDA
+            graph holds must write an entry in every pass, because a capture would skip what it finds here.
     """
 
     architecture: Architecture
