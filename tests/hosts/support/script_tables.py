@@ -132,12 +132,24 @@ The server warns at its start about these **{len(slower)}** scripts. The reasons
 """
         rows = [[script, "; ".join(why), "; ".join(map(_quoted, instead))] for script, why, instead in slower]
         text += _table(["Script", "Why", "Use instead"], rows)
-    if rows := [[one.script, one.model_type, "; ".join(one.problems)] for one in examples if one.problems]:
+    if rows := [[one.script, one.model_type, _reason(one.problems)] for one in examples if one.problems]:
         text += "\n## Unsupported\n\n" + _table(["Script", "Model type", "Reason"], rows)
-    if rows := [[one.script, one.failure] for one in examples if one.failure]:
-        text += "\n## Not checked\n\nThese scripts failed in the generator before their options were checked.\n\n"
-        text += _table(["Script", "Error"], rows)
+    if unread := [f"- {one.script}\n" for one in examples if one.failure]:
+        text += f"""
+## Not checked
+
+The options of these scripts could not be parsed here, so try them with the launcher in your own setup.
+
+{"".join(unread)}"""
     return text
+
+
+def _reason(problems):
+    """Join the first problem of each option."""
+    by_option = {}
+    for problem in problems:
+        by_option.setdefault(problem.partition(": ")[0], problem)
+    return "; ".join(by_option.values())
 
 
 def _quoted(remedy):
