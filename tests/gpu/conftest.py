@@ -1,4 +1,7 @@
-"""Tests on real GPUs.
+"""Tests on GPUs, real or simulated.
+
+`tests/simulated_gpu/run pytest tests/gpu` runs them on the simulated GPU, with the narrow shapes of `sizes`. It skips those
+with the marker `real_gpu`, which says what the simulation lacks.
 
 On a machine with exactly one GPU, the ranks of multi-GPU tests share it over NCCL (see `shared_gpu`). Elsewhere, a test
 is skipped if there are too few GPUs. REHEARSE_ON_CPU=1 runs the multi-GPU tests over gloo, to debug the tests
@@ -22,9 +25,15 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))  # The tests import shapes.py from there.
 os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
 
+from sizes import SIMULATED, narrow_the_shapes, sized  # noqa: E402
+
+#: The reasons that the marker `real_gpu` may give.
+NOT_SIMULATED = ("speed", "real sizes", "the bits of tensor cores", "a backward pass", "a CUDA library")
+
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "gpus(n): needs n GPUs")
+    config.addinivalue_line("markers", f"real_gpu(reason, detail): needs one of: {', '.join(NOT_SIMULATED)}")
 
 
 def _share_the_gpu() -> None:
@@ -37,6 +46,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if Path(__file__).parent not in item.path.parents:
             continue
+        if real := item.get_closest_marker("real_gpu"):
+            if real.args[0] not in NOT_SIMULATED:
+                raise pytest.UsageError(f"{item.nodeid}: real_gpu takes one of {NOT_SIMULATED}, got {real.args[0]!r}")
+            item.add_marker(pytest.mark.skipif(SIMULATED, reason=f"needs a real GPU for {': '.join(real.args)}"))
         marker = item.get_closest_marker("gpus")
         needed = marker.args[0] if marker else 1
         if needed > 1 and found == 1:
@@ -52,6 +65,25 @@ def _references_in_torch() -> None:
         module = importlib.import_module(f"transformers.models.{family}.modeling_{family}")
         for name in ("torch_chunk_gated_delta_rule", "torch_recurrent_gated_delta_rule"):
             setattr(module, name, inspect.unwrap(getattr(module, name)))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _narrow_shapes() -> None:
+    if SIMULATED:
+        narrow_the_shapes()
+
+
+@pytest.fixture
+def long_prompts(monkeypatch: pytest.MonkeyPatch) -> tuple[list[tuple[int, ...]], dict[str, int]]:
+    """Return three groups of three equal prompts, and engine settings with which their steps exceed the largest graph."""
+    from engine_support import prompts
+
+    from megatron_rollout.engine import cuda_graphs, runner
+
+    for module in (cuda_graphs, runner) if SIMULATED else ():
+        monkeypatch.setattr(module, "MAX_PREFILL_GRAPH", 128)
+    texts = prompts(3, 8000, shortest=sized(2500, 330), longest=sized(5000, 500))
+    return [text for text in texts for _ in range(3)], dict(max_sequence_length=8192, max_tokens=sized(4096, 384))
 
 
 @pytest.fixture(scope="session")
@@ -80,6 +112,7 @@ def make_rank(world: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
 
     def make(model: str = "0.5b", *, std: float = 0.02, **settings: Any) -> Any:
         defaults: dict[str, Any] = dict(max_sequence_length=512, max_requests=64, buffer_size_gb=2.0, num_cuda_graphs=4)
+        defaults |= sized({}, dict(max_tokens=256))
         engine = EngineConfig.for_device("cuda", **(defaults | settings))
         spec = RolloutSpec(str(write_config(model, tmp_path)), engine, load_weights=False)
         rank = RolloutRank(spec)

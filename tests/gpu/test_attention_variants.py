@@ -4,17 +4,19 @@ import attention_variants
 import pytest
 import torch
 from engine_scenarios import gpu_like_engine, live
+from sizes import sized
 from tiny_models import make_model
 
 from megatron_rollout.model.layers.attention import varlen_attention
 from megatron_rollout.model.layers.chunked_attention import chunked_attention
 
+LONGEST = sized(12_000, 500)
 SHAPES = {
     "gpt-oss": dict(heads=64, kv_heads=8, width=64, window=128, sinks=True),
     "gpt-oss-full-drafts": dict(heads=64, kv_heads=8, width=64, sinks=True, drafts=3),
-    "gemma4": dict(heads=32, kv_heads=16, width=256, window=1024, drafts=2),
+    "gemma4": dict(heads=32, kv_heads=16, width=256, window=sized(1024, 100), drafts=2),
     "gemma4-full": dict(heads=32, kv_heads=4, width=512),
-    "soft-cap": dict(heads=32, kv_heads=8, width=128, window=4096, soft_cap=5.0),
+    "soft-cap": dict(heads=32, kv_heads=8, width=128, window=sized(4096, 192), soft_cap=5.0),
     "qwen3-fp8": dict(heads=32, kv_heads=8, width=128, fp8=True),
     "deepseek-fp8": dict(heads=16, width=512, rope=64, fp8=True),
 }
@@ -23,7 +25,7 @@ SHAPES = {
 @pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
 def test_kernels(shape):
     for seed in range(3):
-        attention_variants.check_attention("cuda", seed, block=64, longest=12_000, dtype=torch.bfloat16, **shape)
+        attention_variants.check_attention("cuda", seed, block=64, longest=LONGEST, dtype=torch.bfloat16, **shape)
 
 
 def test_the_fp8_cache_holds_any_magnitude():
@@ -47,6 +49,7 @@ def test_windows_under_cuda_graphs_equal_the_torch_path_run_alone(world, tmp_pat
     assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
 
 
+@pytest.mark.real_gpu("a CUDA library", "torch's FlashAttention")
 def test_flash_attention_has_our_window_in_training():
     torch.manual_seed(0)
     q_lens, k_lens = [300, 5, 700], [300, 400, 1400]

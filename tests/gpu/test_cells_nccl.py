@@ -118,6 +118,7 @@ def test_a_stalled_all_reduce_meets_its_deadline_without_an_abort(members):
     assert "late" in check_recovery(members, members.live[:2], 10 + PROMPT_S)
 
 
+@pytest.mark.real_gpu("a CUDA library", "the monitor of torch's NCCL groups")
 def test_torchs_monitor_does_not_terminate_survivors(members):
     each(members.live, "init_world", monitor_s=6)
     fail_during_all_reduce(members, signal.SIGKILL)

@@ -21,17 +21,17 @@ def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
 
 
 @pytest.mark.parametrize("model", ["0.5b", "mixture", "latent", "delta"])
-def test_long_shared_prompts_are_as_accurate_as_the_plain_forward(make_rank, model):
+def test_long_shared_prompts_are_as_accurate_as_the_plain_forward(make_rank, long_prompts, model):
     """The steps include prefills above the largest graph, cascade attention, a preemption and a refit."""
-    rank = make_rank(model, max_sequence_length=8192, max_tokens=4096)
+    texts, settings = long_prompts
+    rank = make_rank(model, **settings)
     rank.do_randomize_weights(1, seed=3)
-    texts = [text for text in prompts(3, 8000, shortest=2500, longest=5000) for _ in range(3)]
     add_all(rank.engine, texts, lambda i: SamplingParams(max_new_tokens=70, ignore_eos=True, seed=i, top_p=0.9))
     for _ in range(30):
         rank.engine.step()
     rank.engine.retract()
     outputs = list(finish(rank.engine).values())
-    assert sum(output.cached_tokens > 2000 for output in outputs) == 6
+    assert sum(output.cached_tokens > 0.8 * len(output.prompt_ids) for output in outputs) == 6
     ours, rounding = [], []
     for output, exact in zip(outputs, full_precision_logits(rank, outputs), strict=True):
         ids = torch.tensor(output.output_ids, device="cuda")[:, None]
@@ -57,6 +57,7 @@ def test_the_nucleus_holds_the_token_and_renormalizes_its_logprob(make_rank):
             assert within == pytest.approx(logprob - torch.tensor([p for _, p in top]).logsumexp(0).item(), abs=1e-4)
 
 
+@pytest.mark.real_gpu("a CUDA library", "flash-linear-attention")
 def test_chunked_and_recurrent_gated_deltanet_agree(make_rank):
     """Slow decay makes the states matter. The prefills start from nothing and from a snapshot, and two save one."""
     from megatron_rollout.engine.attention.plan import plan_chunked

@@ -4,6 +4,7 @@ import pytest
 import torch
 from activation_kernels import ACTIVATIONS, check_elementwise, check_experts
 from engine_support import full_precision_logits, generate, plain_logits, prompts
+from sizes import sized
 
 from megatron_rollout.types import SamplingParams
 
@@ -12,7 +13,10 @@ _, GELU, CLAMPED = ACTIVATIONS
 
 @pytest.mark.parametrize("tokens", [5, 2000])
 @pytest.mark.parametrize("adapted", [False, True])
-@pytest.mark.parametrize(("activation", "hidden", "size"), [(CLAMPED, 2880, 2880), (GELU, 2816, 704)])
+@pytest.mark.parametrize(
+    ("activation", "hidden", "size"),
+    sized([(CLAMPED, 2880, 2880), (GELU, 2816, 704)], [(CLAMPED, 320, 320), (GELU, 256, 192)]),
+)
 def test_experts_match_torch(activation, hidden, size, tokens, adapted):
     biased = activation is CLAMPED
     check_experts("cuda", torch.bfloat16, activation, tokens, hidden, size, biased=biased, adapted=adapted)
@@ -26,7 +30,7 @@ def test_activations_and_the_soft_cap_match_torch():
 def test_generation_is_as_close_to_float32_as_the_training_forward(make_rank, model):
     """The sequences are up to three windows long, and both references replay the routing."""
     rank = make_rank(model, return_routed_experts=True)
-    texts = prompts(16, rank.architecture.vocab_size, longest=320)
+    texts = prompts(sized(16, 6), rank.architecture.vocab_size, longest=320)
     outputs = generate(rank, texts, lambda i: SamplingParams(max_new_tokens=64, ignore_eos=True, seed=i))
     assert rank.engine.runner.graphs
     generated = trained = 0.0

@@ -14,6 +14,7 @@ from fp8_support import (
 )
 from lora_support import load_adapter, random_adapter
 from megatron_ranks import build_rank, drain
+from sizes import sized
 
 from megatron_rollout.kernels.fp8_tilings import DENSE
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -26,15 +27,16 @@ def test_fused_and_separate_quantization_agree():
 @pytest.mark.parametrize(
     ("outputs", "inputs", "scale_rows", "dtype"),
     [
-        (2560, 9728, 128, torch.bfloat16),
-        (6144, 2560, 128, torch.float32),
-        (19456, 2560, 128, torch.bfloat16),
+        (2560, sized(9728, 1280), 128, torch.bfloat16),
+        (6144, sized(2560, 384), 128, torch.float32),
+        (sized(19456, 8320), sized(2560, 256), 128, torch.bfloat16),
         (576, 1152, 128, torch.bfloat16),
         (1544, 1024, 2, torch.bfloat16),
     ],
 )
 def test_every_tiling_is_exact_up_to_bfloat16_rounding(outputs, inputs, scale_rows, dtype):
-    check_matmul("cuda", dtype, (1, 333, *(limit - 8 for limit in DENSE)), outputs, inputs, scale_rows, 2**-8)
+    batches = [limit - 8 for limit in DENSE if limit <= sized(8192, 1024)]
+    check_matmul("cuda", dtype, (1, 333, *batches), outputs, inputs, scale_rows, 2**-8)
 
 
 @pytest.mark.parametrize("lora", [False, True])

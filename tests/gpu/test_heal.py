@@ -83,6 +83,8 @@ def test_an_offloaded_optimizer_continues_bitwise():
     def step(part):
         for weight in part.weights:
             weight.grad = weight.sin()
+        # megatron-core casts the gradients that stay on the GPU on this stream, and then uses them without waiting for it.
+        part.optimizer._d2h_stream = torch.cuda.current_stream()
         part.optimizer.step()
         torch.cuda.synchronize()
         return fingerprint(part.weights)

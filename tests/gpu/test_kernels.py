@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from sizes import sized
 
 from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.types import SamplingParams
@@ -41,7 +42,7 @@ def test_rope_kernels_are_bitwise_equal_to_the_unfused_path(heads: int, dim: int
     assert torch.equal(x, expected)
 
 
-@pytest.mark.parametrize("vocab", [50, 4096, 151_936])
+@pytest.mark.parametrize("vocab", [50, 4096, sized(151_936, 18_992)])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 @pytest.mark.parametrize("gumbel", [False, True])
 def test_the_sampling_kernel_matches_torch(vocab: int, dtype: torch.dtype, gumbel: bool) -> None:
@@ -96,12 +97,12 @@ def test_logprobs_are_invariant_to_batch_and_dtype() -> None:
     from megatron_rollout.kernels import logprobs as logprobs_kernels
 
     torch.manual_seed(4)
-    n, vocab = 2000, 151_936
+    n, vocab = sized((2000, 151_936), (200, 18_992))
     logits = torch.randn(n, vocab, device="cuda").mul_(2).bfloat16()
     tokens, temperature = torch.randint(0, vocab, (n,), device="cuda"), torch.full((n,), 0.7, device="cuda")
     found = logprobs_kernels.logprobs(logits, tokens, temperature, vocab)
     assert torch.equal(logprobs_kernels.logprobs(logits.float(), tokens, temperature, vocab), found)
-    for row in range(0, n, 100):
+    for row in range(0, n, n // 20):
         at = slice(row, row + 1)
         assert torch.equal(logprobs_kernels.logprobs(logits[at], tokens[at], temperature[at], vocab), found[at])
     exact = (logits[:50].double() / 0.7).log_softmax(-1).gather(1, tokens[:50, None])[:, 0]
@@ -169,7 +170,9 @@ def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: fl
     torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.parametrize("backend", ["triton", "flash"])
+@pytest.mark.parametrize(
+    "backend", ["triton", pytest.param("flash", marks=pytest.mark.real_gpu("a CUDA library", "FlashAttention 4"))]
+)
 def test_paged_attention_equals_torch(backend: str) -> None:
     """Decode and prefill through the block table, on requests of different lengths."""
     from megatron_rollout.engine.attention import reference as paged_attention

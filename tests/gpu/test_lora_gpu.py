@@ -4,6 +4,7 @@ import pytest
 import torch
 from engine_support import generate, greedy, prompts
 from lora_support import check_expert_kernel, kept_share, load_adapter, random_adapter
+from sizes import sized
 
 from megatron_rollout.types import SamplingParams
 
@@ -13,8 +14,10 @@ def test_expert_kernel_applies_adapters(tokens):
     check_expert_kernel("cuda", torch.bfloat16, tokens, 0.02)
 
 
-@pytest.mark.parametrize("model", ["small-cpu", "latent"])
-def test_graphs_use_the_current_adapter(make_rank, model):
+@pytest.mark.parametrize(
+    ("model", "std"), [("small-cpu", 0.04), ("latent", sized(0.04, 0.08))], ids=["small-cpu", "latent"]
+)
+def test_graphs_use_the_current_adapter(make_rank, model, std):
     rank = make_rank(model, max_requests=8, num_cuda_graphs=2)
 
     def distance(outputs):
@@ -26,7 +29,7 @@ def test_graphs_use_the_current_adapter(make_rank, model):
 
     graphs = [rank.engine.runner.graphs]
     for seed in range(2):
-        load_adapter(rank, random_adapter(rank, seed, std=0.04))
+        load_adapter(rank, random_adapter(rank, seed, std=std))
         graphs.append(rank.engine.runner.graphs)
         outputs = generate(rank, prompts(4, 1000), greedy(16))
         assert distance(outputs) < 0.03

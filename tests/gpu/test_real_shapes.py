@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from sizes import sized
 
 from megatron_rollout.engine.attention.plan import plan_decode, plan_prefill
 
@@ -42,7 +43,7 @@ def error(found, expected):
 def test_attention(heads, key, value):
     from megatron_rollout.kernels.planned_attention import PlannedAttention
 
-    longest, chunk, prefix = 131_000, 700, 1000
+    longest, chunk, prefix = sized((131_000, 700, 1000), (3000, 150, 20))
     width = -(-longest // 64)
     blocks = 2**31 // (64 * key) + 4 * width
     cache = torch.zeros(blocks, 1, 64, key, device="cuda", dtype=torch.bfloat16).transpose(1, 2)
@@ -68,6 +69,7 @@ def test_attention(heads, key, value):
         assert error(out[token], (q[token].float() @ keys.T * key**-0.5).softmax(-1) @ keys[:, :value]) < TOLERANCE
 
 
+@pytest.mark.real_gpu("real sizes")
 @pytest.mark.parametrize(("total", "here", "hidden", "size"), EXPERTS.values(), ids=EXPERTS)
 def test_experts(total, here, hidden, size):
     from megatron_rollout.kernels import moe
@@ -96,10 +98,11 @@ def test_group_limited_routing_runs_in_a_graph(world):
 
     from megatron_rollout.engine.cuda_graphs import CudaGraphs
     from megatron_rollout.model.architecture import MoEConfig
+    from megatron_rollout.model.families import ExpertNames
     from megatron_rollout.model.layers.moe import Router
 
     config = SimpleNamespace(hidden_size=7168, params_dtype=torch.bfloat16, sequence_parallel=False)
-    router = Router(MoEConfig(frozenset(), 256, 8, 2048, 2048, True, True, 2.5, (8, 4), None), config)
+    router = Router(MoEConfig(frozenset(), 256, 8, 2048, 2048, True, True, 2.5, (8, 4), ExpertNames()), config)
     router.weight.data.normal_(0, 0.02)
     router.bias.data.uniform_(0, 0.1)
     x = random(16, 7168)

@@ -15,7 +15,7 @@ from megatron_rollout.device import device
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferFailed
 from megatron_rollout.distributed.parallel import serve_store
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(300), pytest.mark.real_gpu("a CUDA library", "NCCL's abort")]
 
 MONITOR_S = 6
 _process = {}

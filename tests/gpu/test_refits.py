@@ -64,6 +64,7 @@ def _receive(rank: int, world: int, checkpoint: str, payload: bytes) -> Any:
     return checksums(rollout), rollout.engine.version, rollout.has_weights, os.getpid()
 
 
+@pytest.mark.real_gpu("a CUDA library", "CUDA IPC")
 def test_another_process_refits_by_cuda_ipc(pools: Pools, tmp_path: Path) -> None:
     """Like a colocated slime or Miles trainer, the sender puts CUDA IPC handles in the payload."""
     checkpoint = str(make_model("qwen3", tmp_path / "checkpoint"))

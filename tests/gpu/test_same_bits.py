@@ -10,6 +10,7 @@ from engine_support import finish, prompts
 from gpu_ranks import rank_pool
 from megatron_ranks import build_rank
 from shapes import SHAPES, write_checkpoint
+from sizes import sized
 from value_model_support import batch, build, gradients, relative
 
 from megatron_rollout.types import GenerationRequest, SamplingParams
@@ -24,11 +25,11 @@ def test_kernels_depend_neither_on_the_batch_nor_on_the_shards():
     import exact_kernels
 
     new = exact_kernels.Numbers(0, "cuda", torch.bfloat16)
-    for tokens, width, length in ((4096, 2560, 9728), (600, 896, 896), (200, 1024, 4096)):
+    for tokens, width, length in sized([(4096, 2560, 9728), (600, 896, 896), (200, 1024, 4096)], [(200, 224, 896)]):
         exact_kernels.check_products(new, tokens, width, length)
-    exact_kernels.check_experts(new, 2048, 16, 2048, 768)
+    exact_kernels.check_experts(new, *sized((2048, 16, 2048, 768), (100, 16, 256, 96)))
     for width in (64, 128):
-        exact_kernels.check_attention(new, 3000, width)
+        exact_kernels.check_attention(new, sized(3000, exact_kernels.attention.SPLIT + 100), width)
     exact_kernels.check_logprobs(new, 151936)
 
 
@@ -58,6 +59,7 @@ def _largest_differences(rank, world, checkpoint, samples):
     return found
 
 
+@pytest.mark.real_gpu("the bits of tensor cores")
 @pytest.mark.parametrize(
     ("model", "server", "trainer", "drafts"),
     [

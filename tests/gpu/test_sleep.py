@@ -4,11 +4,12 @@ import pytest
 import torch
 from engine_support import generate, greedy, prompts
 from shapes import write_config
+from sizes import sized
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import RolloutSpec
 
-SLACK = 2**27  # The step inputs and the results of a step are pinned too.
+SLACK = sized(2**27, 2**20)  # The step inputs and the results of a step are pinned too.
 
 
 def pinned():

@@ -25,6 +25,7 @@ def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
     assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
 
 
+@pytest.mark.real_gpu("real sizes")
 @pytest.mark.parametrize("backend", ["triton", "flash"])
 def test_graphs_in_bfloat16_agree_with_torch_in_bounded_memory(make_rank, backend):
     """Rounding changes a few selected keys, so only the mean error is bounded."""

@@ -57,10 +57,10 @@ def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank)
 
 
 @pytest.mark.parametrize("model", ["0.5b", "latent", "delta"])
-def test_verification_in_bfloat16_is_as_accurate_as_the_plain_forward(make_rank, model):
+def test_verification_in_bfloat16_is_as_accurate_as_the_plain_forward(make_rank, long_prompts, model):
     """Greedy random models repeat themselves, so n-gram drafts are often right. No step may synchronize."""
-    rank = make_rank(model, max_sequence_length=8192, max_tokens=4096, sampling_noise="gumbel", **NGRAM)
-    texts = [text for text in prompts(3, 8000, shortest=2500, longest=5000) for _ in range(3)]
+    texts, settings = long_prompts
+    rank = make_rank(model, **settings, sampling_noise="gumbel", **NGRAM)
     for _ in range(2):
         rank.engine.drop_prefix_cache()
         add_all(rank.engine, texts, lambda i: SamplingParams(max_new_tokens=70, ignore_eos=True, temperature=i % 2))

@@ -80,6 +80,7 @@ def test_gradients_match_a_single_rank(
                 assert float(apart.mean()) <= average and float(apart.max()) <= most, cut
 
 
+@pytest.mark.real_gpu("speed", "learning takes too many steps")
 @pytest.mark.timeout(DEADLINE_S + 60)
 @pytest.mark.parametrize(
     "options",

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import faulthandler
 import itertools
-import multiprocessing
 import os
 import queue
 import signal
@@ -20,7 +19,7 @@ from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import Any
 
-from dist_utils import die_with_parent, fork_context, kill_and_reap, wait_for
+from dist_utils import die_with_parent, fork_context, gpu_context, kill_and_reap, wait_for
 
 from megatron_rollout.ray_utils import process_stat
 
@@ -89,7 +88,7 @@ class Members:
     def __init__(self, count: int, *, devices: list[str] | None = None, **options: Any) -> None:
         from trainer_hooks.cells.ranks.collectives import StoreServer
 
-        self._context = multiprocessing.get_context("spawn") if devices and "cuda" in devices[0] else fork_context()
+        self._context = gpu_context() if devices and "cuda" in devices[0] else fork_context()
         self._options = options
         self._devices = devices
         self.store = StoreServer()

@@ -55,6 +55,11 @@ def fork_context() -> Any:
     return context
 
 
+def gpu_context() -> Any:
+    """Return the multiprocessing context for processes that use a GPU. Only the simulated one survives a fork."""
+    return fork_context() if os.environ.get("SIMULATED_CUDA") else multiprocessing.get_context("spawn")
+
+
 def find_free_port() -> int:
     """Return a currently free loopback port below the ephemeral range. Prefer `loopback_listener`, which has no race."""
     while True:
@@ -124,8 +129,7 @@ class RankPool:
 
     def _start(self) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="ranks-"))
-        # A forked process cannot use CUDA once its parent has initialized it.
-        context = fork_context() if self._backend == "gloo" else multiprocessing.get_context("spawn")
+        context = fork_context() if self._backend == "gloo" else gpu_context()
         try:
             for rank in range(self.world):
                 ours, theirs = context.Pipe()

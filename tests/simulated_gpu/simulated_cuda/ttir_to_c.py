@@ -1,51 +1,20 @@
 """Translate a kernel from Triton's IR into C, with a bounds check on every load and store.
 
-Floats of up to 32 bits are held as `float`, and rounded to their type after each operation. Integers wrap as on a GPU.
+A tile is an array, or an expression that is computed where it is used. Floats are rounded to their type after each
+operation, and integers wrap as on a GPU.
 """
 
-from __future__ import annotations
-
+import dataclasses
 import math
 import re
 import struct
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from pathlib import Path
 
-PRELUDE = r"""
-#include <stdint.h>
-#include <math.h>
-typedef int64_t i64; typedef int32_t i32; typedef int16_t i16; typedef int8_t i8; typedef uint8_t i1;
-typedef uint64_t ui64; typedef uint32_t ui32; typedef uint16_t ui16; typedef uint8_t ui8; typedef uint8_t ui1;
-#define I static inline __attribute__((always_inline))
-#define BITS(A, B, x) (((union { A a; B b; }){ .a = (x) }).b)
-I float from_f32(ui32 x) { return BITS(ui32, float, x); }
-I ui32 to_f32(float x) { return BITS(float, ui32, x); }
-I double from_f64(ui64 x) { return BITS(ui64, double, x); }
-I ui64 to_f64(double x) { return BITS(double, ui64, x); }
-I float from_bf16(ui16 x) { return from_f32((ui32)x << 16); }
-I ui16 to_bf16(float x) { ui32 u = to_f32(x); return x != x ? 0x7FFF : (u + 0x7FFF + (u >> 16 & 1)) >> 16; }
-I float from_f16(ui16 x) { return BITS(ui16, _Float16, x); }
-I ui16 to_f16(float x) { return BITS(_Float16, ui16, (_Float16)x); }
-I float from_f8E4M3FN(ui8 x) { return (x & 127) == 127 ? NAN : from_f32((x & 128u) << 24 | (x & 127) << 20) * 0x1p120f; }
-I ui8 to_f8E4M3FN(float x) {  /* A GPU saturates. */
-  float a = fabsf(x) > 448 ? 448 : fabsf(x); ui32 u = to_f32(a), sign = to_f32(x) >> 24 & 128;
-  if (x != x) return 127;
-  return sign | (a < 0x1p-6f ? (ui32)rintf(a * 512) : ((u + 0x7FFFF + (u >> 20 & 1)) >> 20) - (120 << 3));
-}
-typedef float f8 __attribute__((vector_size(32), aligned(4)));
-__attribute__((optimize("O3", "fp-contract=fast"), noinline, unused))
-static void dot(float *restrict c, const float *restrict a, const float *restrict b, int m, int n, int k) {
-  for (int i = 0; i < m; i += 8) for (int j = 0; j < n; j += 8) {
-    f8 sums[8];
-    for (int r = 0; r < 8; r++) sums[r] = *(f8 *)(c + (i + r) * n + j);
-    for (int l = 0; l < k; l++) for (int r = 0; r < 8; r++) sums[r] += a[(i + r) * k + l] * *(f8 *)(b + l * n + j);
-    for (int r = 0; r < 8; r++) *(f8 *)(c + (i + r) * n + j) = sums[r];
-  }
-}
-"""
-BYTES = dict(i1=1, i8=1, i16=2, i32=4, i64=8, f8E4M3FN=1, bf16=2, f16=2, f32=4, f64=8)
-_COMPARE = dict(eq="==", ne="!=", lt="<", le="<=", gt=">", ge=">=")
-#: {0} and {1} are the operands, and U makes one unsigned.
+_BYTES = dict(i1=1, i8=1, i16=2, i32=4, i64=8, f8E4M3FN=1, bf16=2, f16=2, f32=4, f64=8)
+_COMPARISONS = dict(eq="==", ne="!=", lt="<", le="<=", gt=">", ge=">=")
+#: {0}, {1} and {2} are the operands, and U makes one unsigned.
 _ELEMENTWISE = dict(
     addi="U{0}+U{1}", subi="U{0}-U{1}", muli="U{0}*U{1}", andi="{0}&{1}", ori="{0}|{1}", xori="{0}^{1}",
     divsi="{1}?{0}/{1}:-1", remsi="{1}?{0}%{1}:-1", divui="{1}?U{0}/U{1}:-1", remui="{1}?U{0}%U{1}:-1",
@@ -54,274 +23,381 @@ _ELEMENTWISE = dict(
     addf="{0}+{1}", subf="{0}-{1}", mulf="{0}*{1}", divf="{0}/{1}", precise_divf="{0}/{1}", negf="-{0}",
     maxnumf="{0}>{1}||{1}!={1}?{0}:{1}", minnumf="{0}<{1}||{1}!={1}?{0}:{1}",
     maximumf="{0}>{1}||{0}!={0}?{0}:{1}", minimumf="{0}<{1}||{0}!={0}?{0}:{1}",
-    exp="expf({0})", exp2="exp2f({0})", log="logf({0})", log2="log2f({0})", sqrt="sqrtf({0})", rsqrt="1/sqrtf({0})",
-    absf="fabs({0})", ceil="ceil({0})", floor="floor({0})", cos="cosf({0})", sin="sinf({0})", fma="fmaf({0},{1},{2})",
-    select="{0}?{1}:{2}", extsi="{0}", extui="U{0}", trunci="{0}", extf="{0}", truncf="{0}", fp_to_fp="{0}",
+    rsqrt="1/__builtin_sqrtf({0})", fma="__builtin_fmaf({0},{1},{2})", absf="__builtin_fabs({0})",
+    ceil="__builtin_ceil({0})", floor="__builtin_floor({0})", select="{0}?{1}:{2}",
+    extsi="{0}", extui="U{0}", trunci="{0}", extf="{0}", truncf="{0}", fp_to_fp="{0}",
     sitofp="{0}", uitofp="U{0}", fptosi="{0}", fptoui="(ui64){0}",
+    **{name: f"__builtin_{name}f({{0}})" for name in ("exp", "exp2", "log", "log2", "sqrt", "cos", "sin")},
 )  # fmt: skip
+_NAME = r"%[\w$.-]+(?:#\d+)?"
+_LOCATION_OR_COMMENT = r" loc\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)|//.*"
+_LONGEST_EXPRESSION = 600
 
 
-@dataclass
-class Value:
-    """`at` gives the C expression of one element. `roots` are the arguments from which a pointer derives."""
+def translate(ttir):
+    """Return C code that defines `launch` (see prelude.h), and the file and line of each site of a load or a store."""
+    translator = _Translator(ttir)
+    head = "static int program(const i64 *arguments, const i64 *ends, i64 *fault, const i32 *id, const i32 *grid) {"
+    prelude = Path(__file__).with_name("prelude.h").read_text()
+    return "\n".join((prelude, head, *translator.declarations, *translator.code, "}")), translator.sites
+
+
+@dataclasses.dataclass
+class _Value:
+    """A scalar or a tile.
+
+    Attributes:
+        kind: The type of an element in Triton's IR, after a * if it is a pointer.
+        at: Returns the C expression of the element at a list of indices.
+        roots: The numbers of the arguments from which a pointer derives.
+        name: The C variable that holds it in row-major order, if there is one.
+        is_computed: Whether `at` does arithmetic each time.
+    """
 
     shape: tuple[int, ...]
     kind: str
     at: Callable[[list[str]], str]
     roots: frozenset[int] = frozenset()
     name: str | None = None
+    is_computed: bool = False
 
 
-def _c_type(kind: str) -> str:
-    return "i64" if kind[0] == "*" else kind if kind[0] == "i" else "double" if kind == "f64" else "float"
+@dataclasses.dataclass
+class _Operation:
+    """One line of the IR. `text` follows the operation's name, and `shape` and `kind` are its last type."""
+
+    name: str
+    text: str
+    operands: list[_Value]
+    shape: tuple[int, ...]
+    kind: str
+    line: str
+    uses: int
+
+    def attribute(self, key):
+        return int(re.search(key + r" = (-?\d+)", self.text)[1])
+
+    def view(self, index):
+        """Return the result of an operation that finds its elements at `index(indices)` in its operand."""
+        (x,) = self.operands
+        return _Value(self.shape, self.kind, lambda i: x.at(index(i)), x.roots, is_computed=x.is_computed)
+
+    def require(self, supported):
+        if not supported:
+            raise NotImplementedError(f"the simulated GPU lacks this operation: {self.line}")
 
 
-def _types(text: str) -> list[tuple[tuple[int, ...], str]]:
+def _c_type(kind):
+    if kind[0] == "i":
+        return kind
+    return "i64" if kind[0] == "*" else "double" if kind == "f64" else "float"
+
+
+def _types(text):
+    """Return the shape and the kind of each type in a piece of IR."""
     found = re.findall(r"(?:tensor<((?:\d+x)+))?(!tt\.ptr<)?(bf16|f8E4M3FN|[if]\d+)\b", text)
-    return [(tuple(map(int, dims.split("x")[:-1])), "*" * bool(pointer) + kind) for dims, pointer, kind in found]
+    return [(tuple(map(int, sizes.split("x")[:-1])), "*" * bool(pointer) + kind) for sizes, pointer, kind in found]
 
 
-def _flat(shape: tuple[int, ...], index: list[str]) -> str:
+def _flat(shape, index):
     return "+".join(f"({i})*{math.prod(shape[d + 1 :])}" for d, i in enumerate(index) if shape[d] > 1) or "0"
 
 
-def _literal(text: str, kind: str) -> str:
+def _filled(shape, kind, expression):
+    return _Value(shape, kind, lambda _: expression)
+
+
+def _literal(text, kind):
     if kind[0] == "i":
         return f"({kind})" + {"true": "1", "false": "0"}.get(text, f"{text}ULL")
     if text.startswith("0x"):
         return f"from_{kind}({text})"
-    value = float(text) if kind == "f64" else struct.unpack("f", struct.pack("f", float(text)))[0]
-    return f"from_{kind}(to_{kind}({value.hex()}))"
+    if kind == "f64":
+        return float(text).hex()
+    value = struct.unpack("f", struct.pack("f", float(text)))[0].hex()
+    return f"{value}f" if kind == "f32" else f"from_{kind}(to_{kind}({value}))"
 
 
-class Translator:
-    """`source` defines `launch`, which returns the index in `sites` of an access that is out of bounds, or -1."""
+def _formula(op):
+    """Return the kind of an elementwise operation's result, and its entry of the form of `_ELEMENTWISE`."""
+    given = op.operands[0].kind
+    if op.name == "addptr":
+        return given, f"{{0}}+(i64){{1}}*{_BYTES[given[1:]]}"
+    if op.name in ("cmpi", "cmpf"):
+        test = re.match(r" (\w+)", op.text)[1]
+        formula = f"{{0}}{_COMPARISONS[test[-2:]]}{{1}}"
+        if op.name == "cmpi" and test[0] == "u":  # Unsigned.
+            formula = formula.replace("{", "U{")
+        elif op.name == "cmpf" and (test[0] == "u") != (test[-2:] == "ne"):  # It treats NaN otherwise than C does.
+            formula += "||{0}!={0}||{1}!={1}" if test[0] == "u" else "&&{0}=={0}&&{1}=={1}"
+        return "i1", formula
+    if op.name == "bitcast":
+        bits = "{0}" if given[0] in "i*" else f"to_{given}({{0}})"
+        return op.kind, bits if op.kind[0] in "i*" else f"from_{op.kind}({bits})"
+    op.require(op.name in _ELEMENTWISE)
+    return op.kind, "-{0}" if op.name in ("extsi", "sitofp") and given == "i1" else _ELEMENTWISE[op.name]
 
-    def __init__(self, ttir: str) -> None:
+
+class _Translator:
+    """The method `_on_NAME` translates the operation NAME, and returns its result or the list of its results."""
+
+    def __init__(self, ttir):
+        self.declarations = []
+        self.code = []
+        self.sites = []
         self._locations = dict(re.findall(r"^(#loc\d*) = (.*)$", ttir, re.M))
-        self._lines = iter(line.strip() for line in ttir.splitlines())
-        self._values: dict[str, Value] = {}
-        self._declarations: list[str] = []
-        self._code: list[str] = []
-        self.sites: list[str] = []
+        self._mentions = Counter(re.findall(_NAME, ttir))
+        self._lines = (line.strip() for line in ttir.splitlines())
+        self._values = {}
         header = next(line for line in self._lines if line.startswith("tt.func"))
-        self.arguments = re.findall(r"(%[\w$.]+): (!tt\.ptr<\w+>|\w+)", header)
-        for number, (name, text) in enumerate(self.arguments):
-            kind = _types(text)[0][1]
-            given = f"from_f64(A[{number}])" if kind[0] in "fb" else f"A[{number}]"
-            self._values[name] = self._store(Value((), kind, lambda _, given=given: given, frozenset([number])))
-        self._block()
-        self.source = "\n".join((
-            PRELUDE, "static int program(const i64 *A, const i64 *LO, const i64 *HI, i64 *BAD, i32 *P, i32 *G) {",
-            *self._declarations, *self._code, "return -1; }",
-            "int launch(const i64 *A, const i64 *LO, const i64 *HI, i64 *BAD, i32 *G, int backwards) {",
-            "i64 n = (i64)G[0] * G[1] * G[2]; for (i64 j = 0; j < n; j++) { i64 k = backwards ? n - 1 - j : j;",
-            "i32 P[3] = {k % G[0], k / G[0] % G[1], k / G[0] / G[1]}; int site = program(A, LO, HI, BAD, P, G);",
-            "if (site >= 0) return site; } return -1; }",
-        ))  # fmt: skip
+        for number, (name, text) in enumerate(re.findall(r"(%[\w$.]+): (!tt\.ptr<\w+>|\w+)", header)):
+            ((_, kind),) = _types(text)
+            given = f"from_f64(arguments[{number}])" if kind[0] in "fb" else f"arguments[{number}]"
+            self._values[name] = self._copy(_filled((), kind, given))
+            self._values[name].roots = frozenset([number])
+        self._region()
 
-    def _where(self, text: str) -> str:
-        while not (found := re.search(r'"([^"]+)":(\d+)', text)) and (inner := re.search(r"#loc\d*", text)):
-            text = self._locations[inner[0]]
-        return f"{found[1]}:{found[2]}" if found else "?"
+    def _region(self):
+        """Translate up to the end of a region. Return the values that it yields, and its closing line."""
+        yielded = []
+        while not (line := next(self._lines)).startswith("}"):
+            bare = re.sub(_LOCATION_OR_COMMENT, "", line)
+            if label := re.match(r"\^(\w+)", bare):
+                self.code.append(f"{label[1]}:;")
+                continue
+            target, name, text = re.match(r'(?:(%[^=]+?) = )?"?\w+\.([\w.]+)"?(.*)', bare).groups()
+            operands = [self._values.get(operand) for operand in re.findall(_NAME, text)]
+            if name in ("yield", "reduce.return", "scan.return"):
+                yielded = operands
+                continue
+            shape, kind = (_types(text.rpartition(" : ")[2]) or [((), "")])[-1]
+            op = _Operation(name, text, operands, shape, kind, line, self._mentions[target] - 1)
+            results = getattr(self, f"_on_{name}", self._elementwise)(op)
+            if target:
+                results = results if isinstance(results, list) else [results]
+                base, _, count = target.partition(":")
+                names = [f"{base}#{i}" for i in range(int(count))] if count else target.split(", ")
+                self._values.update(zip(names, results, strict=True))
+        return yielded, line
 
-    def _variable(self, shape: tuple[int, ...], kind: str, roots: frozenset[int] = frozenset()) -> Value:
-        name = f"v{len(self._declarations)}"
-        size = f"[{math.prod(shape)}]" if shape else ""
-        self._declarations.append(f"{'static ' * bool(shape)}{_c_type(kind)} {name}{size};")
-        return Value(shape, kind, lambda i: f"{name}[{_flat(shape, i)}]" if shape else name, roots, name)
+    def _variable(self, shape, kind, roots=frozenset()):
+        name = f"v{len(self.declarations)}"
+        if not shape:
+            self.declarations.append(f"{_c_type(kind)} {name};")
+            return _Value(shape, kind, lambda _: name, roots, name)
+        self.declarations.append(f"static {_c_type(kind)} {name}[{math.prod(shape)}];")
+        return _Value(shape, kind, lambda i: f"{name}[{_flat(shape, i)}]", roots, name)
 
-    def _loop(self, shape: tuple[int, ...], body: Callable[[list[str]], str]) -> None:
-        index = [f"d{d}" for d in range(len(shape))]
-        loops = "".join(f"for (int {i} = 0; {i} < {n}; {i}++) " for i, n in zip(index, shape, strict=True))
-        self._code.append(f"{loops}{{ {body(index)} }}")
+    def _loop(self, shape, body):
+        index = [f"d{d}" if n > 1 else "0" for d, n in enumerate(shape)]
+        loops = "".join(f"for (i64 {i} = 0; {i} < {n}; {i}++) " for i, n in zip(index, shape, strict=True) if n > 1)
+        self.code.append(f"{loops}{{ {body(index)} }}")
 
-    def _assign(self, target: Value, value: Value) -> Value:
+    def _assign(self, target, value):
         self._loop(value.shape, lambda i: f"{target.at(i)} = {value.at(i)};")
         target.roots |= value.roots
-        return target
 
-    def _store(self, value: Value) -> Value:
-        return self._assign(self._variable(value.shape, value.kind), value)
-
-    def _assign_all(self, targets: list[Value], values: list[Value]) -> None:
-        for target, copy in zip(targets, [self._store(value) for value in values], strict=True):
+    def _assign_all(self, targets, values):
+        """Assign at the same time, since a value may depend on any of the targets."""
+        names = {target.name for target in targets}
+        needs_copy = [names & set(re.findall(r"v\d+", value.at(["0"] * len(value.shape)))) for value in values]
+        copies = [self._copy(value) if needed else value for value, needed in zip(values, needs_copy, strict=True)]
+        for target, copy in zip(targets, copies, strict=True):
             self._assign(target, copy)
 
-    def _block(self) -> tuple[list[Value], str]:
-        """Translate up to the end of a region. Return the values that it yields, and its closing line."""
-        yielded: list[Value] = []
-        while not (raw := next(self._lines)).startswith("}"):
-            line = re.sub(r" loc\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)|//.*", "", raw)
-            if line.startswith("^"):
-                self._code.append(f"{re.match(r'.(\w+)', line)[1]}:;")
-                continue
-            name, op, rest = re.match(r'(?:(%[^=]+?) = )?"?\w+\.([\w.]+)"?(.*)', line).groups()
-            used = [self._values.get(x) for x in re.findall(r"%[\w$.-]+(?:#\d+)?", rest)]
-            if op in ("yield", "reduce.return", "scan.return"):
-                yielded = used
-            elif (results := self._operation(op, rest, used, raw)) is not None and name:
-                results = results if isinstance(results, list) else [results]
-                base = name.partition(":")[0]
-                names = [f"{base}#{i}" for i in range(len(results))] if ":" in name else name.split(", ")
-                self._values.update(zip(names, results, strict=True))
-        return yielded, raw
+    def _copy(self, value):
+        variable = self._variable(value.shape, value.kind)
+        self._assign(variable, value)
+        return variable
 
-    def _checked(self, pointer: Value, mask: Value | None, raw: str, body: Callable[[list[str]], str]) -> None:
-        size = BYTES[pointer.kind[1:]]
-        inside = "||".join(f"(p >= LO[{k}] && p + {size} <= HI[{k}])" for k in sorted(pointer.roots))
-        fail = f"BAD[0] = p; BAD[1] = {min(pointer.roots)}; return {len(self.sites)};"
-        self.sites.append(self._where(raw))
-        self._loop(
-            pointer.shape,
-            lambda i: (
-                f"if ({mask.at(i) if mask else 1}) {{ i64 p = {pointer.at(i)}; if (!({inside})) {{ {fail} }} {body(i)} }}"
-            ),
-        )
+    def _stored(self, value):
+        return value if value.name else self._copy(value)
 
-    def _operation(self, op: str, rest: str, used: list, raw: str) -> Value | list[Value] | None:
-        if op in ("for", "if", "reduce", "scan"):
-            return getattr(self, f"_{op}")(rest, used)
-        types = _types(rest.rpartition(" : ")[2])
-        shape, kind = types[-1] if types else ((), "")
-        x = used[0] if used else None
-        number = lambda key: int(re.search(key + r" = (-?\d+)", rest)[1])  # noqa: E731
-        view = lambda index: Value(shape, kind, lambda i: x.at(index(i)), x.roots)  # noqa: E731
-        match op:
-            case "constant" | "poison":
-                text = re.match(r" (?:dense<)?([^ >]+)", rest)[1] if op == "constant" else "0"
-                kind = kind or "i1"
-                return Value(shape, kind, lambda _: _literal(text, kind))
-            case "get_program_id" | "get_num_programs":
-                return Value((), "i32", lambda _: f"{'P' if op == 'get_program_id' else 'G'}[{'xyz'.index(rest[1])}]")
-            case "make_range":
-                start = number("start")
-                return Value(shape, kind, lambda i: f"({i[0]}+{start})")
-            case "splat":
-                return view(lambda i: [])
-            case "unsplat":
-                return Value((), x.kind, lambda _: x.at(["0"] * len(x.shape)), x.roots)
-            case "broadcast":
-                return view(lambda i: [j if n > 1 else "0" for j, n in zip(i, x.shape, strict=True)])
-            case "expand_dims":
-                axis = number("axis")
-                return view(lambda i: i[:axis] + i[axis + 1 :])
-            case "trans":
-                order = list(map(int, re.search(r"array<i32: ([\d, ]+)>", rest)[1].split(",")))
-                return view(lambda i: [i[order.index(d)] for d in range(len(order))])
-            case "reshape":
-                name = self._store(x).name
-                return Value(shape, kind, lambda i: f"{name}[{_flat(shape, i)}]", x.roots, name)
-            case "load" | "atomic_rmw":
-                kind = x.kind[1:]
-                atomic = op == "atomic_rmw"
-                mask, other = (used[2], None) if atomic else (*used[1:], None, None)[:2]
-                assert not atomic or (rest.startswith(" add") and kind[0] == "i"), raw
-                out = self._variable(x.shape, kind)
-                if mask:
-                    undefined = f"({kind})0x5A5A5A5A" if kind[0] == "i" else "NAN"
-                    self._assign(out, other or Value(x.shape, kind, lambda _: undefined))
-                read = f"*({kind} *)p" if kind[0] == "i" else f"from_{kind}(*(ui{8 * BYTES[kind]} *)p)"
-                add = lambda i: f"{read} += {used[1].at(i)};" if atomic else ""  # noqa: E731
-                self._checked(x, mask, raw, lambda i: f"{out.at(i)} = {read}; {add(i)}")
-                return out
-            case "store":
-                kind, mask = x.kind[1:], (*used, None)[2]
-                bits = "" if kind[0] == "i" else f"to_{kind}"
-                self._checked(x, mask, raw, lambda i: f"*(ui{8 * BYTES[kind]} *)p = {bits}({used[1].at(i)});")
-            case "dot":
-                a, b, c = map(self._store, used)
-                for operand in (a, b) if a.kind == "f32" and re.search(r"= tf32\b", rest) else ():
-                    self._loop(operand.shape, lambda i, x=operand: f"{x.at(i)} = from_f32(to_f32({x.at(i)}) & ~8191);")
-                (m, k), n = a.shape, b.shape[1]
-                assert m % 8 == n % 8 == 0, raw
-                self._code.append(f"dot({c.name}, {a.name}, {b.name}, {m}, {n}, {k});")
-                return c
-            case "histogram":
-                out = self._store(Value(shape, kind, lambda _: "0"))
-                wanted = lambda i: used[1].at(i) if used[1:] else 1  # noqa: E731
-                self._loop(
-                    x.shape, lambda i: f"if ({wanted(i)} && (ui32){x.at(i)} < {shape[0]}) {out.at([x.at(i)])}++;"
-                )
-                return out
-            case "return":
-                self._code.append("return -1;")
-            case "br" | "cond_br":
-                assert len(used) == (op == "cond_br"), raw
-                jumps = [f"goto {label};" for label in re.findall(r"\^(\w+)", rest)]
-                self._code.append(f"if ({x.at([])}) {jumps[0]} else {jumps[1]}" if used else jumps[0])
-            case "barrier":
-                pass
-            case _:
-                return self._elementwise(op, rest, used, shape, kind, raw)
-        return None
-
-    def _elementwise(self, op: str, rest: str, used: list[Value], shape: tuple, kind: str, raw: str) -> Value:
-        x, roots = used[0], frozenset().union(*(value.roots for value in used if value.kind[0] == "*"))
-        if op == "addptr":
-            kind, form = x.kind, f"{{0}}+(i64){{1}}*{BYTES[x.kind[1:]]}"
-        elif op in ("cmpi", "cmpf"):
-            kind, test = "i1", re.match(r" (\w+)", rest)[1]
-            form = f"{{0}}{_COMPARE[test[-2:]]}{{1}}"
-            if op == "cmpi" and test[0] == "u":
-                form = form.replace("{", "U{")
-            elif op == "cmpf" and (test[0] == "u") != (test[-2:] == "ne"):
-                form += "||{0}!={0}||{1}!={1}" if test[0] == "u" else "&&{0}=={0}&&{1}=={1}"
-        elif op == "bitcast":
-            form = "{0}" if x.kind[0] in "i*" else f"to_{x.kind}({{0}})"
-            form = form if kind[0] in "i*" else f"from_{kind}({form})"
-        elif op in _ELEMENTWISE:
-            form = "-{0}" if op in ("extsi", "sitofp") and x.kind == "i1" else _ELEMENTWISE[op]
-        else:
-            raise NotImplementedError(f"the simulated GPU lacks this operation: {raw}")
-        form = f"({form.replace('U', f'(u{x.kind})')})"
+    def _elementwise(self, op):
+        kind, formula = _formula(op)
+        formula = f"({formula.replace('U', f'(u{op.operands[0].kind})')})"
         if kind in ("bf16", "f16", "f8E4M3FN"):
-            form = f"from_{kind}(to_{kind}{form})"
-        form = f"(({_c_type(kind)})({form}{'&1' * (kind == 'i1')}))"
-        out = Value(shape, kind, lambda i: form.format(*(f"({v.at(i if v.shape else [])})" for v in used)), roots)
-        # Addresses and masks of large tiles are computed where they are used.
-        lazy = kind[0] in "i*" and math.prod(shape) > 256 and len(out.at(["d0"] * len(shape))) < 400
-        return out if lazy else self._store(out)
+            formula = f"from_{kind}(to_{kind}{formula})"
+        formula = f"(({_c_type(kind)})({formula}{'&1' * (kind == 'i1')}))"
+        operands = [
+            self._copy(x) if x.is_computed and formula.count(f"{{{number}}}") > 1 else x
+            for number, x in enumerate(op.operands)
+        ]
+        roots = frozenset().union(*(x.roots for x in operands if x.kind[0] == "*"))
 
-    def _for(self, rest: str, used: list) -> list[Value]:
-        names = re.findall(r"%[\w$.-]+(?:#\d+)?", rest)
-        start, stop, step = (value.at([]) for value in used[1:4])
-        carried = [self._store(value) for value in used[5::2]]
+        def at(index):
+            return formula.format(*(f"({x.at(index if x.shape else [])})" for x in operands))
+
+        result = _Value(op.shape, kind, at, roots, is_computed=True)
+        # Fewer loops compile faster. The addresses and masks of large tiles would also take much memory.
+        worth_keeping = op.uses > 1 and not (kind[0] in "i*" and math.prod(op.shape) > 256)
+        is_long = len(at(["d0"] * len(op.shape))) > _LONGEST_EXPRESSION
+        return self._copy(result) if worth_keeping or is_long or not op.shape else result
+
+    def _on_constant(self, op):
+        kind = op.kind or "i1"
+        return _filled(op.shape, kind, _literal(re.match(r" (?:dense<)?([^ >]+)", op.text)[1], kind))
+
+    def _on_poison(self, op):
+        return _filled(op.shape, op.kind, "0")
+
+    def _on_get_program_id(self, op):
+        return _filled((), "i32", f"id[{'xyz'.index(op.text[1])}]")
+
+    def _on_get_num_programs(self, op):
+        return _filled((), "i32", f"grid[{'xyz'.index(op.text[1])}]")
+
+    def _on_make_range(self, op):
+        start = op.attribute("start")
+        return _Value(op.shape, op.kind, lambda i: f"(i32)({i[0]}+{start})")
+
+    def _on_splat(self, op):
+        return op.view(lambda i: [])
+
+    def _on_unsplat(self, op):
+        (x,) = op.operands
+        return _Value((), x.kind, lambda _: x.at(["0"] * len(x.shape)), x.roots)
+
+    def _on_broadcast(self, op):
+        (x,) = op.operands
+        if x.is_computed:
+            op.operands = [self._copy(x)]
+        return op.view(lambda i: [j if n > 1 else "0" for j, n in zip(i, x.shape, strict=True)])
+
+    def _on_expand_dims(self, op):
+        axis = op.attribute("axis")
+        return op.view(lambda i: i[:axis] + i[axis + 1 :])
+
+    def _on_trans(self, op):
+        order = list(map(int, re.search(r"array<i32: ([\d, ]+)>", op.text)[1].split(",")))
+        return op.view(lambda i: [i[order.index(d)] for d in range(len(order))])
+
+    def _on_reshape(self, op):
+        x = self._stored(op.operands[0])
+        return _Value(op.shape, op.kind, lambda i: f"{x.name}[{_flat(op.shape, i)}]", x.roots, x.name)
+
+    def _access(self, op, mask, body, otherwise=lambda i: ""):
+        """Run `body(indices)` for each pointer `p` of the first operand, unless it is masked or out of bounds."""
+        pointer = op.operands[0]
+        size = _BYTES[pointer.kind[1:]]
+        inside = "||".join(f"(p >= arguments[{k}] && p + {size} <= ends[{k}])" for k in sorted(pointer.roots))
+        fail = f"fault[0] = p; fault[1] = {min(pointer.roots)}; return {len(self.sites)};"
+        self.sites.append(self._source_line(op.line))
+
+        def checked(i):
+            access = f"i64 p = {pointer.at(i)}; if (!({inside})) {{ {fail} }} {body(i)}"
+            return f"if ({mask.at(i)}) {{ {access} }} else {{ {otherwise(i)} }}" if mask else access
+
+        self._loop(pointer.shape, checked)
+
+    def _source_line(self, text):
+        while not (found := re.search(r'"([^"]+)":(\d+)', text)) and (inner := re.search(r"#loc\d*", text)):
+            text = self._locations[inner[0]]
+        return f"{Path(found[1]).name}:{found[2]}" if found else "?"
+
+    def _on_load(self, op):
+        pointer, mask, other = (*op.operands, None, None)[:3]
+        kind = pointer.kind[1:]
+        out = self._variable(pointer.shape, kind)
+        other = other or _filled(pointer.shape, kind, f"({kind})0x5A5A5A5A" if kind[0] == "i" else "NAN")
+        read = f"*({kind} *)p" if kind[0] == "i" else f"from_{kind}(*(ui{8 * _BYTES[kind]} *)p)"
+        self._access(op, mask, lambda i: f"{out.at(i)} = {read};", lambda i: f"{out.at(i)} = {other.at(i)};")
+        return out
+
+    def _on_store(self, op):
+        pointer, value, mask = (*op.operands, None)[:3]
+        kind = pointer.kind[1:]
+        to_bits = "" if kind[0] == "i" else f"to_{kind}"
+        self._access(op, mask, lambda i: f"*(ui{8 * _BYTES[kind]} *)p = {to_bits}({value.at(i)});")
+
+    def _on_atomic_rmw(self, op):
+        pointer, value, mask = op.operands
+        kind = pointer.kind[1:]
+        op.require(op.text.startswith(" add") and kind[0] == "i")
+        out = self._copy(_filled(pointer.shape, kind, f"({kind})0x5A5A5A5A"))
+        self._access(op, mask, lambda i: f"{out.at(i)} = *({kind} *)p; *({kind} *)p += {value.at(i)};")
+        return out
+
+    def _on_dot(self, op):
+        a, b, c = op.operands
+        if a.kind == "f32" and re.search(r"= tf32\b", op.text):
+            a = _in_tf32(a)
+            b = _in_tf32(b)
+        (m, k), (_, n) = a.shape, b.shape
+        op.require(m % 8 == n % 8 == 0)
+        out = self._copy(c)
+        self.code.append(f"simulated_dot({out.name}, {self._stored(a).name}, {self._stored(b).name}, {m}, {n}, {k});")
+        return out
+
+    def _on_histogram(self, op):
+        x = self._stored(op.operands[0])
+        mask = (*op.operands, _filled(x.shape, "i1", "1"))[1]
+        out = self._copy(_filled(op.shape, op.kind, "0"))
+        self._loop(x.shape, lambda i: f"if ({mask.at(i)} && (ui32){x.at(i)} < {op.shape[0]}) {out.at([x.at(i)])}++;")
+        return out
+
+    def _on_barrier(self, op): ...
+
+    def _on_return(self, op):
+        self.code.append("return -1;")
+
+    def _on_br(self, op):
+        op.require(not op.operands)
+        self.code.append(f"goto {op.text.strip(' ^')};")
+
+    def _on_cond_br(self, op):
+        op.require(len(op.operands) == 1)
+        taken, other = re.findall(r"\^(\w+)", op.text)
+        self.code.append(f"if ({op.operands[0].at([])}) goto {taken}; else goto {other};")
+
+    def _on_for(self, op):
+        """The operands are the counter, its start, stop and step, and pairs of a carried value and its first value."""
+        names = re.findall(_NAME, op.text)
+        start, stop, step = (value.at([]) for value in op.operands[1:4])
+        carried = [self._copy(value) for value in op.operands[5::2]]
         self._values.update(zip(names[4::2], carried, strict=True))
-        counter = self._values[names[0]] = self._variable((), used[1].kind)
-        self._code.append(f"for ({counter.name} = {start}; {counter.name} < {stop}; {counter.name} += {step}) {{")
-        self._assign_all(carried, self._block()[0])
-        self._code.append("}")
+        counter = self._values[names[0]] = self._variable((), op.operands[1].kind)
+        self.code.append(f"for ({counter.name} = {start}; {counter.name} < {stop}; {counter.name} += {step}) {{")
+        self._assign_all(carried, self._region()[0])
+        self.code.append("}")
         return carried
 
-    def _if(self, rest: str, used: list) -> list[Value]:
-        results = [self._variable(*one) for one in _types(rest.partition("->")[2])]
-        self._code.append(f"if ({used[0].at([])}) {{")
-        while True:
-            yielded, end = self._block()
-            self._assign_all(results, yielded)
-            self._code.append("} else {" if end.startswith("} else") else "}")
-            if not end.startswith("} else"):
-                return results
-
-    def _reduce(self, rest: str, used: list[Value], scan: bool = False) -> list[Value]:
-        assert "reverse = true" not in rest
-        axis, shape = int(re.search(r"axis = (\d+)", rest)[1]), used[0].shape
-        index = [f"r{d}" for d in range(len(shape))]
-        others = [d for d in range(len(shape)) if d != axis]
-        kept = range(len(shape)) if scan else others
-        results = [self._variable(tuple(shape[d] for d in kept), x.kind) for x in used]
-        totals, news = ([self._variable((), x.kind) for x in used] for _ in range(2))
-        self._values.update(zip(re.findall(r"%[\w$.-]+", next(self._lines)), totals + news, strict=True))
-        self._code += [f"for (int r{d} = 0; r{d} < {shape[d]}; r{d}++)" for d in (*others, axis)] + ["{"]
-        self._code += [f"{new.name} = {x.at(index)};" for new, x in zip(news, used, strict=True)]
-        self._code.append(f"if (r{axis}) {{")
-        self._assign_all(news, self._block()[0])
-        self._code.append("}")
-        for result, total, new in zip(results, totals, news, strict=True):
-            self._code.append(f"{result.at([index[d] for d in kept])} = {total.name} = {new.name};")
-        self._code.append("}")
+    def _on_if(self, op):
+        results = [self._variable(shape, kind) for shape, kind in _types(op.text.partition("->")[2])]
+        self.code.append(f"if ({op.operands[0].at([])}) {{")
+        yielded, end = self._region()
+        self._assign_all(results, yielded)
+        if end.startswith("} else"):
+            self.code.append("} else {")
+            self._assign_all(results, self._region()[0])
+        self.code.append("}")
         return results
 
-    def _scan(self, rest: str, used: list[Value]) -> list[Value]:
-        return self._reduce(rest, used, scan=True)
+    def _on_reduce(self, op):
+        """Combine the elements along an axis in their order. A scan keeps every intermediate result."""
+        op.require("reverse = true" not in op.text)
+        axis = op.attribute("axis")
+        shape = op.operands[0].shape
+        index = [f"r{d}" for d in range(len(shape))]
+        others = [d for d in range(len(shape)) if d != axis]
+        kept = range(len(shape)) if op.name == "scan" else others
+        results = [self._variable(tuple(shape[d] for d in kept), x.kind) for x in op.operands]
+        totals = [self._variable((), x.kind) for x in op.operands]
+        elements = [self._variable((), x.kind) for x in op.operands]
+        self._values.update(zip(re.findall(_NAME, next(self._lines)), totals + elements, strict=True))
+        self.code += [f"for (i64 r{d} = 0; r{d} < {shape[d]}; r{d}++)" for d in (*others, axis)]
+        self.code.append("{")
+        self.code += [f"{element.name} = {x.at(index)};" for element, x in zip(elements, op.operands, strict=True)]
+        self.code.append(f"if (r{axis}) {{")
+        self._assign_all(elements, self._region()[0])
+        self.code.append("}")
+        for result, total, element in zip(results, totals, elements, strict=True):
+            self.code.append(f"{result.at([index[d] for d in kept])} = {total.name} = {element.name};")
+        self.code.append("}")
+        return results
+
+    _on_scan = _on_reduce
+
+
+def _in_tf32(x):
+    return _Value(x.shape, x.kind, lambda i: f"from_f32(to_f32({x.at(i)}) & ~8191)")
