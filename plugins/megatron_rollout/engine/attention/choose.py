@@ -41,6 +41,9 @@ def layer_type(architecture: Architecture, number: int) -> str:
 
 
 def choose_attention(architecture: Architecture, number: int, backend: str) -> type[Attention]:
-    """Return the class for the layer with this index."""
-    by_backend = IMPLEMENTATIONS[layer_type(architecture, number)]
-    return pkgutil.resolve_name(f"{__package__}.{by_backend.get(backend) or by_backend['triton']}")
+    """Return the class for the layer with this index. Raises ValueError if its type has no kernels for the backend."""
+    kind = layer_type(architecture, number)
+    path = IMPLEMENTATIONS[kind].get(backend) or IMPLEMENTATIONS[kind].get("triton")
+    if path is None:
+        raise ValueError(f"attention backend {backend!r} has no kernels for {kind} attention; use 'torch'")
+    return pkgutil.resolve_name(f"{__package__}.{path}")
