@@ -1,7 +1,7 @@
 """Turns a Hugging Face `config.json` into an `Architecture`, or rejects it with the keys that are unsupported.
 
-transformers' own config classes supply the value of every key that a config leaves out. Code that comes with a
-checkpoint is never run.
+`config_classes.py` supplies the value of every key that a config leaves out. Code that comes with a checkpoint is never
+run.
 """
 
 from __future__ import annotations
@@ -9,17 +9,16 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping
-from copy import deepcopy
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from megatron_rollout.model.activation import Activation
 from megatron_rollout.model.architecture import Architecture, GatedDeltaNetConfig, MLAConfig, MoEConfig
+from megatron_rollout.model.config_classes import resolve
 from megatron_rollout.model.families import FAMILIES, ExpertNames, Family
 from megatron_rollout.model.indexer_config import indexer_problems, read_indexer
 from megatron_rollout.model.layer_types import (
-    PER_LAYER,
     attention_layers,
     hashable,
     layer_problems,
@@ -105,7 +104,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
     stated = dict(config) if family.text_only else _text_config(config)
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:
         raise ValueError("; ".join(missing))
-    resolved = _resolve(family.config_type or model_type, stated)
+    resolved = resolve(family.config_type or model_type, stated)
     if problems := list(_problems(resolved, stated, family)):
         raise ValueError("; ".join(problems))
 
@@ -141,7 +140,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         activation=_activation(resolved, family),
         logit_cap=resolved.get("final_logit_softcapping"),
         # A config class's default token ids belong to one tokenizer, which need not be this checkpoint's.
-        eos_token_ids=_ids(stated.get("eos_token_id")),
+        eos_token_ids=tuple(dict.fromkeys(_ids(stated.get("eos_token_id")) + _ids(config.get("eos_token_id")))),
         pad_token_id=stated.get("pad_token_id"),
     )
 
@@ -152,33 +151,6 @@ def _text_config(config: Mapping[str, Any]) -> dict[str, Any]:
     if config["model_type"].startswith("qwen3_vl"):  # transformers ignores the inner value, whose default is true.
         outer.setdefault("tie_word_embeddings", False)
     return dict(config.get("text_config") or {}) | outer
-
-
-def _resolve(config_type: str, stated: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of transformers' config class, with its defaults, aliases and legacy RoPE keys applied.
-
-    Where layers differ, these are the first one's. The further key "layers" has the keys `PER_LAYER` of each.
-    """
-    import transformers
-    from transformers.models.auto.configuration_auto import CONFIG_MAPPING_NAMES  # Imports torch.
-
-    # CONFIG_MAPPING may hold a framework's class instead: Miles registers DeepSeek-V3's for deepseek_v32.
-    if config_type not in CONFIG_MAPPING_NAMES:
-        raise ValueError(
-            f"transformers {transformers.__version__} does not know the model type {config_type}; upgrade it"
-        )
-    config_class = getattr(transformers, CONFIG_MAPPING_NAMES[config_type])
-    arguments = {key: deepcopy(value) for key, value in stated.items() if key != "model_type"}
-    for field in fields(config_class):
-        if isinstance(field.default, float) and isinstance(arguments.get(field.name), int):
-            arguments[field.name] = float(arguments[field.name])  # JSON tools may write 1.0 as 1.
-    try:
-        config = config_class(**arguments)
-        layers = list(config.per_layer_config)
-        found = {name: getattr(layers[0], name, None) for name in ("head_dim", *(f.name for f in fields(config_class)))}
-        return found | {"layers": [{key: getattr(layer, key, None) for key in PER_LAYER} for layer in layers]}
-    except Exception as error:  # Its validators raise many unrelated types.
-        raise ValueError(f"transformers rejects this config: {' '.join(str(error).split())}") from error
 
 
 def _context_limit(limit: int, stated: Mapping[str, Any]) -> int:

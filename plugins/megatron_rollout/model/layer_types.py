@@ -9,7 +9,10 @@ from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.families import Family
 from megatron_rollout.model.rope_config import attention_scales, rope_problems
 
-FULL, SLIDING = "full_attention", "sliding_attention"
+FULL = "full_attention"
+SLIDING = "sliding_attention"
+#: The names that the releases of transformers give to a layer with sparse attention.
+INDEXED = {"indexed_attention", "deepseek_sparse_attention"}
 #: The keys that may differ between layers, through `per_layer_config`.
 PER_LAYER = ("head_dim", "num_key_value_heads")
 
@@ -71,7 +74,7 @@ def layer_problems(resolved: Config, stated: Config, family: Family) -> Iterator
     """Yield what is unsupported about the layers' types, windows, RoPE and numbers of KV heads."""
     config = {**stated, **resolved}
     supported = {FULL, *["linear_attention"] * bool(family.delta), *[SLIDING] * family.windows}
-    supported = {"indexed_attention"} if family.indexer else supported
+    supported = INDEXED if family.indexer else supported
     if others := set(config.get("layer_types") or ()) - supported:
         yield f"layer_types {sorted(others)} are not supported, only {sorted(supported)}"
     window = config.get("sliding_window")

@@ -242,3 +242,21 @@ def test_a_config_that_contradicts_its_weights_is_rejected(one_rank, checkpoints
     shutil.copy(checkpoints["qwen3"] / "model.safetensors", tmp_path)
     (tmp_path / "config.json").write_text(json.dumps(config_of(checkpoints, "qwen3") | change))
     one_rank.run(_load_fails, str(tmp_path), message)
+
+
+def test_end_ids_at_the_top_level_count_beside_those_of_the_language_model():
+    text = BASE | {"hidden_size_per_layer_input": 0, "eos_token_id": 1}
+    config = {"model_type": "gemma4", "eos_token_id": [1, 106], "text_config": text}
+    assert architecture_from_config(config).eos_token_ids == (1, 106)
+
+
+def test_minimax_rotates_rotary_dim_of_a_head():
+    config = BASE | {"model_type": "minimax_m2", "rotary_dim": 32, "rope_parameters": {"rope_type": "default"}}
+    assert architecture_from_config(config).rotary_share == 0.25
+
+
+def test_olmo3_applies_flat_rope_parameters_to_its_full_attention():
+    config = BASE | {"model_type": "olmo3", "num_hidden_layers": 4}
+    flat = architecture_from_config(config | {"rope_parameters": YARN | {"rope_theta": 500000}})
+    assert flat == architecture_from_config(config | {"rope_scaling": YARN, "rope_theta": 500000})
+    assert [dict(layer.rope)["rope_type"] for layer in flat.attention_layers] == ["default"] * 3 + ["yarn"]
