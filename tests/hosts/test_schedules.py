@@ -79,5 +79,8 @@ def test_every_sample_is_scheduled_once_and_all_ranks_run_equally_many_micro_bat
                 assert len(micro_batches) == sum(data.counts) and all(micro_batches), seed
                 own = [shard.samples[position] for one in micro_batches for position in one]
                 assert own.count(samples) == sum(step[rank] for step in data.fillers), seed
+                kinds = [{shard.samples[position] == samples for position in one} for one in micro_batches]
+                steps = zip(data.counts, (step[rank] for step in data.fillers), strict=True)
+                assert kinds == [{at >= count - padded} for count, padded in steps for at in range(count)], seed
                 scheduled.update(row for row in own if row != samples)
         assert scheduled == Counter(range(samples)), seed

@@ -149,6 +149,11 @@ def trainer_cell_problems(args: argparse.Namespace) -> list[str]:
         problems.append(
             "--keep-old-actor: with --update-weight-transport disk only one cell would update its old actor"
         )
+    if getattr(args, "stream_optimizer_state_to_disk", False) and cells > 1:
+        problems.append(
+            "--stream-optimizer-state-to-disk: the cells would overwrite each other's files, and no heal could copy "
+            "them; use --optimizer-cpu-offload"
+        )
     if getattr(args, "use_opd", False) and getattr(args, "opd_type", None) == "megatron":
         problems.append("--opd-type megatron: a teacher in the trainer's processes is not supported in trainer cells")
     if getattr(args, "check_weights", False) and not wants_megatron(args):

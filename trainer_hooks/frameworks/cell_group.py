@@ -87,6 +87,7 @@ class FrameworkCells:
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
         self._ending = False
+        self._has_trained = False
         self.next_rollout = 0
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
@@ -123,6 +124,7 @@ class FrameworkCells:
             self.run.start_control_api(args)
         self._config = self._one("parallel_config")[0]
         report_memory(self.role, self.cells.on_all(lambda actor: actor.memory_use.remote(), self.timeouts.progress_s))
+        self._check_state()
         self._give_gpus_back()
         starts = [start for _, of_cell in sorted(self._first_rollouts.items()) for start in of_cell]
         self.next_rollout = starts[0] if args.start_rollout_id is None else args.start_rollout_id
@@ -130,6 +132,11 @@ class FrameworkCells:
             self.run.roll_back(self.next_rollout)
             self.run.request_gpus(args)
         return starts
+
+    def _check_state(self) -> None:
+        """If a dead cell is to be healed, end the run now unless that can succeed."""
+        if self.args.num_trainer_cells > 1 and self.args.max_cell_restarts > 0:
+            self._all("check_state")
 
     def _stop_if_state_is_lost(self) -> None:
         """Start no more replacements once no cell is left to heal them. The launcher restarts the whole run."""
@@ -234,6 +241,9 @@ class FrameworkCells:
         )
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
+        if not self._has_trained:  # The optimizer's moments and FP8's scales exist only now.
+            self._has_trained = True
+            self._check_state()
         self._give_gpus_back()
         return publish_values(self.cells.results, *filler_rows(batch))
 
@@ -391,8 +401,11 @@ def _remote_call(name: str, *arguments: object, **options: object) -> Callable[[
 
 
 def _with_loss_weights(shares: Sequence[Share]) -> list[Share]:
-    """Set each cell's `CellData.parts` from its fraction of the micro-batches in each step."""
-    totals = [sum(counts) for counts in zip(*(share.data.counts for share in shares), strict=True)]
+    """Set each cell's `CellData.parts` from its micro-batches and the real ones of all cells in each step."""
+    totals = [
+        sum(share.data.counts[step] - fmean(share.data.fillers[step]) for share in shares)
+        for step in range(len(shares[0].data.counts))
+    ]
     weighted = []
     for share in shares:
         parts = [count * len(shares) / total for count, total in zip(share.data.counts, totals, strict=True)]

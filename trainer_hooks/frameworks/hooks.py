@@ -16,6 +16,9 @@ from torch.nn import Module
 
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
+from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
+from trainer_hooks.frameworks.padding import Padding
+from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.tracking import RankTracker
 from trainer_hooks.frameworks.train_actor import FrameworkRank
 
@@ -23,6 +26,10 @@ from trainer_hooks.frameworks.train_actor import FrameworkRank
 def install(rank: FrameworkRank, model: ModuleType) -> None:
     """Patch the framework's `model` module in this rank's process, before the model is built."""
     use_ordered_grad_norm()
+    keep_router_biases_in_float32()
+    rank.padding = Padding()
+    rank.record = CheckpointRecord()
+    rank.record.install(model)
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)
@@ -43,9 +50,9 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
         chunks: Sequence[Module], num_tokens: torch.Tensor | None = None, **options: object
     ) -> None:
         new_bias.clear()
-        if num_tokens is not None and rank.data is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
+        if num_tokens is not None and mpu.is_pipeline_last_stage(ignore_virtual=True):
             # The frameworks count one token for each fully masked sample, which includes padding samples.
-            num_tokens -= rank.data.fillers[rank.step[1]][mpu.get_data_parallel_rank(with_context_parallel=False)]
+            num_tokens -= rank.fillers
         rank.finalize(finalize, chunks, num_tokens, **options)
         if new_bias:
             finalizing._update_router_expert_bias(chunks, get_model_config(chunks[0]))
@@ -68,7 +75,7 @@ def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
 
 
 def _losses(rank: FrameworkRank, model: ModuleType) -> None:
-    """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches."""
+    """Correct the loss scales, which the frameworks derive from one cell's ranks and micro-batches. Padding gets 0."""
     from megatron.core.transformer.moe.moe_utils import MoEAuxLossAutoScaler
     from megatron.core.transformer.multi_token_prediction import MTPLossAutoScaler
 
@@ -76,19 +83,21 @@ def _losses(rank: FrameworkRank, model: ModuleType) -> None:
         value, normalizer, log = loss(args, *rest, **options)
         if not args.calculate_per_token_loss:
             value = value * rank.num_cells
+        if rank.padding.is_running:  # The logged values begin with the number of samples or tokens.
+            return value * 0, normalizer, log | {"values": torch.zeros_like(log["values"])}
         return value, normalizer, log
 
     def scale_over_cells(scaler: type) -> None:
-        def over_cells(scale: torch.Tensor) -> None:
-            if rank.in_step and rank.data is not None and not model.get_args().calculate_per_token_loss:
-                scale = scale * rank.data.parts[rank.step[1]]
-            set_scale(scale)
+        def backward_over_cells(context: object, gradient: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+            passed_on, own = backward(context, gradient)
+            weight = 1.0 if model.get_args().calculate_per_token_loss else rank.part
+            return passed_on, own * (0.0 if rank.padding.is_running else weight)
 
-        set_scale = patch(
+        backward = patch(
             scaler,
-            "set_loss_scale",
-            staticmethod(over_cells),
-            reason="Average auxiliary losses over the micro-batches of all cells.",
+            "backward",
+            staticmethod(backward_over_cells),
+            reason="Average auxiliary losses over the real micro-batches of all cells.",
         )
 
     loss = patch(model, "loss_function", loss_over_cells, reason="Scale the loss by the number of cells.")

@@ -26,6 +26,7 @@ from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.patches import patch, require
 from megatron_rollout.types import GREEDY_BELOW
+from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ def try_patches(framework: str) -> None:
 
 def _patch_setup(framework: str) -> ModuleType:
     model = importlib.import_module(f"{framework}.backends.megatron_utils.model")
+    keep_router_biases_in_float32()
 
     @functools.wraps(model.setup_model_and_optimizer)
     def setup_exact_model(args: Namespace, role: str = "actor", **options: object) -> Any:

@@ -1,7 +1,8 @@
-"""What a framework's rank needs from torch and Megatron to work in a cell: timeouts, CPUs and its gradients."""
+"""What a framework's rank needs from torch and Megatron to work in a cell: timeouts, CPUs, biases and its gradients."""
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
 from argparse import Namespace
@@ -30,6 +31,28 @@ def outwait_other_cells(args: Namespace, timeouts: CellTimeouts) -> None:
         "_get_default_timeout",
         lambda backend: timedelta(minutes=minutes),
         reason="A cell's collectives must not time out while one of its ranks waits for another cell.",
+    )
+
+
+@functools.cache
+def keep_router_biases_in_float32() -> None:
+    """Stop Megatron from rounding the MoE routers' biases until their first use. Call this before the model is built.
+
+    The frameworks allocate their backups of the weights before that use, and restore them in every rollout.
+    """
+
+    def convert_all_but_biases(wrapper: torch.nn.Module, config: object, module: torch.nn.Module) -> None:
+        biases = {one: one.expert_bias for one in module.modules() if getattr(one, "enable_expert_bias", False)}
+        convert(wrapper, config, module)
+        for router, bias in biases.items():
+            router.expert_bias = bias
+
+    convert = patch(
+        "megatron.core.transformer.module.Float16Module",
+        "__init__",
+        convert_all_but_biases,
+        params=("config", "module"),
+        reason="A router's bias stays in float32, also in the framework's backups.",
     )
 
 

@@ -113,9 +113,11 @@ def _schedule(
             rows = [*rows, *[filler] * missing]
             partitions, micro_batches, counts, _ = build_step(rows)
         for rank in ranks:
-            start = len(found.partitions[rank])
-            found.partitions[rank].extend(rows[i] for i in partitions[rank])
-            found.micro_batches[rank].extend([start + i for i in one] for one in micro_batches[rank])
+            own = [[rows[partitions[rank][i]] for i in one] for one in micro_batches[rank]]
+            for one in sorted(own, key=lambda one: filler in one):
+                start = len(found.partitions[rank])
+                found.partitions[rank].extend(one)
+                found.micro_batches[rank].append(list(range(start, start + len(one))))
         found.counts.extend(counts)
         found.fillers.append([sum(rows[i] == filler for i in partition) for partition in partitions])
     return found

@@ -7,19 +7,21 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import random
 import socket
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import ray
 import torch
 import torch.distributed as dist
+from megatron.core import parallel_state as mpu
 from megatron.core.distributed.finalize_model_grads import reset_model_temporary_tensors
+from megatron.core.transformer.multi_token_prediction import MTPLossLoggingHelper
 from ray import ObjectRef
 from ray.actor import ActorHandle
 
@@ -41,8 +43,14 @@ from trainer_hooks.cells.ranks.state import (
     random_states,
     raw_tensor,
 )
-from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.cells.ranks.state_transfer import round_trip
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.cell_data import CellData as CellData
+from trainer_hooks.frameworks.cell_data import CellPlace as CellPlace
+from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
 from trainer_hooks.frameworks.critic_values import CriticValues
+from trainer_hooks.frameworks.offloading import Offloading
+from trainer_hooks.frameworks.padding import Padding
 from trainer_hooks.frameworks.rank_process import gradients as gradients
 from trainer_hooks.frameworks.rank_process import outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
@@ -57,36 +65,6 @@ if TYPE_CHECKING:
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
 
-@dataclass(frozen=True)
-class CellPlace:
-    """The cell's settings, passed to its ranks as `args.trainer_cell`. `over_nccl` selects the cross-cell backend."""
-
-    index: int
-    timeouts: CellTimeouts
-    over_nccl: bool
-    is_replacement: bool = False
-
-
-@dataclass(frozen=True)
-class CellData:
-    """One cell's share of a rollout.
-
-    Attributes:
-        boxes: One `stored_batch.Shard` per data-parallel rank, which the framework's `train` receives.
-        counts: The number of micro-batches per rank in each step.
-        fillers: The number of padding samples, by step and data-parallel rank.
-        parts: For each step, the cell's fraction of all micro-batches times the number of cells. This weights auxiliary
-            losses, which are averaged over micro-batches.
-        micro_batches: The rows of each micro-batch by data-parallel rank, if `boxes` does not contain them.
-    """
-
-    boxes: Sequence[object]
-    counts: Sequence[int]
-    fillers: Sequence[Sequence[int]]
-    parts: Sequence[float] = ()
-    micro_batches: Sequence[Sequence[Sequence[int]]] = ()
-
-
 @renamed_method(old="passed", new="skipped_result")
 @renamed_method(old="pass_over", new="skip_step")
 class FrameworkRank(CellRank):
@@ -94,6 +72,8 @@ class FrameworkRank(CellRank):
 
     install: Callable[..., None]
     tracker: RankTracker
+    padding: Padding
+    record: CheckpointRecord
     # Attributes of the framework's actor.
     args: Namespace
     model: Sequence[torch.nn.Module]
@@ -127,12 +107,11 @@ class FrameworkRank(CellRank):
     _unfinished = False
     #: Whether this attempt resumes a rollout that already has committed steps.
     _resumes_rollout = False
-    _awake = True
-    #: Whether this rank offloads at the end of its heal. A replacement puts off its first offload until then.
-    _sleeps_after_heal = False
-    #: Whether a replacement skips the offloads around its heal. Over NCCL this is opt-in, as it has not run on GPUs.
-    _defers_offload = True
     _must_be_finite = False
+
+    @functools.cached_property
+    def offloading(self) -> Offloading:
+        return Offloading()
 
     @staticmethod
     def preload() -> None:
@@ -150,14 +129,17 @@ class FrameworkRank(CellRank):
     def init(self, args: Namespace, role: str, **options: Any) -> int:
         """Initialize the framework's actor and prepare it for cross-cell training."""
         place: CellPlace = args.trainer_cell
+        args.trainer_cell = place.plain()
         self.begin_process()
         survive_peer_failures()
         outwait_other_cells(args, place.timeouts)
         type(self).install(self)
-        self._defers_offload = not place.over_nccl or os.environ.get("MEGATRON_ROLLOUT_DEFER_OFFLOAD") == "1"
+        # Over NCCL this is opt-in, as it has not run on GPUs.
+        self.offloading.defers = not place.over_nccl or os.environ.get("MEGATRON_ROLLOUT_DEFER_OFFLOAD") == "1"
         self.awaits_heal = place.is_replacement
         start = super().init(args, role, **options)  # type: ignore[misc]
         self.awaits_heal = False
+        self.record.restore_schedule(self.opt_param_scheduler)
         device = torch.device("cuda", torch.cuda.current_device()) if place.over_nccl else None
         if device is not None:
             set_cpu_affinity(device.index)
@@ -167,6 +149,7 @@ class FrameworkRank(CellRank):
             self._must_be_finite |= chunk.ddp_config.check_for_nan_in_grad
             chunk.ddp_config.check_for_nan_in_grad = False  # It would raise on one rank and hang the others.
             self.watch_model(chunk, lockstep=True)
+            self.padding.watch(chunk)
         return start
 
     def train_cell(
@@ -215,6 +198,7 @@ class FrameworkRank(CellRank):
         for chunk in self.model:
             chunk.zero_grad_buffer()
         reset_model_temporary_tensors(self.model[0].config, self.model)  # The routers' token counts.
+        MTPLossLoggingHelper.tracker.clear()
 
     @contextlib.contextmanager
     def _resuming(self, rollout_id: int) -> Iterator[None]:
@@ -276,12 +260,18 @@ class FrameworkRank(CellRank):
 
     def save_model(self, *arguments: object, keep_checkpoint: bool = False, **options: object) -> None:
         """Run the framework's save. With `keep_checkpoint`, do only what follows Megatron's checkpoint."""
-        was_awake = self._awake
-        with self.phase("save"):
+        with self._onloaded("save"):
             fault_point("checkpoint")
-            self.wake_up()
             self.keeps_checkpoint = keep_checkpoint
             super().save_model(*arguments, **options)  # type: ignore[misc]
+
+    @contextlib.contextmanager
+    def _onloaded(self, phase: str) -> Iterator[None]:
+        """Work with the model on the GPU, and put it back where it was."""
+        was_awake = self.offloading.awake
+        with self.phase(phase):
+            self.wake_up()
+            yield
             if not was_awake:
                 self.sleep()
 
@@ -295,20 +285,17 @@ class FrameworkRank(CellRank):
 
     def sleep(self, *arguments: object) -> object:
         """Offload the model, and leave the cross-cell group to free NCCL's GPU memory."""
-        # The heal would onload a replacement again, and comes before the GPUs are due.
-        self._sleeps_after_heal = self.awaits_heal and self._defers_offload
-        if self._sleeps_after_heal or not self._awake:
-            return None
-        if self.cells is not None:
-            self.cells.close()
-        self._awake = False
-        return super().sleep(*arguments)  # type: ignore[misc]
+        offload = super().sleep  # type: ignore[misc]
+
+        def leave_and_offload() -> object:
+            if self.cells is not None:
+                self.cells.close()
+            return offload(*arguments)
+
+        return self.offloading.sleep(leave_and_offload, awaits_heal=self.awaits_heal)
 
     def wake_up(self, *arguments: object) -> object:
-        if self._awake:
-            return None
-        self._awake = True
-        return super().wake_up(*arguments)  # type: ignore[misc]
+        return self.offloading.wake_up(functools.partial(super().wake_up, *arguments))  # type: ignore[misc]
 
     def in_order[T](self, work: Callable[[], T]) -> T:
         """Onload the model before cross-cell communication. Ray already runs the actor's methods in order."""
@@ -320,13 +307,31 @@ class FrameworkRank(CellRank):
 
         In the middle of a rollout they stay on the GPU, because the current weights have no backup.
         """
-        self._sleeps_after_heal |= not self._awake
-        try:
-            return super().heal(store, number, rank, transfer)
-        finally:
-            sleeps, self._sleeps_after_heal = self._sleeps_after_heal, False
-            if sleeps and not self._unfinished:
+
+        def sleep_between_rollouts() -> None:
+            if not self._unfinished:
                 self.sleep()
+
+        with self.offloading.healing(sleep_between_rollouts):
+            return super().heal(store, number, rank, transfer)
+
+    def check_state(self) -> None:
+        """Heal this rank from itself, between two rollouts. Raise RuntimeError if a real heal could not succeed."""
+
+        def load(state: Mapping[str, Any]) -> None:
+            self.load_state(state)
+            if self.role == "actor":
+                self._switch_model("actor")  # The framework restores this backup in every rollout.
+
+        with self._onloaded("check"):
+            try:
+                round_trip(self.state, load)
+            except Exception as error:
+                raise RuntimeError(
+                    f"a dead cell could not be replaced, because the {self.role}'s state cannot be copied "
+                    f"({first_line(error)}). Change the optimizer's or the precision's options, or pass "
+                    "--max-cell-restarts 0 to train without replacements"
+                ) from error
 
     def state(self) -> dict[str, Any]:
         """Return everything that this rank's next step depends on.
@@ -341,7 +346,7 @@ class FrameworkRank(CellRank):
             "random": [torch.get_rng_state(), random_states(), random.getstate(), np.random.get_state()],
             "random_cuda": torch.cuda.get_rng_state(),
             "unfinished": self._unfinished,
-            "sleeps": self._sleeps_after_heal,
+            "sleeps": self.offloading.sleeps_after_heal,
         }
         state["backups"] = {tag: saved for tag, saved in self._backups().items() if self._unfinished or tag != "actor"}
         if self.role == "actor":
@@ -368,8 +373,7 @@ class FrameworkRank(CellRank):
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         self._unfinished = state["unfinished"]
-        if self._defers_offload:
-            self._sleeps_after_heal = state.get("sleeps", self._sleeps_after_heal)
+        self.offloading.follow(state.get("sleeps"))
         if "actor" not in state["backups"]:
             self.weights_backuper.backup("actor")
         for tag, saved in state["backups"].items():
@@ -382,13 +386,22 @@ class FrameworkRank(CellRank):
             self.weights_backuper.backup(tag)
         own = self.weights_backuper.get(tag)
         for name, tensor in saved.items():
-            if isinstance(tensor, torch.Tensor) and tensor.dtype != own[name].dtype:  # See `load_model_state`.
-                own[name] = tensor
             load_raw_tensor(own[name], tensor)
 
     def memory_use(self) -> RankMemory:
         """Estimate the memory that this rank's training state needs."""
         return measure_rank(self.model, self.optimizer, backups=self._backups(), offloads=self.args.offload_train)
+
+    @property
+    def fillers(self) -> int:
+        """The number of this rank's padding samples in the current step."""
+        rank = mpu.get_data_parallel_rank(with_context_parallel=False)
+        return 0 if self.data is None else self.data.fillers[self.step[1]][rank]
+
+    @property
+    def part(self) -> float:
+        """The current step's entry of `CellData.parts`."""
+        return 1.0 if self.data is None else self.data.parts[self.step[1]]
 
     @property
     def num_cells(self) -> int:
@@ -402,6 +415,11 @@ class FrameworkRank(CellRank):
             self._all_reduce(sums)
             for tensor, total in zip(tensors, sums, strict=True):
                 tensor.copy_(total)
+
+    def sum_for_whitening(self, statistics: torch.Tensor) -> None:
+        """Sum (sum, sum of squares, tokens) across cells. The frameworks raise on 0 tokens, which masking can leave."""
+        self.sum_over_cells([statistics])
+        statistics[-1:].clamp_(min=1)
 
     def exchange_metrics(self, rollout_id: int, health: Mapping[str, float]) -> dict[str, float]:
         """Log the run's health to the framework's trackers, and return the rollout's mean training metrics."""
@@ -451,11 +469,16 @@ class FrameworkRank(CellRank):
         if self.skipped:
             self.skip_step(iterators, num_microbatches)
             return self.skipped_result
+        self.padding.begin_step(num_microbatches - self.fillers)
         self.in_step = True
         try:
             answer = take()
         finally:
             self.in_step = False
+        if self.args.enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
+            losses = MTPLossLoggingHelper.tracker.get("values", self._no_mtp_losses())
+            self.add_metrics([losses])
+            losses *= self.part / self.num_cells  # The framework divides them by this cell's micro-batches.
         fault_point("after_step")
         self.applied = step  # Set last, so that a rank that fails during the step is healed.
         return answer
@@ -464,12 +487,17 @@ class FrameworkRank(CellRank):
         """Advance the data iterators past a skipped step."""
         for iterator in iterators:
             iterator.offset += num_microbatches
+        if self.args.enable_mtp_training:  # The frameworks log the MTP loss even if this process has taken no step.
+            MTPLossLoggingHelper.tracker.setdefault("values", self._no_mtp_losses())
+
+    def _no_mtp_losses(self) -> torch.Tensor:
+        return torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
 
 
 class OverCells:
     """A stand-in for `torch.distributed` that extends a framework module's data-parallel all-reduce across cells.
 
-    With `metrics`, a failed all-reduce does not abort the step.
+    With `metrics`, a failed all-reduce does not abort the step. Otherwise it sums the statistics of whitening.
     """
 
     def __init__(self, rank: FrameworkRank, *, metrics: bool) -> None:
@@ -487,7 +515,7 @@ class OverCells:
         if self._metrics:
             self._rank.add_metrics([tensor])
         else:
-            self._rank.sum_over_cells([tensor])
+            self._rank.sum_for_whitening(tensor)
 
 
 def tensors(state: Mapping[str, object]) -> dict[str, torch.Tensor]:

@@ -419,3 +419,11 @@ def test_multimodal_keys_are_accepted_for_images_only(tmp_path, framework):
     for generate, rejected in ((None, True), ("own.generate", False)):
         args = host_args(tmp_path, multimodal_keys={"image": "i"}, custom_generate_function_path=generate, **partial)
         assert any("--partial-rollout" in line for line in framework.problems(args)) == rejected
+
+
+@pytest.mark.parametrize(("cells", "rejected"), [("1", False), ("2", True)])
+def test_several_cells_cannot_stream_their_optimizer_state_to_disk(cells, rejected):
+    gpus = dict(actor_num_nodes=1, actor_num_gpus_per_node=2)
+    args = host_args("", "--num-trainer-cells", cells, stream_optimizer_state_to_disk=True, **gpus)
+    named = [problem.partition(":")[0] for problem in trainer_cell_problems(args)]
+    assert named == ["--stream-optimizer-state-to-disk"] * rejected

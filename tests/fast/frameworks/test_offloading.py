@@ -27,7 +27,7 @@ def start(monkeypatch):
     def start(*, replacement, defers=True):
         rank = object.__new__(cell_actor(FrameworkRank, Framework))
         rank.moves, rank.cells, rank.awaits_heal = [], None, replacement
-        rank._defers_offload = defers
+        rank.offloading.defers = defers
         rank.sleep()  # The frameworks end their `init` with this.
         rank.awaits_heal = False
         return rank

@@ -1,7 +1,7 @@
 """Let an installed copy of Transformer Engine's pure-Python wheel run on the CPU: python prepare.py DIRECTORY
 
-Only its device checks and the loading of its compiled extension change. `kernels/` stands in for that extension. The modules,
-their autograd functions, their communication and the optimizer's Python code stay as they are.
+Only its device checks and the loading of its compiled extension change. `kernels/` stands in for that extension. The
+modules, their autograd functions, their communication and the optimizer's Python code stay as they are.
 """
 
 import shutil

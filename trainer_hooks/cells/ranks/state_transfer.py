@@ -134,6 +134,26 @@ def receive_state(
     return length + sum(size for size, _, _ in manifest)
 
 
+def round_trip(read: Callable[[], object], load: Callable[[Any], None]) -> None:
+    """Pass a rank's state through the steps of a heal and back to the same rank. Like a heal, this needs no second copy.
+
+    Raises:
+        GroupError: A tensor has changed. A state that cannot be sent raises the error of pickle or torch.
+    """
+    file = io.BytesIO()
+    pickler = _Pickler(file)
+    state = read()
+    pickler.dump(state)
+    file.seek(0)
+    storages = [_as_bytes(storage) for storage in pickler.storages]
+    for path, tensor in named_tensors(state):
+        if tensor.numel() and not tensor.untyped_storage().nbytes():
+            raise GroupError(f"{path} has no memory")
+    expected = _checksums(state)
+    load(_Unpickler(file, storages).load())
+    _verify(read(), expected)
+
+
 def _checksums(state: Any) -> dict[str, int]:
     tensors = dict(named_tensors(state))
     return dict(zip(tensors, checksums(tensors.values()), strict=True))

@@ -70,7 +70,10 @@ def stay_on_this_machine(misc: Any) -> None:
 
 @wrapt.when_imported(f"{FRAMEWORK}.utils.arguments")
 def train_in_float32(arguments: Any) -> None:
-    """Train in float32. The frameworks support only half precision, which is too coarse to compare two runs."""
+    """Train in float32. The frameworks support only half precision, which is too coarse to compare two runs.
+
+    $TESTBED_BFLOAT16 keeps their own precision.
+    """
     import torch
 
     if on_gpu():
@@ -80,7 +83,9 @@ def train_in_float32(arguments: Any) -> None:
     def parse_args(*given: Any, **options: Any) -> Any:
         parsed = parse(*given, **options)
         args = parsed[0] if isinstance(parsed, tuple) else parsed
-        args.bf16, args.params_dtype = False, torch.float32
+        if not os.environ.get("TESTBED_BFLOAT16"):
+            args.bf16 = False
+            args.params_dtype = torch.float32
         return parsed
 
     _stand_in(arguments, "parse_args", parse_args)
@@ -219,6 +224,15 @@ def load_checkpoints_into_torch_adam(module: Any) -> None:
     _stand_in(optimizer, "_set_main_param_and_optimizer_states", set_without_counter)
     _stand_in(optimizer, "sharded_state_dict", with_allocated_state)
     _stand_in(optimizer, "load_state_dict", with_separate_counters)
+
+
+@wrapt.when_imported("megatron.core.optimizer.distrib_optimizer")
+def _load_float32_weights(module: Any) -> None:
+    """slime's Megatron loads the master weights with autograd on. In float32 they are views of the parameters."""
+    import torch
+
+    optimizer = module.DistributedOptimizer
+    _stand_in(optimizer, "load_state_dict", torch.no_grad()(optimizer.load_state_dict))
 
 
 @wrapt.when_imported("torch_memory_saver")

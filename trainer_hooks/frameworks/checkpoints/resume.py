@@ -26,7 +26,7 @@ _SHARED_SAVE = (
     "`save` in --megatron-config-path."
 )
 #: The options that select the checkpoint of a role.
-_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng")
+_LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng", "resumes_run")
 #: Their values for the run that this process resumes, by output directory and role.
 _resumed: dict[tuple[str, str], dict[str, object]] = {}
 
@@ -185,6 +185,10 @@ def prepare_resume(args: Namespace) -> bool:
     """
     path = Path(args.output_dir) / "events.jsonl"
     roles = _roles(args)
+    if any(getattr(own, "save", None) and getattr(own, "no_save_optim", False) for own in roles.values()):
+        logger.warning(
+            "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
+        )
     if not path.exists():
         if _overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
@@ -257,6 +261,7 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.ckpt_step = None
         args.start_rollout_id = None
         args.finetune = False
+        args.resumes_run = True
         args.no_load_optim = args.no_save_optim
         args.no_load_rng = args.no_save_rng
         return

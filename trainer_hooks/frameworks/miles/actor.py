@@ -15,6 +15,7 @@ from megatron_rollout.patches import patch
 from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.push import PushingRank
+from trainer_hooks.frameworks.padding import allow_masked_samples
 from trainer_hooks.frameworks.train_actor import FrameworkRank
 from trainer_hooks.frameworks.trainer_protocols import (
     Batch,
@@ -68,9 +69,10 @@ def install(rank: FrameworkRank) -> None:
         tensor: torch.Tensor, process_group: torch.distributed.ProcessGroup, **options: object
     ) -> None:
         group.create(process_group).all_reduce(tensor, process_group, **options)
-        rank.sum_over_cells([tensor])
+        rank.sum_for_whitening(tensor)
 
     hooks.install(rank, model)
+    allow_masked_samples("miles.backends.training_utils.loss_hub.advantages")
     miles_store.read_shards(rank)
     hooks.log_once(rank, tracking)
     patch(actor, "get_rollout_data", rollout_data_of_cell, reason="Keep the padding sample out of the logged rewards.")
@@ -109,13 +111,6 @@ class MilesRank(PushingRank):
             for replay in manager.replays:  # One per MoE router, with an entry per microbatch.
                 replay.forward_index += num_microbatches
                 replay.backward_index += num_microbatches
-
-    def wake_up(self, *arguments: object) -> None:
-        """Also restore the weights. Miles does so only when it trains, but a heal needs them earlier."""
-        slept = not self._awake
-        super().wake_up(*arguments)
-        if slept:
-            self._switch_model("actor")
 
     def push(self, version: int, info: object) -> int:
         """Send the weights to the engines in `info` as `version + 1`, and return that version."""

@@ -16,6 +16,13 @@ from trainer_hooks.frameworks.train_actor import FrameworkRank
 class PushingRank(FrameworkRank):
     """A trainer rank that sends its weights to the engines through Miles' weight updater."""
 
+    def wake_up(self, *arguments: object) -> None:
+        """Also restore the weights. Miles does so only when it trains, but a heal needs them earlier."""
+        slept = not self.offloading.awake
+        super().wake_up(*arguments)
+        if slept:
+            self._switch_model("actor")
+
     @contextmanager
     def pushing(self, version: int) -> Iterator[None]:
         """Wrap Miles' `update_weights`, which will send `version + 1`. Each bucket counts as progress."""

@@ -22,6 +22,7 @@ from megatron_rollout.patches import patch, patched
 from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks import hooks
+from trainer_hooks.frameworks.padding import allow_masked_samples
 from trainer_hooks.frameworks.slime.weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
@@ -53,6 +54,7 @@ def install(rank: FrameworkRank) -> None:
         return rank.critic_values(compute) if rank.role == "critic" else compute()
 
     hooks.install(rank, model)
+    allow_masked_samples("slime.backends.megatron_utils.loss")
     read_shards(rank, actor)
     hooks.log_once(rank, logging_utils)
     forward_only = patch(actor, "forward_only", forward_over_cells, reason="A critic's values survive its cell.")
@@ -122,11 +124,6 @@ class SlimeRank(FrameworkRank):
         for replay in RoutingReplay.all_routing_replays:  # Each router has one entry per micro-batch.
             replay.forward_index += num_microbatches
             replay.backward_index += num_microbatches
-        if self.args.enable_mtp_training:  # slime logs the MTP loss even if this process has taken no step.
-            from megatron.core.transformer.multi_token_prediction import MTPLossLoggingHelper
-
-            none = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
-            MTPLossLoggingHelper.tracker.setdefault("values", none)
 
     def push(
         self, version: int, engines: Sequence[ActorHandle | None], lock: object, *columns: Sequence[Any]

@@ -318,9 +318,12 @@ class Cells(UpdatingCells):
                 return
             self._pool.await_death()
 
+    def _check_state(self):
+        """The simulated state is one number."""
+
     def fetch(self, rollout_data_ref):
         return rollout_data_ref
 
     def build_micro_batches(self, batch, steps, global_batch_sizes, filler):
         boxes = [[row for row in rows if row != filler] for rows in steps]
-        return CellData(boxes, [len(rows) for rows in steps], [])
+        return CellData(boxes, [len(rows) for rows in steps], [[0]] * len(steps))

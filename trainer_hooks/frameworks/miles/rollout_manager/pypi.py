@@ -18,6 +18,7 @@ from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.padding import allow_masked_samples
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
 from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
@@ -48,6 +49,7 @@ def install(rank: FrameworkRank) -> None:
         return gather_log_data(name, args, rollout_id, dict(zip(log, means, strict=True)))
 
     hooks.install(rank, model)
+    allow_masked_samples("miles.backends.training_utils.loss")
     read_shards(rank, "miles.backends.training_utils.data")
     hooks.log_once(rank, tracking_utils)
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
@@ -82,6 +84,7 @@ class PypiCells(ManagedCells):
 
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.use_fault_tolerance = False  # The driver replaces the engines.
+        args.enable_weights_backuper = True  # A retried step needs the rollout's initial policy.
         patch(
             actor_group, "ray", RayWithActorClass(self.actor_class), reason="Create the train actors as ranks of cells."
         )
@@ -112,7 +115,7 @@ class PypiCells(ManagedCells):
             counts.append(len(by_rank[0]))
             fillers.append([sum(filler in (one or [filler]) for one in own) for own in by_rank])
             for mine, own, batches in zip(rows, by_rank, micro_batches, strict=True):
-                for one in own:
+                for one in sorted(own, key=lambda one: filler in (one or [filler])):
                     start = len(mine)
                     mine.extend(one or [filler])
                     batches.append(list(range(start, len(mine))))

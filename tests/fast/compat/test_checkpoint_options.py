@@ -1,0 +1,26 @@
+"""Megatron pickles a run's options into each checkpoint of slime or Miles. Earlier releases put our classes among them."""
+
+import base64
+import json
+import pickle
+from pathlib import Path
+
+import pytest
+
+from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.frameworks.cell_data import CellPlace
+
+#: By release, the pickle of a namespace with that release's `trainer_cell`.
+PICKLES = json.loads((Path(__file__).parent / "stored_runs/checkpoint_options.json").read_text())
+
+
+@pytest.mark.parametrize("release", PICKLES)
+def test_the_options_of_an_earlier_checkpoint_still_load(release):
+    place = pickle.loads(base64.b64decode(PICKLES[release])).trainer_cell
+    assert (place.index, place.over_nccl) == (1, False) and place.timeouts.heartbeat_s > 0
+
+
+def test_the_options_now_have_the_same_attributes_without_our_classes():
+    place = CellPlace(1, CellTimeouts(start_s=7), False).plain()
+    assert (place.index, place.is_replacement, place.timeouts.start_s) == (1, False, 7)
+    assert b"trainer_hooks" not in pickle.dumps(place)

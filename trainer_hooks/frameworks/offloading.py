@@ -1,0 +1,53 @@
+"""When a rank with --offload-train moves its model between the GPU and the host. Each move takes seconds."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+
+@dataclass
+class Offloading:
+    """Tracks where the model is, and leaves out the moves that are repeated or would be undone at once.
+
+    Attributes:
+        defers: Whether a replacement skips the offloads around its heal, which comes before the GPUs are due.
+        sleeps_after_heal: Whether the model is offloaded at the end of the running or the next heal.
+    """
+
+    defers: bool = True
+    awake: bool = True
+    sleeps_after_heal: bool = False
+
+    def sleep(self, offload: Callable[[], object], *, awaits_heal: bool) -> object:
+        """Call `offload` if the model is on the GPU, unless a heal would onload it again."""
+        self.sleeps_after_heal = awaits_heal and self.defers
+        if self.sleeps_after_heal or not self.awake:
+            return None
+        self.awake = False
+        return offload()
+
+    def wake_up(self, onload: Callable[[], object]) -> object:
+        """Call `onload` if the model is offloaded."""
+        if self.awake:
+            return None
+        self.awake = True
+        return onload()
+
+    @contextlib.contextmanager
+    def healing(self, sleep: Callable[[], None]) -> Iterator[None]:
+        """Wrap either side of a heal. However it ends, call `sleep` if the model should not stay on the GPU."""
+        self.sleeps_after_heal |= not self.awake
+        try:
+            yield
+        finally:
+            sleeps = self.sleeps_after_heal
+            self.sleeps_after_heal = False
+            if sleeps:
+                sleep()
+
+    def follow(self, source_sleeps: bool | None) -> None:
+        """End the running heal as its source does, if that is known."""
+        if self.defers and source_sleeps is not None:
+            self.sleeps_after_heal = source_sleeps
