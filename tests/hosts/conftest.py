@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import sys
 from collections.abc import Generator
@@ -10,20 +9,11 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
-# Ray's workers import some tests by name, for the functions that they give to the framework.
-TESTS = [HERE, HERE / "support", HERE / "slime_only", HERE / "miles_only"]
-PATHS = [str(path) for path in (*TESTS, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)]
-sys.path[:0] = PATHS
-os.environ["PYTHONPATH"] = os.pathsep.join([*PATHS, os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
-os.environ |= {
-    "OMP_NUM_THREADS": "1",
-    "HF_HUB_OFFLINE": "1",
-    "SLIME_HOST_IP": "127.0.0.1",
-    "MILES_HOST_IP": "127.0.0.1",
-}
-os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
-os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
+sys.path.insert(0, str(HERE / "support"))
+
+from environment import use_testbed, use_transformer_engine  # noqa: E402
+
+use_testbed()
 
 import pytest  # noqa: E402
 
@@ -36,7 +26,18 @@ if HERE_IS == "miles" and has_rollout_manager():
     HERE_IS = "miles-0.1"
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--transformer-engine",
+        action="store_true",
+        help="Run the tests with the mark transformer_engine instead of the others. A process cannot do both.",
+    )
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--transformer-engine"):
+        use_transformer_engine()
+    config.addinivalue_line("markers", "transformer_engine: trains on Transformer Engine's layers")
     config.addinivalue_line("filterwarnings", "ignore")  # The frameworks warn about the missing GPUs.
     config.addinivalue_line("markers", "only(*hosts): run for these; without this mark for slime and miles-rl")
 
@@ -46,7 +47,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         mark = item.get_closest_marker("only")
         return mark.args if mark else ("slime", "miles-rl")
 
-    others = [item for item in items if HERE_IS not in is_for(item)]
+    def is_selected(item: pytest.Item) -> bool:
+        needs_it = item.get_closest_marker("transformer_engine") is not None
+        return HERE_IS in is_for(item) and needs_it == config.getoption("--transformer-engine")
+
+    others = [item for item in items if not is_selected(item)]
     config.hook.pytest_deselected(items=others)
     items[:] = [item for item in items if item not in others]
 

@@ -16,7 +16,7 @@ import forked
 import ray
 import torch
 from megatron.core.transformer.moe import moe_utils
-from worlds import Harness, TrainActor, Weights, bare_manager
+from worlds import Harness, TrainActor, Weights, bare_manager, manager_class
 
 from trainer_hooks.audit import audit
 from trainer_hooks.chaos.testbed.job import ROLLOUTS
@@ -172,7 +172,7 @@ def cells_of(
 
 def whole_batch(host: Any, rollout: int) -> dict[str, Any]:
     """Return the unsplit batch that the rollout manager builds for a rollout, using `host.args`."""
-    manager = bare_manager(framework_module("ray.rollout").RolloutManager.__ray_actor_class__, host.args)
+    manager = bare_manager(manager_class(), host.args)
     with mock.patch.object(ray, "put", lambda value, **options: value):
         samples, _ = manager._get_rollout_data(rollout)
         batch: dict[str, Any] = manager._convert_samples_to_train_data(samples)

@@ -6,7 +6,9 @@ with forked.cluster(): ...  # replaces ray.remote, get, put, wait and kill
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
+import importlib
 import multiprocessing
 import os
 import pickle
@@ -16,6 +18,7 @@ import traceback
 import uuid
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, Future, wait
+from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Client, Listener
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +37,31 @@ _PRELOAD = [
     f"{FRAMEWORK}.backends.megatron_utils.actor",
     CELLS_MODULE,
 ]
+
+
+@functools.cache
+def serve_forks_of_this_process() -> None:
+    """Make the fork server a copy of this process, which saves its imports. Call this before any thread or actor starts."""
+
+    def fork(python: str, command: list[str], kept: list[int]) -> int:
+        if pid := os.fork():
+            return pid
+        try:
+            pipes = {os.fstat(descriptor).st_ino for descriptor in kept}
+            for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - set(kept):
+                with contextlib.suppress(OSError):  # The server ends when all other ends of its pipe are closed.
+                    if os.fstat(descriptor).st_ino in pipes:
+                        os.close(descriptor)
+            exec(command[-1], {})
+        finally:
+            os._exit(0)
+
+    for module in _PRELOAD:
+        importlib.import_module(module)
+    gc.freeze()
+    resource_tracker.ensure_running()
+    with mock.patch.object(multiprocessing.util, "spawnv_passfds", fork):
+        forkserver.ensure_running()
 
 
 class Handle:

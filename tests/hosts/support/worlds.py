@@ -218,10 +218,13 @@ class Harness:
     Leaving the context ends its worlds. The ranks' output goes to `directory/ranks.log`.
     """
 
-    def __init__(self, directory: Path, *more: str) -> None:
+    def __init__(
+        self, directory: Path, *more: str, options: Callable[..., list[str]] = options, add: Any = None
+    ) -> None:
+        """`options` builds the command line, and `add` extends the framework's parser."""
         self.log, self.worlds, self.manager = directory / "ranks.log", [], manager_class()
         with mock.patch.object(sys, "argv", ["train.py", *options(directory, *more)]):
-            self.args = framework_module("utils.arguments").parse_args()
+            self.args = framework_module("utils.arguments").parse_args(add)
         self.args.start_rollout_id = 0
 
     def __enter__(self) -> Harness:

@@ -1,0 +1,158 @@
+"""The options of the frameworks that a trial draws from its seed."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+#: The optimizer steps of each rollout. A cell dies in the first one.
+STEPS = (2, 1, 1)
+ROLLOUTS = len(STEPS)
+#: The cells restart from a checkpoint before this rollout.
+RESTART = 2
+BATCH = 6
+
+_MOE = (
+    "--moe-grouped-gemm --moe-router-score-function sigmoid --moe-router-pre-softmax --moe-router-enable-expert-bias "
+    "--moe-router-bias-update-rate 0.001"
+)
+_REFERENCE = "--use-kl-loss --kl-loss-coef 0.5 --kl-loss-type low_var_kl"
+_PRECISION_AWARE = "--use-precision-aware-optimizer"
+#: By kind of choice, the options of each choice.
+OPTIONS = {
+    "model": {"dense": "", "moe": _MOE, "mtp": "--mtp-num-layers 1 --enable-mtp-training"},
+    "dtype": {"bfloat16": "", "float32": ""},
+    "estimator": {
+        "grpo": "",
+        "grpo, whitened": "--normalize-advantages",
+        "gspo": "--advantage-estimator gspo",
+        "cispo": "--advantage-estimator cispo",
+        "reinforce++": "--advantage-estimator reinforce_plus_plus --normalize-advantages --gamma 0.95",
+        "reinforce++ baseline": "--advantage-estimator reinforce_plus_plus_baseline --normalize-advantages",
+        "ppo": "--advantage-estimator ppo",
+    },
+    "loss": {
+        "plain": "",
+        "entropy": "--entropy-coef 0.05",
+        "kl loss": _REFERENCE,
+        "kl reward": "--kl-coef 0.5",
+        "tis": "--use-tis",
+        # Wide limits, because a token on a limit makes the gradient jump.
+        "rollout logprobs": "--use-rollout-logprobs --eps-clip 0.99 --eps-clip-high 100",
+    },
+    "average": {"by sample": "", "by token": "--calculate-per-token-loss"},
+    "router loss": {
+        "none": "",
+        "aux_loss": "--moe-router-load-balancing-type aux_loss --moe-aux-loss-coeff 0.1",
+        "seq_aux_loss": "--moe-router-load-balancing-type seq_aux_loss --moe-aux-loss-coeff 0.1",
+        "z loss": "--moe-z-loss-coeff 0.01",
+    },
+    "schedule": {
+        "linear": "--lr-decay-style linear --lr-warmup-iters 1 --lr-warmup-init 2e-4 --min-lr 1e-4",
+        "cosine": "--lr-decay-style cosine --lr-warmup-fraction 0.3 --lr-warmup-init 2e-4 --min-lr 1e-4",
+        "wsd": "--lr-decay-style WSD --lr-warmup-iters 2 --lr-wsd-decay-iters 3 --lr-wsd-decay-style linear",
+        "from checkpoint": "--lr-decay-style linear --lr-warmup-iters 1 --use-checkpoint-opt-param-scheduler",
+        "overridden": "--lr-decay-style cosine --lr-warmup-iters 1 --override-opt-param-scheduler",
+    },
+    "optimizer": {
+        "adam": "",
+        "clipped": "--clip-grad 0.05",
+        "reset": "--reset-optimizer-states",
+        "precision-aware": _PRECISION_AWARE,
+        "bfloat16 moments": f"{_PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype bf16",
+    },
+    "batching": {
+        "single": "",
+        "pairs": "--micro-batch-size 2",
+        "dynamic": "--use-dynamic-batch-size --max-tokens-per-gpu 48",
+        "balanced": "--use-dynamic-batch-size --max-tokens-per-gpu 96 --balance-data",
+    },
+    "layout": {
+        "one rank": "",
+        "dp": "",
+        "dp, overlapped": "--overlap-grad-reduce",
+        "tp": "--tensor-model-parallel-size 2 --sequence-parallel",
+        "pp": "--pipeline-model-parallel-size 2",
+        "ep": "--expert-model-parallel-size 2",
+    },
+    "memory": {
+        "resident": "",
+        "recomputed": "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1",
+        "offloaded": "--offload-train --colocate --rollout-num-gpus-per-engine 1",
+    },
+    "save": {
+        "plain": "",
+        "async": "--async-save",
+        "reshardable": "--dist-ckpt-optim-fully-reshardable",
+        "no rng": "--no-save-rng",
+        "no optimizer": "--no-save-optim",
+    },
+    "samples": {"all trained": "", "some masked": ""},
+    "cells": {"2": "", "3": ""},
+    "death": {moment: "" for moment in ("forward", "before_reduce", "before_vote", "after_step")},
+    "victim": {"0": "", "1": ""},
+    "after a death": {"continue": "", "wait": ""},
+}
+#: These are drawn more often. The frameworks train in bfloat16, and a cell of one rank takes the least time.
+_WEIGHTS = {"bfloat16": 2, "one rank": 3, "dp": 2, "ep": 2, "2": 3, "single": 2}
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One choice of each kind in `OPTIONS`. A kind that `choices` leaves out has its first."""
+
+    choices: dict[str, str]
+
+    def __getitem__(self, kind: str) -> str:
+        return self.choices.get(kind, next(iter(OPTIONS[kind])))
+
+    @property
+    def options(self) -> list[str]:
+        return [word for kind, choices in OPTIONS.items() for word in choices[self[kind]].split()]
+
+    @property
+    def cell_size(self) -> int:
+        return 1 if self["layout"] == "one rank" else 2
+
+    @property
+    def model_size(self) -> int:
+        """The ranks of the framework alone, which has no more data-parallel ones than it needs."""
+        return 2 if self["layout"] in ("tp", "pp", "ep") else 1
+
+
+def _is_comparable(trial: Trial, framework: str) -> bool:
+    """Return whether the framework alone runs these options, with a result that does not depend on its DP size."""
+    moe = trial["model"] == "moe"
+    mtp = trial["model"] == "mtp"
+    # These are computed by micro-batch, or include the tokens that pad one.
+    by_micro_batch = trial["router loss"] != "none" or (mtp and trial["average"] == "by sample")
+    by_micro_batch |= (moe or mtp) and trial["layout"] == "tp"
+    needs_tokens = mtp or trial["estimator"] == "reinforce++"
+    # Megatron cannot load these checkpoints of its precision-aware optimizer.
+    unreadable = {"reshardable"} if framework == "slime" else OPTIONS["save"].keys() - {"no optimizer"}
+    return not any(
+        (
+            by_micro_batch and trial["batching"] != "single",
+            not moe and (trial["router loss"] != "none" or trial["layout"] == "ep"),
+            trial["layout"] == "ep" and trial["batching"] == "pairs",  # Two ranks cannot share three pairs.
+            needs_tokens and trial["samples"] == "some masked",
+            _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
+            _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
+            trial["estimator"] == "ppo" and mtp,
+            framework == "miles" and trial["layout"] == "dp, overlapped",  # miles-rl alone fails in its second rollout.
+            framework == "miles" and (trial["estimator"] in ("ppo", "cispo") or trial["optimizer"] == "reset"),
+        )
+    )
+
+
+def draw(seed: int, framework: str) -> Trial:
+    """Draw a model, and then other choices until they fit together."""
+    rng = random.Random(f"{framework} {seed}")
+    model = rng.choice(list(OPTIONS["model"]))
+    while True:
+        choices = {
+            kind: rng.choices(list(named), [_WEIGHTS.get(name, 1) for name in named])[0]
+            for kind, named in OPTIONS.items()
+        }
+        if _is_comparable(trial := Trial(choices | {"model": model}), framework):
+            return trial

@@ -1,0 +1,231 @@
+"""Train a trial's job on Transformer Engine's layers, with the framework alone or in trainer cells."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import json
+import os
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import forked
+import numpy as np
+import ray
+import torch
+from cells import whole_batch
+from drawn_options import BATCH, ROLLOUTS, STEPS, Trial
+from inspected_actor import InspectedActor
+from worlds import Harness
+
+from megatron_rollout.distributed.ports import bind_socket
+from trainer_hooks.chaos.testbed import job
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.frameworks import launch
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.run import run_of
+
+State = dict[tuple[str, str], np.ndarray]
+
+_ANSWERS = 3
+_TIMEOUT_S = 60.0
+_LOCAL_LAYERS = "--transformer-impl local --spec trainer_hooks.chaos.testbed.layers spec"
+_WITHOUT_FUSIONS = ("--no-rope-fusion", "--no-bias-swiglu-fusion", "--no-gradient-accumulation-fusion")
+# With a smaller epsilon, Adam turns the rounding of a tiny gradient into a whole step.
+_COMMON = (
+    f"--num-rollout {ROLLOUTS} --rollout-batch-size {STEPS[0] * BATCH // _ANSWERS} --n-samples-per-prompt {_ANSWERS} "
+    f"--global-batch-size {BATCH} --adam-eps 1e-3 --data-pad-size-multiplier 1 --attention-softmax-in-fp32"
+)
+#: What every rank would import while it starts.
+_PRELOAD = ["trial_runs", "torch._dynamo", "transformers.models.qwen3", "transformers.models.auto.tokenization_auto"]
+
+
+def with_transformer_engine(directory: Path, *more: str, gpus: int = 1) -> list[str]:
+    """Return the testbed's command line, with the layers and fusions that the frameworks use by default."""
+    words = " ".join(job.options(directory, gpus=gpus)).replace(_LOCAL_LAYERS, "").split()
+    return [*(word for word in words if word not in _WITHOUT_FUSIONS), *more]
+
+
+@functools.cache
+def model_directory(root: Path, model: str, layers: int) -> Path:
+    """Make a job with a Megatron checkpoint to start from, as the frameworks' conversion tools write one."""
+    for module in _PRELOAD:
+        importlib.import_module(module)
+    forked.serve_forks_of_this_process()
+    directory = job.make_job(root / f"{model}-{layers}", experts=4 * (model == "moe"), rollouts=0, layers=layers)
+    maker = Job(Trial({"model": model, "dtype": "float32"}), directory, directory)
+    empty = "--load", f"{directory}/none", "--ref-load", f"{directory}/iter_0000000"
+    with maker.alone(*empty, "--save", f"{directory}/start", "--save-interval", "1", "--no-save-optim") as trainer:
+        trainer.call("make_model")
+        trainer.call("save_model", 0)
+    return directory
+
+
+def _has_reference(args: Any, role: str) -> bool:
+    return role == "actor" and (args.use_kl_loss or args.kl_coef != 0)
+
+
+def merged(ranks: Sequence[State]) -> State:
+    """Join the snapshots of ranks that hold different parts of the model and of the optimizer's state."""
+    found: State = {}
+    for key, values in (item for rank in ranks for item in rank.items()):
+        found[key] = np.where(np.isnan(values), found.get(key, values), values)
+    return found
+
+
+@dataclass
+class Alone:
+    """The framework without the plugin. A critic's world precedes the actor's."""
+
+    host: Harness
+    worlds: list[list[Any]]
+
+    def call(self, name: str, *arguments: object) -> list[Any]:
+        """Call a method on all ranks of all roles."""
+        calls = [getattr(rank, name).remote(*arguments) for world in self.worlds for rank in world]
+        return ray.get(calls, timeout=_TIMEOUT_S)
+
+    def train(self, rollout: int) -> None:
+        batch = self.host.batch(rollout, dp_size=self.host.args.data_parallel_size)
+        values = [()] * len(self.worlds[0])
+        for world in self.worlds:
+            calls = [rank.train.remote(rollout, batch, *given) for rank, given in zip(world, values, strict=True)]
+            values = [(found,) for found in ray.get(calls, timeout=_TIMEOUT_S)]
+
+    def state(self) -> State:
+        return merged(self.call("snapshot"))
+
+
+@dataclass
+class InCells:
+    """The framework's train groups as trainer cells. A critic's precedes the actor's."""
+
+    groups: list[Any]
+
+    def train(self, rollout: int) -> None:
+        *critics, actor = self.groups
+        data = [SimpleNamespace(inner=whole_batch(actor, rollout))]
+        actor.async_train(rollout, data, *(critic.async_train(rollout, data) for critic in critics))
+        if actor.args.offload_train:
+            actor.offload()  # Miles leaves this to its script.
+        for group in self.groups:
+            group.cells.gather(wait=True)
+
+    def save(self, rollout: int) -> None:
+        for group in reversed(self.groups):
+            group.save_model(rollout, force_sync=True)
+
+    def states(self) -> list[State]:
+        """Return the state of each live cell."""
+        by_role = [group.cells.on_all(lambda actor: actor.snapshot.remote(), _TIMEOUT_S) for group in self.groups]
+        return [merged([rank for role in by_role for rank in role[cell]]) for cell in sorted(by_role[-1])]
+
+
+@dataclass
+class Job:
+    """A trial's job. `model` is from `model_directory`, and `directory` takes its samples, checkpoints and logs."""
+
+    trial: Trial
+    model: Path
+    directory: Path
+
+    @classmethod
+    def make(cls, trial: Trial, root: Path, directory: Path, seed: int = 0) -> Job:
+        """Write the samples. Their lengths differ widely, so that shares of equally many tokens are uneven."""
+        directory.mkdir(exist_ok=True)
+        rng = random.Random(seed)
+        for rollout in range(ROLLOUTS):
+            samples = []
+            for row in range(STEPS[rollout] * BATCH):
+                sample = job._sample(rng, sum(STEPS[:rollout]) * BATCH + row)
+                masked = trial["samples"] == "some masked" and row % BATCH > 0 and rng.random() < 0.3
+                samples.append(sample | {"group_index": sample["index"] // _ANSWERS, "remove_sample": masked})
+            torch.save({"rollout_id": rollout, "samples": samples}, directory / f"{rollout}.pt")
+        return cls(trial, model_directory(root, trial["model"], 2 if trial["layout"] == "pp" else 1), directory)
+
+    def metrics(self, name: str) -> list[dict[str, float]]:
+        """Return what the runs "alone" or "cells" have logged."""
+        return [json.loads(line) for line in (self.directory / f"{name}.jsonl").read_text().splitlines()]
+
+    def _parse(self, name: str, gpus: int, more: Sequence[str], add: Any = None) -> Harness:
+        given = f"""{_COMMON} --load-debug-rollout-data {self.directory}/{{rollout_id}}.pt
+            --ref-load {self.model}/start --load {self.directory}/none""".split()
+        own = [word for word in self.trial.options if name == "cells" or word not in ("--async-save", "--colocate")]
+        if name == "alone" and FRAMEWORK == "miles":  # Only its script would offload.
+            own = [word for word in own if word != "--offload-train"]
+        options = functools.partial(with_transformer_engine, gpus=gpus)
+        with mock.patch.dict(os.environ, TESTBED_BFLOAT16="1" * (self.trial["dtype"] == "bfloat16")):
+            host = Harness(self.model, *given, *own, *more, options=options, add=add)
+        host.args.metrics_file = f"{self.directory}/{name}.jsonl"
+        return host
+
+    def _roles(self, args: Any) -> dict[str, Any]:
+        if not args.use_critic:
+            return {"actor": args}
+        parse = framework_module("utils.arguments").parse_megatron_role_args
+        return {role: parse(args, args.megatron_config_path, role=role) for role in ("critic", "actor")}
+
+    def _critic_options(self, **overrides: str) -> list[str]:
+        if self.trial["estimator"] != "ppo":
+            return []
+        path = self.directory / "roles.yaml"
+        path.write_text(json.dumps({"megatron": [{"name": "default", "role": "critic", "overrides": overrides}]}))
+        return ["--megatron-config-path", str(path)]
+
+    @contextlib.contextmanager
+    def alone(self, *more: str, loads_saved: bool = False) -> Iterator[Alone]:
+        """Start the framework alone. With `loads_saved`, it loads the checkpoint of the cells."""
+        critic = {"load": f"{self.directory}/saved-critic"} if loads_saved else {}
+        if loads_saved:
+            left_out = [word.replace("save", "load") for word in self.trial.options if word.startswith("--no-save")]
+            more = (*more, "--load", f"{self.directory}/saved", *left_out)
+        size = self.trial.model_size
+        host = self._parse("alone", size, [*more, *self._critic_options(**critic)])
+        worlds = []
+        with forked.cluster(str(self.directory / "ranks.log")):
+            for role, args in self._roles(host.args).items():
+                with bind_socket("127.0.0.1") as free:
+                    port = free.getsockname()[1]
+                start = ray.remote()(InspectedActor).options().remote
+                worlds.append([start(size, rank, "127.0.0.1", port) for rank in range(size)])
+                calls = [rank.init.remote(args, role, _has_reference(args, role)) for rank in worlds[-1]]
+                ray.get(calls, timeout=_TIMEOUT_S)
+            # slime's `init` leaves the reference model's weights in the model.
+            ray.get([rank._switch_model.remote("actor") for rank in worlds[-1]], timeout=_TIMEOUT_S)
+            yield Alone(host, worlds)
+
+    @contextlib.contextmanager
+    def in_cells(self, *more: str, actor: type = InspectedActor) -> Iterator[InCells]:
+        """Start the cells as the launcher does. The second start resumes the run."""
+        cells = int(self.trial["cells"])
+        gpus = cells * self.trial.cell_size
+        given = f"""--num-trainer-cells {cells} --output-dir {self.directory}/run --heartbeat-misses 120
+            --save {self.directory}/saved --save-interval 2 --on-cell-failure {self.trial["after a death"]}""".split()
+        given += self._critic_options(save=f"{self.directory}/saved-critic")
+        args = self._parse("cells", gpus, [*given, *more], add_launcher_arguments).args
+        run_of.cache_clear()
+        launch.use_trainer_cells(importlib.import_module(f"trainer_hooks.{FRAMEWORK}").FRAMEWORK, args)
+        kind = getattr(
+            importlib.import_module(forked.CELLS_MODULE), "SlimeCells" if FRAMEWORK == "slime" else "PypiCells"
+        )
+        places = (None, list(range(gpus)), list(range(gpus)))
+        groups: list[Any] = []
+        with forked.cluster(str(self.directory / "ranks.log")):
+            try:
+                for role, own in reversed(self._roles(args).items()):
+                    group = kind(own, 1, gpus, places, role=role, with_ref=_has_reference(own, role), actor_cls=actor)
+                    groups.insert(0, group)
+                    group.create(None)
+                yield InCells(groups)
+            finally:
+                for group in groups:
+                    if hasattr(group, "cells"):
+                        group._end()
+                if groups:
+                    groups[-1].run.log.close()

@@ -1,0 +1,38 @@
+"""Prepare this process and its children for the frameworks' tests. Call these before Megatron is imported."""
+
+import os
+import sys
+from pathlib import Path
+
+HOSTS = Path(__file__).parents[1]
+ROOT = HOSTS.parents[1]
+
+
+def _add_paths(*paths: Path) -> None:
+    sys.path[:0] = map(str, paths)
+    os.environ["PYTHONPATH"] = os.pathsep.join([*map(str, paths), os.environ.get("PYTHONPATH", "")]).rstrip(os.pathsep)
+
+
+def use_testbed() -> None:
+    """Find the tests, the plugin and its stand-ins for GPUs, and stay on this machine."""
+    # Ray's workers import some tests by name, for the functions that they give to the framework.
+    tests = [HOSTS / name for name in ("", "support", "slime_only", "miles_only", "differential")]
+    _add_paths(*tests, ROOT / "trainer_hooks/chaos/testbed/site", ROOT / "plugins", ROOT)
+    os.environ |= {
+        "OMP_NUM_THREADS": "1",
+        "HF_HUB_OFFLINE": "1",
+        "SLIME_HOST_IP": "127.0.0.1",
+        "MILES_HOST_IP": "127.0.0.1",
+        "GLOO_SOCKET_IFNAME": "lo",
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+        "RAY_ENABLE_AUTO_CONNECT": "0",  # A test that needs Ray must start it explicitly.
+    }
+
+
+def use_transformer_engine() -> None:
+    """Let Megatron find the Transformer Engine that `make_env.sh` has installed, and the stand-in for its kernels."""
+    installed = Path(sys.prefix, "transformer-engine")
+    if not installed.is_dir():
+        raise FileNotFoundError(f"{installed} is missing; run tests/hosts/make_env.sh again")
+    _add_paths(installed, HOSTS / "transformer_engine/kernels")
+    os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
