@@ -29,15 +29,14 @@ def options() -> Iterator[str]:
 def _parser_tables(title: str, parser: argparse.ArgumentParser) -> Iterator[str]:
     yield f"\n## {title}"
     formatter = argparse.HelpFormatter(parser.prog)
-    for group in parser._action_groups:
-        actions = [a for a in group._group_actions if a.dest != "help" and a.help != argparse.SUPPRESS]
+    for group in sorted(parser._action_groups, key=lambda group: group.title.startswith("Advanced")):
+        actions = [a for a in group._group_actions if a.dest not in ("help", "version") and a.help != argparse.SUPPRESS]
         if not actions:
             continue
-        if group.title != "options":
-            yield f"\n### {group.title}"
+        yield f"\n### {group.title}"
         yield "\n| Option | Description |\n| --- | --- |"
         for action in actions:
-            sentences = [formatter._expand_help(action).replace(". (default", " (default")] if action.help else []
+            sentences = [formatter._expand_help(action)]
             if action.choices:
                 sentences.append("Choices: " + ", ".join(f"`{choice}`" for choice in action.choices))
             if needs := getattr(action, "needs", ""):

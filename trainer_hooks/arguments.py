@@ -7,30 +7,13 @@ from __future__ import annotations
 
 import argparse
 import math
-from collections.abc import Callable
 from typing import Any
 
+from megatron_rollout.config import ENGINE_FLAGS
+from megatron_rollout.flags import EntryPoint, Number, count, natural, option_group, positive
+
 BACKENDS = ("megatron", "sglang")
-
-
-class Number:
-    """An argparse `type` for a number with a valid range, which `rule` describes.
-
-    `out_of_range` checks the range after parsing, so that all invalid values are reported at once.
-    """
-
-    def __init__(self, kind: type[int] | type[float], rule: str, holds: Callable[[float], bool]) -> None:
-        self.kind, self.rule, self.holds = kind, rule, holds
-        self.__name__ = kind.__name__  # argparse uses this name in its error message.
-
-    def __call__(self, text: str) -> float:
-        return self.kind(text)
-
-
-count = Number(int, ">= 1", lambda n: n >= 1)
-natural = Number(int, ">= 0", lambda n: n >= 0)
 amount = Number(float, "a finite number >= 0", lambda x: math.isfinite(x) and x >= 0)
-positive = Number(float, "a finite number > 0", lambda x: math.isfinite(x) and x > 0)
 fraction = Number(float, "in [0, 1]", lambda x: 0 <= x <= 1)
 port = Number(int, "in [0, 65535]", lambda n: 0 <= n < 2**16)
 
@@ -46,36 +29,9 @@ def out_of_range(parser: argparse.ArgumentParser, args: Any) -> list[str]:
     ]
 
 
-#: What the help shows for a value.
-_METAVARS = {int: "N", float: "X", str: "TEXT"}
-
-
-def option_group(parser: argparse.ArgumentParser, title: str) -> Callable[..., None]:
-    """Create an argument group, and return a function that adds an option unless the parser already has it.
-
-    That function's `kind` is an argparse type, a tuple of choices, or None for a switch. Its `needs` names the
-    option, or "option value", without which the new option has no effect.
-    """
-    group = parser.add_argument_group(title)
-
-    def add(name: str, kind: Any, text: str, default: Any = None, *, needs: str = "", **more: Any) -> None:
-        if name in parser._option_string_actions:
-            return
-        if kind is None:
-            more["action"], default = "store_true", False
-        elif isinstance(kind, tuple):
-            more["choices"] = kind
-        else:
-            more["type"] = kind
-            more.setdefault("metavar", _METAVARS.get(getattr(kind, "kind", kind), kind.__name__.upper()))
-        if isinstance(default, int | float | str) and default is not False and "default:" not in text:
-            text += " (default: %(default)s)"
-        group.add_argument(name, help=text, default=default, **more).needs = needs  # type: ignore[attr-defined]
-
-    return add
-
-
-def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
+def add_engine_arguments(
+    parser: argparse.ArgumentParser, *, entry_point: EntryPoint = "custom"
+) -> argparse.ArgumentParser:
     """Add `--rollout-backend` and the options of a server's engine to `parser`, and return it.
 
     Options that it already has are kept. The parser does not check numeric ranges, so call `out_of_range` after
@@ -98,23 +54,8 @@ def add_engine_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentPa
         "PP size of a server (default: that of training; in slime and Miles, from --sglang-pp-size)",
         needs=ours,
     )
-    add("--rollout-max-requests", count, "Maximum concurrent requests per server", needs=ours)
-    add("--rollout-kv-cache-gb", positive, "KV cache size per rollout rank, in GB", needs=ours)
-    add("--deterministic", None, "Make runs reproducible with fixed sample assignment and deterministic kernels")
-    add = option_group(parser, "Advanced: Megatron rollouts")
-    fate = "What to do with the KV cache in training, and in weight updates outside an in_place pause"
-    add("--rollout-kv-mode", ("persist", "offload", "recompute"), fate, "recompute", needs=ours)
-    add(
-        "--rollout-prefix-cache", None, "Use the prefix cache. It is on by default, unless --deterministic.", needs=ours
-    )
-    drafts = "Speculative decoding that needs no draft model: make n-gram drafts and Gumbel noise the defaults"
-    add("--rollout-drafts", None, drafts, needs=ours)
-    noise = "With gumbel, more drafts are accepted, but a seed gives other tokens (default: uniform)"
-    add("--rollout-sampling-noise", ("uniform", "gumbel"), noise, needs=ours)
-    kernels = ("auto", "flash", "triton", "torch")
-    add("--rollout-attention-backend", kernels, "Paged attention kernel", "auto", needs=ours)
-    fp8 = "Whether an FP8 checkpoint stays in FP8; auto keeps it on Hopper GPUs"
-    add("--rollout-fp8-weights", ("auto", "keep", "dequantize"), fp8, "auto", needs=ours)
+    for flag in ENGINE_FLAGS:
+        flag.add_to(parser, "Megatron rollouts" if flag.basic else "Advanced: Megatron rollouts", entry_point)
     return parser
 
 

@@ -5,7 +5,6 @@ An invalid configuration raises one `ConfigError` that lists every problem.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from typing import Any
@@ -13,21 +12,11 @@ from typing import Any
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.distributed.ports import is_loopback
+from megatron_rollout.flags import Flag, Number, count, flags_of, option, positive
 from megatron_rollout.types import RolloutSpec
 
 KV_MODES = ("persist", "offload", "recompute")
 FP8_MODES = ("auto", "keep", "dequantize")
-_ENGINE_CHOICES = {
-    "fp8_weights": FP8_MODES,
-    "kv_cache_management_mode": KV_MODES,
-    "cuda_graph_impl": ("local", "none"),
-    "dtype": ("float32", "bfloat16"),
-    "kv_cache_dtype": ("auto", "fp8_e4m3"),
-    "attention_backend": ("auto", "flash", "triton", "torch"),
-    "logprobs_mode": ("processed_logprobs", "raw_logprobs"),
-    "speculative_algorithm": (None, "mtp", "ngram"),
-    "sampling_noise": ("uniform", "gumbel"),
-}
 #: NeMo RL's names, which all select the reshard transport. "mcore" also requires `refit_backend`.
 REFIT_TRANSPORTS = (None, "reshard", "mcore", "nccl_reshard")
 REFIT_BACKENDS = ("gloo", "nccl")
@@ -65,25 +54,8 @@ def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]
         yield f"{name} must be one of {known}, got {value!r}"
 
 
-def prefix_caching_from_flags(enable: bool, disable: bool) -> bool | None:
-    """Resolve `--rollout-prefix-cache` and `--disable-radix-cache` to `EngineConfig.enable_prefix_caching`.
-
-    `enable` wins if both are set. With neither, the result is None, which selects the engine's default.
-    """
-    if enable:
-        return True
-    return False if disable else None
-
-
-def _count(name: str, value: object) -> Iterator[str]:
-    """Yield a problem unless `value` is None or an integer >= 1. Booleans are rejected."""
-    if value is not None and (type(value) is not int or value < 1):
-        yield f"{name} must be an integer >= 1, got {value!r}"
-
-
-def _positive(name: str, value: object) -> Iterator[str]:
-    if type(value) not in (int, float) or not 0 < value < math.inf:  # type: ignore[operator]
-        yield f"{name} must be a finite number > 0, got {value!r}"
+def _count(name: str, value: object) -> Iterable[str]:
+    return () if value is None else count.problems(name, value)
 
 
 @old_arguments(kept=_old.LAYOUT_FIELDS, order=_old.LAYOUT_ORDER, finish=_old.check_layout)
@@ -137,69 +109,160 @@ class LayoutConfig:
 class EngineConfig:
     """The settings of one rank's engine. Fields have megatron-core's names where it has one.
 
+    The parsers of all entry points, the command line that the launchers give to a server, and the reference of options
+    follow from these declarations. The list below describes what a flag's help does not.
+
     Attributes:
         max_sequence_length: The most tokens of prompt and response together.
-        max_requests: The most requests that run at once.
-        max_tokens: The token budget of a step, which bounds activation memory. Longer prompts are prefilled in chunks.
-            The default is 8,192, or `max_requests` if that is more.
+        max_tokens: This bounds activation memory, and longer prompts are prefilled in chunks. The default is 8,192, or
+            `max_requests` if that is more.
         block_size_tokens: The tokens in a KV block, which is also the unit of the prefix cache.
-        buffer_size_gb: The memory of the KV cache and the recurrent states, in GiB.
-        kv_cache_management_mode: What a suspend does with the KV cache. "persist" keeps it, "offload" moves it to host
-            memory, and "recompute" frees it, so that running requests are prefilled again.
-        enable_prefix_caching: Whether requests share the KV blocks of equal prefixes. By default they do, unless
-            `deterministic` is set.
+        kv_cache_management_mode: "persist" keeps the KV cache in a suspend, "offload" moves it to host memory, and
+            "recompute" frees it, so that running requests are prefilled again.
         cuda_graph_impl: "local" captures CUDA graphs on a GPU, and "none" does not.
         num_cuda_graphs: The most graphs for decode steps, and for mixed steps. Fewer start sooner and pad more.
         dtype: The type of weights and activations.
-        fp8_weights: For an FP8 checkpoint, "keep" stores and multiplies its weights in FP8, and "dequantize" converts
-            them to `dtype`. "auto" keeps them on Hopper GPUs in bfloat16, unless `true_on_policy` is set.
         attention_backend: "triton" uses Triton kernels, "flash" adds FlashAttention 4 for large prefills, and "torch" is
-            the reference, without CUDA graphs. "auto" takes the fastest that is available.
+            the reference, without CUDA graphs.
         logprobs_mode: "processed_logprobs" are log_softmax(logits / temperature), "raw_logprobs" are log_softmax(logits).
-        deterministic: Fix the admission before the first step, and use only repeatable kernels.
-        true_on_policy: Use batch-invariant kernels, so that logprobs equal those of training to the bit.
-        return_routed_experts: Report the MoE experts of each token, for routing replay.
         async_scheduling: Whether the next step is scheduled while the current one runs. By default it is on a GPU.
-        speculative_algorithm: The source of drafts for speculative decoding: "mtp" for the checkpoint's MTP head, "ngram"
-            for suffix matches, or None. Drafts do not change which tokens are sampled.
-        speculative_num_steps: The most draft tokens per request and step.
         speculative_adaptive: Draft fewer tokens when acceptance is low or the batch is large. `deterministic` turns it off.
-        sampling_noise: "uniform" inverts the CDF at one random number, and "gumbel" adds noise to every logit. Both sample
-            the same distribution, but a seed gives different tokens. With "gumbel", more MTP drafts are accepted.
-        one_shot_all_reduce: Try torch's one-shot all-reduce at the start, and use it for the message sizes at which it is
-            right and faster than NCCL.
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
-        return_indexer_topk: Report the keys that sparse attention selects for each token, for indexer replay.
-        kv_cache_dtype: "auto" keeps keys and values in `dtype`. "fp8_e4m3" takes about half the memory of bfloat16, and
-            changes the samples.
     """
 
-    max_sequence_length: int = 4096
-    max_requests: int = 256
-    max_tokens: int | None = None
-    block_size_tokens: int = 64
-    buffer_size_gb: float = 20.0
-    kv_cache_management_mode: str = "persist"
-    enable_prefix_caching: bool | None = None
-    cuda_graph_impl: str = "local"
-    num_cuda_graphs: int | None = None
-    dtype: str = "bfloat16"
-    attention_backend: str = "auto"
-    logprobs_mode: str = "processed_logprobs"
-    deterministic: bool = False
-    true_on_policy: bool = False
-    return_routed_experts: bool = False
+    max_sequence_length: int = option(4096, count)
+    max_requests: int = option(
+        256,
+        count,
+        "--rollout-max-requests",
+        "Most requests that a server runs at once (default: by memory; 256 in the built-in trainer; 64 on the CPU).",
+        server_names="--max-running-requests --rollout-max-requests",
+        basic=True,
+    )
+    max_tokens: int | None = option(
+        None,
+        count,
+        "--chunked-prefill-size",
+        "Token budget of a step (default: 8192). In the server, -1 means the context length, up to 65536.",
+        only=("server", "trainer"),
+    )
+    block_size_tokens: int = option(64, count)
+    buffer_size_gb: float = option(
+        20.0,
+        positive,
+        "--rollout-kv-cache-gb",
+        "GiB per rank for the KV cache and recurrent states (default: from the static memory fraction, else 20).",
+        basic=True,
+    )
+    kv_cache_management_mode: str = option(
+        "persist",
+        KV_MODES,
+        "--rollout-kv-mode",
+        "What happens to the KV cache in training, and in weight updates outside an in_place pause.",
+        trainer_default="recompute",
+        server_default="offload",
+        always_passed=True,
+    )
+    enable_prefix_caching: bool | None = option(
+        None, None, "--rollout-prefix-cache", "Use the prefix cache. It is on by default, unless --deterministic."
+    )
+    cuda_graph_impl: str = option("local", ("local", "none"))
+    num_cuda_graphs: int | None = option(None, count)
+    dtype: str = option("bfloat16", ("float32", "bfloat16"))
+    attention_backend: str = option(
+        "auto",
+        ("auto", "flash", "triton", "torch"),
+        "--rollout-attention-backend",
+        "Attention kernels. auto takes the fastest that are available.",
+        trainer_default="auto",
+        server_default="auto",
+        always_passed=True,
+    )
+    logprobs_mode: str = option("processed_logprobs", ("processed_logprobs", "raw_logprobs"))
+    deterministic: bool = option(
+        False,
+        None,
+        "--deterministic",
+        "Make runs reproducible, with a fixed assignment and admission of samples and only repeatable kernels.",
+        server_names="--deterministic --enable-deterministic-inference",
+        needs="",
+        basic=True,
+    )
+    true_on_policy: bool = option(
+        False,
+        None,
+        "--true-on-policy",
+        "Make rollout and training logprobs bitwise equal, with batch-invariant Triton kernels on both sides.",
+        only=("server", "trainer", "launcher"),
+        basic=True,
+    )
+    return_routed_experts: bool = option(
+        False,
+        None,
+        "--use-rollout-routing-replay",
+        "Return each token's MoE experts, so that training uses the routing of the rollout.",
+        server_names="--enable-return-routed-experts --use-rollout-routing-replay",
+        only=("server", "trainer"),
+        needs="",
+    )
     async_scheduling: bool | None = None
-    fp8_weights: str = "auto"
-    speculative_algorithm: str | None = None
-    speculative_num_steps: int = 3
+    fp8_weights: str = option(
+        "auto",
+        FP8_MODES,
+        "--rollout-fp8-weights",
+        "Whether an FP8 checkpoint stays in FP8. auto keeps it on Hopper GPUs, unless --true-on-policy.",
+        trainer_default="auto",
+        server_default="auto",
+    )
+    speculative_algorithm: str | None = option(
+        None,
+        ("mtp", "ngram"),
+        "--speculative-algorithm",
+        "Draft with the MTP head (mtp) or suffix matches (ngram). The server also takes EAGLE and NEXTN for mtp.",
+        only=("server", "trainer"),
+        server_kind=str,
+    )
+    speculative_num_steps: int = option(
+        3,
+        Number(int, f"from 1 to {MAX_DRAFT_TOKENS}", lambda n: 1 <= n <= MAX_DRAFT_TOKENS),
+        "--speculative-num-steps",
+        f"Most draft tokens per request and step, up to {MAX_DRAFT_TOKENS}.",
+        only=("server", "trainer"),
+        trainer_default=3,
+        needs="--speculative-algorithm",
+    )
     speculative_adaptive: bool = True
-    sampling_noise: str = "uniform"
-    one_shot_all_reduce: bool = False
+    sampling_noise: str = option(
+        "uniform",
+        ("uniform", "gumbel"),
+        "--rollout-sampling-noise",
+        "With gumbel, more drafts are accepted, but a seed gives other tokens of the same distribution.",
+    )
+    one_shot_all_reduce: bool = option(
+        False,
+        None,
+        "--enable-torch-symm-mem",
+        "Use a one-shot all-reduce for small messages, if a check at the start finds it right and faster than NCCL.",
+        only=("server",),
+    )
     _: KW_ONLY
     use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
-    return_indexer_topk: bool = False
-    kv_cache_dtype: str = "auto"
+    return_indexer_topk: bool = option(
+        False,
+        None,
+        "--enable-return-indexer-topk",
+        "Return the keys that sparse attention selects for each token, for indexer replay.",
+        server_names="--enable-return-indexer-topk --use-rollout-indexer-replay",
+        only=("server",),
+    )
+    kv_cache_dtype: str = option(
+        "auto",
+        ("auto", "fp8_e4m3"),
+        "--kv-cache-dtype",
+        "fp8_e4m3 about halves the KV cache and changes samples. Other values mean the weights' type.",
+        only=("server", "trainer"),
+        server_kind=("auto", "bfloat16", "bf16", "fp8_e4m3"),
+    )
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -250,13 +313,13 @@ class EngineConfig:
         return replace(self, max_tokens=max(tokens, self.max_requests))
 
     def _wrong_values(self) -> Iterator[str]:
-        for name in ("max_sequence_length", "max_requests", "block_size_tokens", "max_tokens", "num_cuda_graphs"):
-            yield from _count(name, getattr(self, name))
-        if type(steps := self.speculative_num_steps) is not int or not 1 <= steps <= MAX_DRAFT_TOKENS:
-            yield f"speculative_num_steps must be an integer from 1 to {MAX_DRAFT_TOKENS}, got {steps!r}"
-        yield from _positive("buffer_size_gb", self.buffer_size_gb)
-        for name, choices in _ENGINE_CHOICES.items():
-            yield from one_of(name, getattr(self, name), choices)
+        for one in fields(self):
+            value = getattr(self, one.name)
+            kind = None if value is None and one.default is None else one.metadata.get("kind")
+            if isinstance(kind, Number):
+                yield from kind.problems(one.name, value)
+            elif isinstance(kind, tuple):
+                yield from one_of(one.name, value, kind)
 
     def _disagreements(self) -> Iterator[str]:
         tokens, block, attention = self.max_tokens or 0, self.block_size_tokens, self.attention_backend
@@ -300,6 +363,25 @@ class EngineConfig:
         return cls(**(cpu if kind == "cpu" else {}) | chosen)
 
 
+#: All flags of the engine: those of its fields, and the switches that only imply values of fields.
+ENGINE_FLAGS = (
+    *flags_of(EngineConfig),
+    Flag(
+        "--disable-radix-cache",
+        None,
+        "Turn the prefix cache off.",
+        only=("server", "trainer"),
+        implies={"enable_prefix_caching": False},
+    ),
+    Flag(
+        "--rollout-drafts",
+        None,
+        "Speculative decoding that needs no draft model: make n-gram drafts and Gumbel noise the defaults.",
+        implies={"speculative_algorithm": "ngram", "sampling_noise": "gumbel"},
+    ),
+)
+
+
 @dataclass(frozen=True)
 class Timeouts:
     """Timeouts in seconds.
@@ -321,7 +403,7 @@ class Timeouts:
     shutdown_s: float = 30.0
 
     def __post_init__(self) -> None:
-        raise_if(line for f in fields(self) for line in _positive(f"timeouts.{f.name}", getattr(self, f.name)))
+        raise_if(line for f in fields(self) for line in positive.problems(f"timeouts.{f.name}", getattr(self, f.name)))
 
 
 @old_arguments(kept=_old.ROLLOUT_FIELDS, order=_old.ROLLOUT_ORDER, finish=_old.check_rollout)

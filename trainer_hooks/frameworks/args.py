@@ -12,10 +12,11 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.config import ConfigError
+from megatron_rollout.flags import natural, option_group, positive
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.vision.config import read_vision_config
 from megatron_rollout.serve.args import model_problems, option_problems
-from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, natural, out_of_range, positive
+from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, out_of_range
 from trainer_hooks.frameworks.auth import NO_TOKEN, token_problems
 
 if TYPE_CHECKING:
@@ -29,70 +30,30 @@ _READ_BY_FRAMEWORKS = ("config", "server-concurrency", "router-")
 
 def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     """Add the options of Megatron rollouts and trainer cells to the framework's parser."""
-    add_engine_arguments(parser)
+    add_engine_arguments(parser, entry_point="launcher")
     add_cell_arguments(parser)
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]
-    if "--rollout-python" not in parser._option_string_actions:
-        parser.add_argument(
-            "--rollout-python",
-            help="Python interpreter of the rollout servers, which may need a different megatron-core "
-            "(default: the trainer's)",
-        )
-        parser.add_argument(
-            "--true-on-policy",
-            action="store_true",
-            help="Make rollout and training logprobs bitwise equal. Requires `--rollout-backend megatron`.",
-        )
-        parser.add_argument(
-            "--rollout-request-timeout",
-            type=positive,
-            help="Seconds without a generated token after which a rollout server aborts its calls (default: 3600)",
-        )
-        parser.add_argument(
-            "--rollout-http-token",
-            default=NO_TOKEN,
-            help="Bearer token that the rollout servers require; auto makes a new one per run (default: %(default)s)",
-        )
-        group = parser.add_argument_group("Trainer cells in this trainer")
-        group.add_argument(
-            "--output-dir",
-            help="Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)",
-        )
-        group.add_argument(
-            "--max-run-restarts",
-            type=natural,
-            default=3,
-            help="Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager "
-            "(default: %(default)g)",
-        )
-        group.add_argument(
-            "--restart-gpu-wait",
-            type=natural,
-            default=120,
-            help="Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers "
-            "(default: %(default)g)",
-        )
-        group.add_argument(
-            "--cell-start-timeout",
-            type=positive,
-            default=3600.0,
-            help="Seconds that a cell or server may take to start (default: %(default)g)",
-        )
-        group.add_argument(
-            "--cell-save-timeout",
-            type=positive,
-            default=3600.0,
-            help="Seconds for which a save may write nothing before another cell takes it over (default: %(default)g)",
-        )
-        group.add_argument(
-            "--cell-progress-timeout",
-            type=positive,
-            default=1200.0,
-            help="Seconds without a finished micro-batch after which a working cell counts as hung "
-            "(default: %(default)g)",
-        )
+    add = option_group(parser, "Megatron rollouts")
+    add("--rollout-python", str, "Python of the servers, which may need another megatron-core (default: the trainer's)")
+    add = option_group(parser, "Advanced: Megatron rollouts")
+    stall = "Seconds without a generated token after which a server aborts its calls (default: 3600)"
+    add("--rollout-request-timeout", positive, stall)
+    add("--rollout-http-token", str, "Bearer token that the servers require; auto makes a new one per run", NO_TOKEN)
+    add = option_group(parser, "Independent trainer cells")
+    log = "Directory of the event log. An existing run there is resumed (default: runs/FRAMEWORK-DATE)"
+    add("--output-dir", str, log)
+    add = option_group(parser, "Advanced: trainer cells")
+    restarts = "Automatic restarts from the same checkpoint after losing all trainer cells or the rollout manager"
+    add("--max-run-restarts", natural, restarts, 3)
+    wait = "Seconds for which a resumed run waits for all its GPUs before it starts with fewer cells and servers"
+    add("--restart-gpu-wait", natural, wait, 120)
+    add("--cell-start-timeout", positive, "Seconds that a cell or server may take to start", 3600.0)
+    silent = "Seconds for which a save may write nothing before another cell takes it over"
+    add("--cell-save-timeout", positive, silent, 3600.0)
+    hung = "Seconds without a finished micro-batch after which a working cell counts as hung"
+    add("--cell-progress-timeout", positive, hung, 1200.0)
     # The frameworks change SGLang's settings after parsing: only the command line says what the user wants.
     given = [text.partition("=")[0].replace("_", "-") for text in sys.argv[1:] if text.startswith("--sglang-")]
     parser.set_defaults(given_sglang_options=tuple(dict.fromkeys(given)))

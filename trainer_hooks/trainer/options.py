@@ -17,23 +17,13 @@ from safetensors import SafetensorError
 
 from megatron_rollout.config import EXPERTS_OVER_TP
 from megatron_rollout.device import runs_triton
+from megatron_rollout.flags import Number, count, natural, option_group, positive
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
-from trainer_hooks.arguments import (
-    Number,
-    add_cell_arguments,
-    add_engine_arguments,
-    amount,
-    count,
-    fraction,
-    natural,
-    option_group,
-    out_of_range,
-    positive,
-)
+from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.data import split_slice
 from trainer_hooks.trainer.rewards import REWARDS
@@ -85,7 +75,7 @@ def build_parser() -> argparse.ArgumentParser:
     _add_training(parser)
     _add_critic(parser)
     _add_run(parser)
-    add_engine_arguments(parser)
+    add_engine_arguments(parser, entry_point="trainer")
     add_cell_arguments(parser)
     _add_rollout_cells(parser)
     parser._action_groups.sort(key=lambda group: (group.title or "").startswith("Advanced"))
@@ -173,7 +163,6 @@ def _add_training(parser: argparse.ArgumentParser) -> None:
     add("--eps-clip-c", dual_clip, "Dual-clip bound on the ratio for negative advantages (default: none).")
     add("--kl-loss-type", KL_LOSS_TYPES, "KL estimator.", "k1")
     add("--entropy-coef", amount, "Weight of the entropy bonus.", 0.0)
-    add("--use-rollout-routing-replay", None, "Train an MoE model with the expert routing of the rollout.")
     add("--use-tis", None, "Correct the train-rollout mismatch with truncated importance sampling (TIS).")
     add("--tis-clip", amount, "Maximum TIS weight.", 2.0, needs="--use-tis")
     add("--tis-clip-low", amount, "Minimum TIS weight.", 0.0, needs="--use-tis")
@@ -243,18 +232,11 @@ def _add_run(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_rollout_cells(parser: argparse.ArgumentParser) -> None:
-    ours = "--rollout-backend megatron"
     add = option_group(parser, "Servers")
     add("--num-rollout-cells", count, "Number of servers (default: from the GPUs, or one per trainer cell).")
     transports = ("reshard", "broadcast", "disk")
     add("--refit-transport", transports, "Weight transport to servers that are not colocated.", "reshard")
-    add("--true-on-policy", None, "Make rollout and training logprobs bitwise equal (GPUs only).", needs=ours)
     add = option_group(parser, "Advanced: servers")
-    add("--disable-radix-cache", None, "Turn the prefix cache off.", needs=ours)
-    add("--chunked-prefill-size", count, "Token budget of an engine step (default: 8192).", needs=ours)
-    add("--kv-cache-dtype", ("auto", "fp8_e4m3"), "fp8_e4m3 about halves the KV cache and changes samples.", needs=ours)
-    add("--speculative-algorithm", ("mtp", "ngram"), "Draft with the MTP head or with suffix matches.", needs=ours)
-    add("--speculative-num-steps", count, "Most draft tokens per step.", 3, needs="--speculative-algorithm")
     add("--refit-timeout", positive, "Timeout of one refit in seconds.", 120.0)
     add("--max-failed-fraction", fraction, "Fraction of a rollout's samples that may fail before the run stops.", 0.0)
     even = "--balance-data"

@@ -11,9 +11,10 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import EngineConfig, LayoutConfig, RolloutConfig, prefix_caching_from_flags
+from megatron_rollout.config import ENGINE_FLAGS, EngineConfig, LayoutConfig, RolloutConfig
 from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
+from megatron_rollout.flags import field_values
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.checkpoint_files import (
@@ -311,26 +312,12 @@ def critic_spec(args: argparse.Namespace) -> TrainSpec:
 
 def rollout_config(args: argparse.Namespace) -> RolloutConfig:
     """Build the configuration of the rollout cells. Raise ConfigError for invalid options."""
-    drafts = getattr(args, "rollout_drafts", False)
-    engine = EngineConfig.for_device(
-        "cuda" if on_gpu() else "cpu",
-        max_sequence_length=args.rollout_max_context_len,
-        kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
-        attention_backend=args.rollout_attention_backend,
-        # The audit compares the rollout's checksums with the trainer's.
-        fp8_weights="dequantize" if args.check_weights else getattr(args, "rollout_fp8_weights", None),
-        dtype=_dtype(args),
-        kv_cache_dtype=getattr(args, "kv_cache_dtype", None),
-        deterministic=args.deterministic,
-        true_on_policy=args.true_on_policy,
-        return_routed_experts=args.use_rollout_routing_replay,
-        max_requests=args.rollout_max_requests,
-        buffer_size_gb=args.rollout_kv_cache_gb,
-        speculative_algorithm=args.speculative_algorithm or ("ngram" if drafts else None),
-        speculative_num_steps=args.speculative_num_steps,
-        sampling_noise=args.rollout_sampling_noise or ("gumbel" if drafts else None),
-    ).with_chunk_size(args.chunked_prefill_size)
+    settings = field_values(ENGINE_FLAGS, args, "trainer")
+    settings |= dict(max_sequence_length=args.rollout_max_context_len, dtype=_dtype(args))
+    if args.check_weights:  # The audit compares the rollout's checksums with the trainer's.
+        settings["fp8_weights"] = "dequantize"
+    chunk_size = settings.pop("max_tokens", None)
+    engine = EngineConfig.for_device("cuda" if on_gpu() else "cpu", **settings).with_chunk_size(chunk_size)
     layout = LayoutConfig(
         tensor_model_parallel_size=args.rollout_tensor_model_parallel_size,
         pipeline_model_parallel_size=args.rollout_pipeline_model_parallel_size,

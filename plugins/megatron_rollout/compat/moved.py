@@ -88,6 +88,7 @@ NAMES = moved_names(
     compat.frozen.placement -> compat.frozen.adapters: adapt
     compat.frozen.status -> compat.frozen.adapters: adapt_cell=adapt adapt_dispatcher=adapt adapt_worker=adapt
     compat.frozen.types -> compat.frozen.adapters: adapt
+    config -> compat.frozen.config: prefix_caching_from_flags
     device -> patches.cpu_runtime: Event Stream import_uncompiled
     distributed.parallel -> patches.gloo: SharedGloo gloo_listens_on
     driver.cell -> types: Item

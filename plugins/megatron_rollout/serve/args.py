@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
-from megatron_rollout.config import FP8_MODES, KV_MODES, ConfigError, EngineConfig, prefix_caching_from_flags, raise_if
+from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import default_max_requests
+from megatron_rollout.flags import field_values, option_group
 from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import exact_problems
@@ -47,162 +48,61 @@ class _Parser(argparse.ArgumentParser):
 def parser() -> argparse.ArgumentParser:
     """Build the parser. Many flags have both SGLang's name and the trainer's."""
     made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
-    add = made.add_argument
-    add("--version", action="version", version=f"megatron-rollout {__version__}")
-    add(
-        "--model-path",
-        "--model",
-        "--hf-checkpoint",
-        required=True,
-        help="checkpoint directory, or name on the Hugging Face Hub",
-    )
-    add("--tokenizer-path", "--tokenizer", help="tokenizer directory or Hub name (default: the checkpoint's tokenizer)")
-    add("--served-model-name", help="the model's name in responses (default: that of its directory)")
-    add("--host", default="127.0.0.1", help=f"address to listen on; protect it with --api-key or ${TOKEN_VARIABLE}")
-    add("--port", type=int, default=0, help="port to listen on (default: any free port)")
-    add("--api-key", default=os.environ.get(TOKEN_VARIABLE), help="bearer token that callers must send")
-    add("--admin-api-key", help="separate bearer token for control routes and weight updates")
-    add(
-        "--tp-size",
-        "--tp",
-        "--tensor-parallel-size",
-        "--tensor-model-parallel-size",
-        type=int,
-        default=1,
-        help="tensor-parallel size",
-    )
-    add(
-        "--pp-size",
-        "--pp",
-        "--pipeline-parallel-size",
-        "--pipeline-model-parallel-size",
-        type=int,
-        default=1,
-        help="pipeline-parallel size",
-    )
-    add("--rollout-pipeline-model-parallel-size", type=int, help="rearrange the TP x PP ranks into this many stages")
-    add("--context-length", "--max-context-length", type=int, help="maximum sequence length (default: the model's)")
-    add(
-        "--max-running-requests",
-        "--rollout-max-requests",
-        type=int,
-        help="batch size limit (default: by memory)",
-    )
-    add("--mem-fraction-static", type=float, help="share of a GPU's memory for weights and KV cache")
-    add("--rollout-kv-cache-gb", type=float, help="KV cache per rank in GB; overrides --mem-fraction-static")
-    add(
-        "--rollout-kv-mode",
-        choices=KV_MODES,
-        default="offload",
-        help="what happens to the KV cache of running requests when memory is released (default: offload)",
-    )
-    add("--rollout-prefix-cache", action="store_true", help="use the prefix cache (the default unless --deterministic)")
-    add("--disable-radix-cache", action="store_true", help="turn the prefix cache off")
-    add("--chunked-prefill-size", type=int, help="token budget of a step (default: 8192; -1: the context, up to 65536)")
-    add("--rollout-attention-backend", default="auto", help="attention kernels: auto, flash, triton or torch")
-    add(
-        "--rollout-fp8-weights",
-        choices=FP8_MODES,
-        default="auto",
-        help="Whether an FP8 checkpoint stays in FP8 or is dequantized to bfloat16 (default: keep it on Hopper GPUs).",
-    )
-    add("--deterministic", "--enable-deterministic-inference", action="store_true", help="make runs reproducible")
-    add("--true-on-policy", action="store_true", help="give the same logprobs, to the bit, as a trainer with this flag")
-    add("--trust-remote-code", action="store_true", help="allow custom tokenizer code from the checkpoint")
-    add("--enable-memory-saver", action="store_true", help="allow releasing and restoring the weights' memory")
-    add(
-        "--discard-weights-on-sleep",
-        action="store_true",
-        help="keep no host copy of released weights; every wake must then be followed by a full update",
-    )
-    add(
-        "--load-format",
-        choices=("auto", "safetensors", "dummy"),
-        default="auto",
-        help="with dummy, load no weights and wait for an update",
-    )
-    add(
-        "--enable-return-routed-experts",
-        "--use-rollout-routing-replay",
-        action="store_true",
-        help="return each token's MoE experts, for routing replay",
-    )
-    add(
-        "--enable-return-indexer-topk",
-        "--use-rollout-indexer-replay",
-        action="store_true",
-        help="return the keys that sparse attention selects for each token, for indexer replay",
-    )
-    add("--chat-template", help="Jinja file that chats are rendered with (default: the model's own template)")
-    add(
-        "--tool-call-parser",
-        choices=("auto", *TOOL_CALL_PARSERS),
-        help="Parse only this tool call format (default: detect it from each response).",
-    )
-    add(
-        "--request-timeout",
-        "--rollout-request-timeout",
-        type=float,
-        help="Seconds without a generated token after which waiting calls get status 504 (default: 3600).",
-    )
-    add(
-        "--enable-return-top-p-token-ids",
-        action="store_true",
-        help="Answer /generate requests that have top_p < 1 with each token's nucleus, as slime expects.",
-    )
-    add(
-        "--enable-score-centering",
-        action="store_true",
-        help="Answer /generate with binary top logprobs and the logprobs of each nucleus, as slime expects.",
-    )
-    add(
-        "--scale-prompt-logprobs",
-        action="store_true",
-        help="Apply the sampling temperature to prompt logprobs too. SGLang does not.",
-    )
-    add("--reasoning-parser", choices=REASONING_PARSERS, help="return reasoning separately, in `reasoning_content`")
-    add(
-        "--random-seed",
-        "--seed",
-        type=int,
-        default=1,
-        help="process RNG seed; for reproducible sampling, set a seed per request",
-    )
-    add("--base-gpu-id", type=int, default=0, help="the first GPU of this node's ranks, among the visible ones")
-    add("--nnodes", type=int, default=1, help="number of nodes that the server spans")
-    add("--node-rank", type=int, default=0, help="rank of this node")
-    add("--dist-init-addr", "--nccl-init-addr", help="HOST:PORT for the rendezvous of the nodes")
-    add("--gated-launch-port", type=int, help="use no GPU memory until this port receives POST /gate/activate")
-    add("--end-with-parent", action="store_true", help="exit when the parent process exits")
-    add("--await-weights", action="store_true", help="answer generation calls with 503 until the first weight update")
-    add("--faults-from-stdin", action="store_true", help=argparse.SUPPRESS)
-    add("--dtype", choices=("auto", "bfloat16"), help="weight dtype: bfloat16 on GPUs, float32 on the CPU")
-    add(
-        "--kv-cache-dtype",
-        choices=("auto", "bfloat16", "bf16", "fp8_e4m3"),
-        help="fp8_e4m3 about halves the KV cache and changes samples; the others mean the weights' dtype",
-    )
-    add("--dp-size", "--dp", "--data-parallel-size", type=int, default=1, help="groups for --enable-dp-attention")
-    add(
-        "--enable-dp-attention",
-        action="store_true",
-        help="divide the TP ranks of an MoE model into --dp-size groups, each with its own requests and KV cache",
-    )
-    add(
-        "--ep-size",
-        "--ep",
-        "--expert-parallel-size",
-        type=int,
-        default=1,
-        help="ignored; MoE experts are sharded across the TP ranks",
-    )
-    add(
-        "--enable-torch-symm-mem",
-        action="store_true",
-        help="use a one-shot all-reduce for small messages, if a check at the start finds it right and faster than NCCL",
-    )
+    made.add_argument("--version", action="version", version=f"megatron-rollout {__version__}")
+    _add_model_and_layout(made)
     add_speculation_flags(made)
+    for flag in ENGINE_FLAGS:
+        flag.add_to(made, "Engine", "server")
+    _add_http(made)
+    add = option_group(made, "Process")
+    add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
+    add("--nnodes", int, "Number of nodes that the server spans.", 1)
+    add("--node-rank", int, "Rank of this node.", 0)
+    add("--dist-init-addr --nccl-init-addr", str, "HOST:PORT for the rendezvous of the nodes.")
+    add("--random-seed --seed", int, "Process RNG seed (default: 1). For repeatable samples, give requests a seed.", 1)
+    add("--gated-launch-port", int, "Use no GPU memory until this port receives POST /gate/activate.")
+    add("--end-with-parent", None, "Exit when the parent process exits.")
+    add("--faults-from-stdin", None, argparse.SUPPRESS)
     return made
+
+
+def _add_model_and_layout(made: argparse.ArgumentParser) -> None:
+    add = option_group(made, "Model and memory")
+    add("--model-path --model --hf-checkpoint", str, "Checkpoint directory, or its Hub name.", required=True)
+    add("--tokenizer-path --tokenizer", str, "Tokenizer directory or Hub name (default: the checkpoint's tokenizer).")
+    add("--trust-remote-code", None, "Allow custom tokenizer code from the checkpoint.")
+    add("--load-format", ("auto", "safetensors", "dummy"), "With dummy, wait for an update and load nothing.", "auto")
+    add("--dtype", ("auto", "bfloat16"), "The type of the weights, which is bfloat16 on GPUs and float32 on the CPU.")
+    add("--context-length --max-context-length", int, "Most tokens of prompt and response (default: the model's).")
+    add("--mem-fraction-static", float, "Share of a GPU for weights and KV cache, unless --rollout-kv-cache-gb is set.")
+    add("--enable-memory-saver", None, "Allow releasing and restoring the weights' memory.")
+    add("--discard-weights-on-sleep", None, "Keep no host copy of released weights. Each wake needs a full update.")
+    add = option_group(made, "Layout")
+    add("--tp-size --tp --tensor-parallel-size --tensor-model-parallel-size", int, "Tensor-parallel size.", 1)
+    add("--pp-size --pp --pipeline-parallel-size --pipeline-model-parallel-size", int, "Pipeline-parallel size.", 1)
+    add("--rollout-pipeline-model-parallel-size", int, "Rearrange the TP x PP ranks into this many stages.")
+    add("--enable-dp-attention", None, "Divide the TP ranks of an MoE model into groups with their own KV caches.")
+    add("--dp-size --dp --data-parallel-size", int, "Number of groups for --enable-dp-attention.", 1)
+    add("--ep-size --ep --expert-parallel-size", int, "Ignored. MoE experts are sharded across the TP ranks.", 1)
+
+
+def _add_http(made: argparse.ArgumentParser) -> None:
+    add = option_group(made, "HTTP")
+    add("--host", str, "Address to listen on. Protect any other than loopback with --api-key.", "127.0.0.1")
+    add("--port", int, "Port to listen on (default: any free port).", 0)
+    token = os.environ.get(TOKEN_VARIABLE)
+    add("--api-key", str, f"Bearer token that callers must send (default: ${TOKEN_VARIABLE}).", token)
+    add("--admin-api-key", str, "Separate bearer token for control routes and weight updates.")
+    add("--served-model-name", str, "The model's name in responses (default: that of its directory).")
+    add("--chat-template", str, "Jinja file that chats are rendered with (default: the model's own template).")
+    add("--tool-call-parser", ("auto", *TOOL_CALL_PARSERS), "Parse only this tool call format (default: detect it).")
+    add("--reasoning-parser", REASONING_PARSERS, "Return reasoning separately, in `reasoning_content`.")
+    stall = "Seconds without a generated token after which waiting calls get status 504 (default: 3600)."
+    add("--request-timeout --rollout-request-timeout", float, stall)
+    add("--await-weights", None, "Answer generation calls with 503 until the first weight update.")
+    add("--enable-return-top-p-token-ids", None, "Return each token's nucleus if top_p < 1, as slime expects.")
+    add("--enable-score-centering", None, "Return binary top logprobs and those of each nucleus, as slime expects.")
+    add("--scale-prompt-logprobs", None, "Apply the sampling temperature to prompt logprobs too. SGLang does not.")
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -345,25 +245,17 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     loaded, kv_cache_gb = with_draft_layer(architecture, drafting), args.rollout_kv_cache_gb
     if args.mem_fraction_static and not kv_cache_gb and device.on_gpu():
         kv_cache_gb = _kv_cache_gb(args, loaded, tp, pp, device.total_memory())
-    engine = EngineConfig.for_device(
-        "cuda" if device.on_gpu() else "cpu",
+    settings = field_values(ENGINE_FLAGS, args, "server") | dict(
         max_sequence_length=args.context_length or architecture.max_positions,
-        kv_cache_management_mode=args.rollout_kv_mode,
-        enable_prefix_caching=prefix_caching_from_flags(args.rollout_prefix_cache, args.disable_radix_cache),
-        attention_backend=args.rollout_attention_backend,
-        fp8_weights=args.rollout_fp8_weights,
-        kv_cache_dtype="fp8_e4m3" if args.kv_cache_dtype == "fp8_e4m3" else "auto",
-        deterministic=args.deterministic,
-        true_on_policy=args.true_on_policy,
-        return_routed_experts=args.enable_return_routed_experts,
-        return_indexer_topk=args.enable_return_indexer_topk,
         max_requests=attention_dp.requests_per_group(args.max_running_requests, groups),
+        max_tokens=None,  # It is set below, since it must be at least `max_requests`.
         buffer_size_gb=kv_cache_gb,
+        kv_cache_dtype=None if args.kv_cache_dtype in ("bfloat16", "bf16") else args.kv_cache_dtype,
         speculative_algorithm=drafting.speculative_algorithm,
         speculative_num_steps=drafting.speculative_num_steps,
-        sampling_noise=drafting.sampling_noise,
         one_shot_all_reduce=args.enable_torch_symm_mem and not (args.deterministic or args.true_on_policy),
     )
+    engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
     engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))

@@ -7,56 +7,32 @@ import logging
 from pathlib import Path
 from typing import Any
 
-from megatron_rollout.config import MAX_DRAFT_TOKENS
+from megatron_rollout.config import ENGINE_FLAGS, MAX_DRAFT_TOKENS
+from megatron_rollout.flags import field_values, option_group
 
 logger = logging.getLogger(__name__)
 
 _ALGORITHMS = {"EAGLE": "mtp", "NEXTN": "mtp", "MTP": "mtp", "NGRAM": "ngram"}
 _NO_EFFECT = "speculative-%s %s has no effect on Megatron rollout cells: %s"
+_FIELDS = {"speculative_algorithm", "speculative_num_steps", "sampling_noise"}
+_FLAGS = [flag for flag in ENGINE_FLAGS if _FIELDS & {flag.sets, *flag.implies}]
 
 
 def add_speculation_flags(parser: argparse.ArgumentParser) -> None:
     """Add the flags that `speculation_settings` reads."""
-    add = parser.add_argument
-    add(
-        "--rollout-drafts",
-        action="store_true",
-        help="speculative decoding that needs no draft model: make NGRAM and gumbel the defaults of the options below",
-    )
-    add(
-        "--speculative-algorithm",
-        help="EAGLE or NEXTN drafts with the checkpoint's MTP head, NGRAM with suffix matches",
-    )
-    add(
-        "--speculative-num-steps",
-        type=int,
-        help=f"maximum draft tokens per step, up to {MAX_DRAFT_TOKENS} (default: 3)",
-    )
-    add(
-        "--speculative-num-draft-tokens",
-        type=int,
-        help="maximum verified tokens per step, which is one more than the drafts",
-    )
-    add("--speculative-eagle-topk", type=int, default=1, help="ignored; drafts form one chain instead of a tree")
-    add(
-        "--speculative-draft-model-path",
-        "--speculative-draft-model",
-        help="ignored; only the served checkpoint's own MTP head is used",
-    )
-    add(
-        "--rollout-sampling-noise",
-        choices=("uniform", "gumbel"),
-        help="with gumbel, more drafts are accepted, but a seed gives other tokens (default: uniform)",
-    )
+    for flag in _FLAGS:
+        flag.add_to(parser, "Speculative decoding", "server")
+    add = option_group(parser, "Speculative decoding")
+    add("--speculative-num-draft-tokens", int, "Most verified tokens per step, which is one more than the drafts.")
+    add("--speculative-eagle-topk", int, "Ignored. Drafts form one chain instead of a tree.", 1)
+    add("--speculative-draft-model-path --speculative-draft-model", str, "Ignored. Only the model's MTP head drafts.")
 
 
 def speculation_settings(args: argparse.Namespace) -> dict[str, Any]:
     """Return the fields of `EngineConfig` that the flags set."""
-    settings = {"sampling_noise": args.rollout_sampling_noise}
-    name = args.speculative_algorithm
-    if getattr(args, "rollout_drafts", False):
-        settings["sampling_noise"] = args.rollout_sampling_noise or "gumbel"
-        name = name or "NGRAM"
+    asked = field_values(_FLAGS, args, "server")
+    settings = {"sampling_noise": asked.get("sampling_noise")}
+    name = asked.get("speculative_algorithm")
     if not name:
         return settings
     if name.upper() not in _ALGORITHMS:

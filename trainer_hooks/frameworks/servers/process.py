@@ -19,7 +19,9 @@ from typing import Any
 
 import httpx
 
+from megatron_rollout.config import ENGINE_FLAGS
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.nccl import always_broadcasts
@@ -33,14 +35,6 @@ _POLL_S = 0.05
 _CONNECT_S = 10.0
 #: For clients of our own servers, which speak plain HTTP. By default, each client loads all certificates, in about 0.1 s.
 _NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-#: The server's switches, and the option of the run that turns each on. The supervisor sets `server_awaits_weights`.
-_SWITCHES = {
-    "--rollout-drafts": "rollout_drafts",
-    "--rollout-prefix-cache": "rollout_prefix_cache",
-    "--deterministic": "deterministic",
-    "--await-weights": "server_awaits_weights",
-    "--true-on-policy": "true_on_policy",
-}
 #: With any of these options, a server may wake without a full update: it is frozen, or gets only an adapter.
 _NEED_A_COPY = (
     "sglang_enable_weights_cpu_backup",
@@ -60,23 +54,13 @@ def server_command(args: Namespace) -> list[str]:
     unset += ["PYTHONPATH", "PYTHONHOME"] if python else []  # They point to the framework's packages.
     command = ["env", *(word for name in unset for word in ("-u", name))]
     command += [f"{TOKEN_VARIABLE}={token}"] if (token := token_of(args)) else []
-    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent"]
-    command += [
-        "--rollout-kv-mode",
-        args.rollout_kv_mode,
-        "--rollout-attention-backend",
-        args.rollout_attention_backend,
-    ]
-    for option in ("--rollout-kv-cache-gb", "--rollout-max-requests", "--rollout-pipeline-model-parallel-size"):
-        if (value := getattr(args, option[2:].replace("-", "_"))) is not None:
-            command += [option, str(value)]
-    if noise := getattr(args, "rollout_sampling_noise", None):
-        command += ["--rollout-sampling-noise", noise]
-    if (fp8 := getattr(args, "rollout_fp8_weights", "auto")) != "auto":
-        command += ["--rollout-fp8-weights", fp8]
+    command += [python or sys.executable, "-m", _MODULE, "--end-with-parent", *server_words(ENGINE_FLAGS, args)]
+    if (stages := args.rollout_pipeline_model_parallel_size) is not None:
+        command += ["--rollout-pipeline-model-parallel-size", str(stages)]
     if timeout := getattr(args, "rollout_request_timeout", None):
         command += ["--request-timeout", str(timeout)]
-    command += [switch for switch, option in _SWITCHES.items() if getattr(args, option, None)]
+    if getattr(args, "server_awaits_weights", False):  # The supervisor sets this.
+        command += ["--await-weights"]
     return command + ["--discard-weights-on-sleep"] * _updates_all_after_sleep(args)
 
 

@@ -1,4 +1,4 @@
-"""The constants, methods and properties that the configuration classes had in b584427."""
+"""The constants, functions, methods and properties that `config` and its classes no longer have."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ REMOVED_FIELDS = {
     "EngineConfig": [*old.ENGINE_FIELDS, "use_cuda_graphs_for_non_decode_steps", "async_sched_mode"],
     "RolloutConfig": [*old.ROLLOUT_FIELDS, "keep_prefix_cache_on_refit", "release_weights_on_sleep"],
 }
+
+
+def prefix_caching_from_flags(enable: bool, disable: bool) -> bool | None:
+    """Resolve `--rollout-prefix-cache` and `--disable-radix-cache`. `enable` wins, and with neither it is None."""
+    return True if enable else False if disable else None
 
 
 class _LayoutMembers:
