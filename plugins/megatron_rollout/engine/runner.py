@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
+import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -31,10 +32,18 @@ from megatron_rollout.engine.forward import output_logits
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
 from megatron_rollout.engine.sample import Sample
-from megatron_rollout.engine.sampler.sampler import Draws, RequestSampler
+from megatron_rollout.engine.sampler.draws import Draws
+from megatron_rollout.engine.sampler.memory import sampling_bytes
+from megatron_rollout.engine.sampler.sampler import RequestSampler
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.vision.encoder import VisionEncoder
-from megatron_rollout.types import SamplingParams
+
+logger = logging.getLogger(__name__)
+
+_TOO_FULL = (
+    "The GPU has %.1f GiB left, and sampling %d requests with penalties and nucleus logprobs can take %.1f GiB. If it "
+    "runs out of memory, lower --mem-fraction-static, --rollout-kv-cache-gb or --rollout-max-requests."
+)
 
 
 @contextlib.contextmanager
@@ -168,13 +177,13 @@ class ModelRunner:
         longest = min(self._max_tokens, self.forward.table_width * config.block_size_tokens)
         if self.cache.recurrent and config.attention_backend == "flash" and longest > MIN_CHUNKED:
             self._decoder(self._dummy(prefill=True, tokens=MIN_CHUNKED), self._max_tokens)
-        for top_p in (1.0, 0.5):
-            self.sampler.register(config.max_requests, SamplingParams(top_p=top_p), seed=0, drawn=0)
-            self.sampler.sample(logits, [config.max_requests])
+        self.sampler.warm_up(logits, config.max_requests)
         with self._one_shot.applied() if self._one_shot else contextlib.nullcontext():
             self._capture()
         synchronize()
         release_cached_memory()
+        if (free := torch.cuda.mem_get_info()[0]) < (needed := sampling_bytes(self.sampler.vocab_size, config)):
+            logger.warning(_TOO_FULL, free / 2**30, config.max_requests, needed / 2**30)
 
     def _dummy(self, *, prefill: bool, tokens: int = 1) -> Batch:
         return Batch.dummy(

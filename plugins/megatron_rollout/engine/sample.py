@@ -12,7 +12,7 @@ from megatron_rollout.seeds import skip_draws
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 if TYPE_CHECKING:
-    from megatron_rollout.engine.sampler.sampler import Draws
+    from megatron_rollout.engine.sampler.draws import Draws
 
 
 class Sample:

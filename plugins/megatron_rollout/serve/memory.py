@@ -1,4 +1,4 @@
-"""Estimates a server's GPU memory from its options, before any weight is loaded. Activations are not included."""
+"""Estimates a server's GPU memory from its options, before any weight is loaded. The layers' activations are left out."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache.cache_size import cache_size, kv_bytes_per_sample
+from megatron_rollout.engine.sampler.memory import sampling_bytes
 from megatron_rollout.model.architecture import Architecture, MoEConfig
 
 if TYPE_CHECKING:
@@ -107,5 +108,6 @@ def describe(architecture: Architecture, engine: EngineConfig, tp: int, pp: int)
         f"Each GPU has {weights / 2**30:.1f} GiB of {'FP8 ' * architecture.fp8}weights "
         f"and {engine.buffer_size_gb:.1f} GiB "
         f"of cache. That is {tokens}, or {size.full_samples(engine)} samples of the full context of "
-        f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once."
+        f"{engine.max_sequence_length:,}. At most {engine.max_requests} requests run at once, whose logits and sampling "
+        f"take up to {sampling_bytes(architecture.vocab_size, engine) / 2**30:.1f} GiB more."
     ) + (f" This holds for each of the {groups} attention DP groups." if groups > 1 else "")

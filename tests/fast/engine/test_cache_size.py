@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 import pytest
+import torch
 
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.engine.cache.cache_size import (
@@ -133,3 +134,19 @@ def test_graph_sizes_pad_little_and_include_the_largest_batch(one_rank):
     assert all(larger - smaller <= max(8, smaller / 8) for smaller, larger in zip(sizes, sizes[1:], strict=False))
     assert mixed[-1] == 2046, "rounding up would capture FlashAttention, which takes its lengths from the host"
     assert few == [16, 32, 48, 64]
+
+
+def _restored_targets(rank, world, checkpoint):
+    from megatron_rollout.engine.cache.kv_cache import KVCache
+
+    cache = KVCache(
+        read_architecture(checkpoint), [0], blocks=4, block_size=8, slots=1, tp=1, dtype=torch.float, fp8=True
+    )
+    assert not cache.attention[0][0].is_contiguous()
+    cache.release([1, 2])
+    return [target.is_contiguous() for target, _, _ in cache._offloaded]
+
+
+def test_an_offloaded_cache_is_restored_into_contiguous_tensors(one_rank, checkpoints):
+    """With deterministic algorithms, CUDA's `index_put_` copies all of any other target."""
+    assert one_rank.run(_restored_targets, str(checkpoints["qwen3"])) == [[True] * 4]

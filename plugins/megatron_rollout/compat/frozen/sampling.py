@@ -1,4 +1,4 @@
-"""The methods with which `RequestSampler` implements megatron-core's `Sampling`. A request's id is its slot."""
+"""Earlier methods of the sampler, such as those that implement megatron-core's `Sampling`. A request's id is its slot."""
 
 from __future__ import annotations
 
@@ -43,8 +43,17 @@ class _SamplerMembers:
     def invariant_logprobs(self: Any, logits: torch.Tensor, tokens: torch.Tensor, context: Any) -> torch.Tensor:
         """Return the batch-invariant logprobs [n] of one token for each active request of `context`."""
         self._enter(_active(context))
-        return self._invariant_logprobs(logits, tokens)
+        return self._invariant_logprobs(logits, tokens, self._slots)
 
 
 def _active(context: Any) -> list[int]:
     return context.request_ids[context.paused_request_count : context.total_request_count].tolist()
+
+
+class _PenaltiesMembers:
+    def apply(self: Any, logits: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
+        """Return the penalized logits [n, vocabulary] in float32. `drawn` [n] is the length of each response."""
+        logits = logits.float().clone()
+        for row, slot in enumerate(self._slots):
+            self.penalize(self.select([slot]), logits[row : row + 1], drawn[row : row + 1])
+        return logits

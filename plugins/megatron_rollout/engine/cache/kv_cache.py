@@ -84,10 +84,9 @@ class KVCache:
         self._by_page: list[Tensor] = []
         for layer in attention:
             for pairs in (self.attention, self.scales)[: 1 + fp8]:
-                pair = next(tensors).transpose(
-                    2, 3
-                )  # Each head's part of a block is contiguous, as attention reads it.
-                pairs[layer] = pair[0], pair[-1]
+                pair = next(tensors)  # Each head's part of a block is contiguous, as attention reads it.
+                pairs[layer] = pair[0].transpose(1, 2), pair[-1].transpose(1, 2)
+                # With deterministic algorithms, an indexed write copies all of a target that is not contiguous.
                 (self._by_page if layer in windowed else self._by_block).extend(pair)
         states = list(itertools.islice(tensors, 3 if delta else 0))
         self.index_keys = dict(zip(indexers, tensors, strict=True))

@@ -6,37 +6,72 @@ As in SGLang, they act on the logits before the temperature and count generated 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import to_device
+from megatron_rollout.engine.sampler.memory import power_of_two
 from megatron_rollout.types import SamplingParams
 
+_NO_PENALTY = 1.0, 0.0, 0.0
 
-@dataclass
-class _Sample:
-    """A penalized sample. From its first batch on, `counts` [vocabulary] says how often it has generated each token."""
 
-    params: SamplingParams
+class _Sample(NamedTuple):
+    strengths: tuple[float, float, float]
     output_ids: Sequence[int]
     end_ids: Collection[int]
-    counts: torch.Tensor | None = None
+    min_new_tokens: int
 
 
+class PenalizedRows(NamedTuple):
+    """The penalties of some rows of a batch, on the device.
+
+    Attributes:
+        places: [rows], their rows in the table of counts. It is empty if they have only `min_new_tokens`.
+        strengths: [3, rows, 1], the repetition, frequency and presence penalties.
+        ends: [3, any], a row, a token that would end it, and the length from which that token is allowed.
+    """
+
+    places: Tensor
+    strengths: Tensor
+    ends: Tensor
+
+
+@old_members("sampling:_PenaltiesMembers", "apply")
 class Penalties:
-    """The penalties of the running samples, by slot. A sample without any costs nothing."""
+    """The penalties of the running samples, by slot. A sample without any costs nothing.
+
+    Attributes:
+        counted: For each slot with a penalty, its row in the table of counts, or None before its first batch.
+        too_short: For each slot that may still have fewer than `min_new_tokens`, the most steps for which that can last.
+    """
 
     def __init__(self, vocab_size: int, device: torch.device) -> None:
+        self.counted: dict[int, int | None] = {}
+        self.too_short: dict[int, int] = {}
         self._vocab_size = vocab_size
         self._device = device
         self._samples: dict[int, _Sample] = {}
+        #: How often each sample has generated each token.
+        self._counts = torch.zeros(0, vocab_size, dtype=torch.int32, device=device)
+        self._slots: Sequence[int] = ()
+        self._counted_rows: Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, output_ids: Sequence[int], end_ids: Collection[int]) -> None:
         """Give a slot to a sample that has generated `output_ids` and would end at one of `end_ids`."""
         self.forget(slot)
-        if params.penalised:
-            self._samples[slot] = _Sample(params, output_ids, [end for end in end_ids if 0 <= end < self._vocab_size])
+        if not params.penalised:
+            return
+        strengths = params.repetition_penalty, params.frequency_penalty, params.presence_penalty
+        ends = [end for end in end_ids if 0 <= end < self._vocab_size and params.min_new_tokens]
+        self._samples[slot] = _Sample(strengths, output_ids, ends, params.min_new_tokens)
+        if strengths != _NO_PENALTY:
+            self.counted[slot] = None
+        if ends and len(output_ids) < params.min_new_tokens:
+            self.too_short[slot] = params.min_new_tokens - len(output_ids)
 
     def keep_only(self, slots: Collection[int]) -> None:
         """Free the counts of all other slots."""
@@ -45,42 +80,81 @@ class Penalties:
 
     def forget(self, slot: int) -> None:
         """Drop the penalties of the sample in `slot`."""
-        self._samples.pop(slot, None)
+        for by_slot in (self._samples, self.counted, self.too_short):
+            by_slot.pop(slot, None)
+        if not self.counted and len(self._counts):
+            self._counts = self._counts.new_zeros(0, self._vocab_size)
+            self._counted_rows = None
 
     def enter(self, slots: Sequence[int]) -> bool:
-        """Make `slots` the batch, with separate counts for each row, and return whether any of them has a penalty."""
-        found = {i: self._samples[slot] for i, slot in enumerate(slots) if slot in self._samples}
-        if not found:
-            return False
-        self._counts = torch.stack([self._counted(sample) for sample in found.values()])
-        for sample, counts in zip(found.values(), self._counts, strict=True):
-            sample.counts = counts  # This view follows updates of the batch's counts.
-        self._at = to_device(torch.tensor(list(found)), self._device)
-        all_params = [sample.params for sample in found.values()]
-        strengths = [(p.repetition_penalty, p.frequency_penalty, p.presence_penalty) for p in all_params]
-        self._strengths = to_device(torch.tensor(strengths), self._device).T[..., None]
-        ends = [(i, end, sample.params.min_new_tokens) for i, sample in found.items() for end in sample.end_ids]
-        self._ends = to_device(torch.tensor(ends, dtype=torch.long), self._device).reshape(-1, 3).T
-        return True
+        """Make `slots` the batch, and return whether any of them has a penalty. A slot may have several rows."""
+        self._slots = slots
+        self._counted_rows = None
+        if rows := {slot: row for row, slot in enumerate(slots) if slot in self.counted}:
+            self._place([slot for slot in rows if self.counted[slot] is None])
+            self._counted_rows = self._upload([list(rows.values()), [self.counted[slot] for slot in rows]])
+        return bool(rows) or not self.too_short.keys().isdisjoint(slots)
 
-    def _counted(self, sample: _Sample) -> torch.Tensor:
-        if sample.counts is not None:
-            return sample.counts
-        tokens = torch.tensor(sample.output_ids, dtype=torch.long)
-        return to_device(tokens.bincount(minlength=self._vocab_size).int(), self._device)
+    def _place(self, slots: list[int]) -> None:
+        """Give these samples rows in the table of counts."""
+        if len(self._counts) < len(self.counted):
+            smaller = self._counts
+            self._counts = smaller.new_zeros(power_of_two(len(self.counted)), self._vocab_size)
+            self._counts[: len(smaller)] = smaller
+        for slot, place in zip(slots, set(range(len(self._counts))).difference(self.counted.values()), strict=False):
+            tokens = torch.tensor(self._samples[slot].output_ids, dtype=torch.long)
+            self._counts[place] = to_device(tokens.bincount(minlength=self._vocab_size).int(), self._device)
+            self.counted[slot] = place
 
-    def apply(self, logits: torch.Tensor, drawn: torch.Tensor) -> torch.Tensor:
-        """Return the penalized logits [n, vocabulary] in float32. `drawn` [n] is the length of each response."""
-        logits = logits.float().clone()
-        repetition, frequency, presence = self._strengths
-        counts, own = self._counts, logits[self._at]
-        repeated = torch.where(own > 0, own / repetition, own * repetition)
-        logits[self._at] = torch.where(counts > 0, repeated - frequency * counts - presence, own)
-        at, ends, least = self._ends
+    def _upload(self, values: Sequence[object], dtype: torch.dtype = torch.long) -> Tensor:
+        return to_device(torch.tensor(values, dtype=dtype), self._device)
+
+    def select(self, slots: Sequence[int]) -> PenalizedRows:
+        """Return the penalties of the rows with these slots, of which all or none must be in `counted`."""
+        samples = {row: self._samples[slot] for row, slot in enumerate(slots) if slot in self._samples}
+        places = [self.counted[slot] for slot in slots if slot in self.counted]
+        strengths = self._upload([sample.strengths for sample in samples.values()], torch.float)
+        ends = [(row, end, sample.min_new_tokens) for row, sample in samples.items() for end in sample.end_ids]
+        return PenalizedRows(self._upload(places), strengths.view(-1, 3).T[..., None], self._upload(ends).view(-1, 3).T)
+
+    def penalize(
+        self, rows: PenalizedRows, logits: Tensor, drawn: Tensor, drafts: tuple[Tensor, Tensor] | None = None
+    ) -> None:
+        """Change the logits [rows, vocabulary] in place. They must be float32 if the rows are in `counted`.
+
+        Args:
+            rows: From `select`.
+            logits: Of those rows.
+            drawn: [rows], the length of each response.
+            drafts: Tokens [rows, several], and whether each counts as generated too.
+        """
+        if len(rows.places):
+            repetition, frequency, presence = rows.strengths
+            counts = self._counts[rows.places]
+            if drafts is not None:
+                counts.scatter_add_(1, drafts[0].long(), drafts[1].int())
+            repeated = torch.where(logits > 0, logits / repetition, logits * repetition)
+            logits.copy_(torch.where(counts > 0, repeated.sub_(frequency * counts).sub_(presence), logits))
+        at, ends, least = rows.ends
         logits[at, ends] = logits[at, ends].masked_fill(drawn[at] < least, -torch.inf)
-        return logits
 
-    def count(self, tokens: torch.Tensor, times: torch.Tensor | None = None) -> None:
-        """Count `tokens` [n] or [n, several] for the rows of the batch, once each or as often as `times` says."""
-        tokens = tokens[self._at].long().view(len(self._at), -1)
-        self._counts.scatter_add_(1, tokens, (torch.ones_like(tokens) if times is None else times[self._at]).int())
+    def count(self, tokens: Tensor, times: Tensor | None = None) -> None:
+        """Count `tokens` [n] or [n, several] for the rows of the batch, once each or as often as `times` says.
+
+        Of several rows with one slot, only the last counts.
+        """
+        if self._counted_rows is None:
+            return
+        at, places = self._counted_rows
+        index = (tokens[at].long().view(len(at), -1) + places[:, None] * self._vocab_size).flatten()
+        added = torch.ones_like(index) if times is None else times[at].flatten()
+        self._counts.view(-1).scatter_add_(0, index, added.int())
+
+    def end_step(self) -> bool:
+        """Note that each sample of the batch has got a token or more. Return whether one has left `too_short`."""
+        before = len(self.too_short)
+        for slot in self.too_short.keys() & self._slots if before else ():
+            self.too_short[slot] -= 1
+            if not self.too_short[slot]:
+                del self.too_short[slot]
+        return len(self.too_short) < before

@@ -11,20 +11,19 @@ a failed row: NaN if the logits are not finite, and -inf if its mask allows no t
 
 from __future__ import annotations
 
-import functools
+import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
-from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-import numpy as np
 import torch
 from megatron.core.inference.sampling.base import Sampling
 
 from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import to_device, to_host
-from megatron_rollout.engine.sampler.filters import Filters
+from megatron_rollout.engine.sampler.draws import Draws, Nuclei
+from megatron_rollout.engine.sampler.memory import rows_at_once
 from megatron_rollout.engine.sampler.penalties import Penalties
+from megatron_rollout.engine.sampler.pieces import Needs, Piece, divide
 from megatron_rollout.types import SamplingParams
 
 # These are the constants of splitmix64 as signed int64.
@@ -98,62 +97,6 @@ class Chains(NamedTuple):
     siblings: torch.Tensor
 
 
-@dataclass
-class Draws:
-    """The results of sampling one batch. They may be read once the device has finished the step.
-
-    Attributes:
-        tokens: [n], on the host.
-        logprobs: [n], on the host.
-        top: The ids and the logprobs of the likeliest tokens, [n, most requested], on the host.
-        kept: The rows that return their nucleus, its mask [rows, vocabulary] on the device, and the logprobs of all
-            tokens within their nuclei, [n], on the host.
-        kept_logprobs: The logprobs within those nuclei, [rows, vocabulary] on the device, if a row asks for them.
-    """
-
-    tokens: torch.Tensor
-    logprobs: torch.Tensor
-    top: tuple[torch.Tensor, torch.Tensor] | None = None
-    kept: tuple[list[int], torch.Tensor, torch.Tensor] | None = None
-    kept_logprobs: torch.Tensor | None = None
-
-    def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
-        """Return (token id, logprob) for the `count` most likely tokens of a row."""
-        assert self.top is not None
-        ids, logprobs = (part.numpy()[row, :count].tolist() for part in self.top)
-        return tuple(zip(ids, logprobs, strict=True))
-
-    def packed_top_logprobs(self, row: int, count: int) -> bytes:
-        """Return the same as int32 ids, followed by float32 logprobs."""
-        assert self.top is not None
-        ids, logprobs = (part.numpy()[row, :count] for part in self.top)
-        return ids.astype(np.int32).tobytes() + logprobs.tobytes()
-
-    @functools.cached_property
-    def nuclei(self) -> dict[int, tuple[bytes, float]]:
-        """For each row that asked, the int32 ids that top-k and top-p kept, and its token's logprob among them."""
-        assert self.kept is not None
-        rows, mask, logprobs = self.kept
-        with torch.cuda.stream(_side_stream()):  # The engine's stream is busy with the next step.
-            index, ids = mask.nonzero().int().cpu().numpy().T
-        parts = np.split(ids, index.searchsorted(np.arange(1, len(rows))))
-        return {row: (part.tobytes(), p) for row, part, p in zip(rows, parts, logprobs[rows].tolist(), strict=True)}
-
-    @functools.cached_property
-    def nucleus_distributions(self) -> dict[int, bytes]:
-        """For each row of `nuclei`, the float32 logprobs of the tokens in its nucleus."""
-        assert self.kept is not None and self.kept_logprobs is not None
-        with torch.cuda.stream(_side_stream()):
-            data = self.kept_logprobs[self.kept[1]].cpu().numpy().tobytes()
-        bounds = pairwise(accumulate((len(ids) for ids, _ in self.nuclei.values()), initial=0))
-        return {row: data[start:end] for row, (start, end) in zip(self.nuclei, bounds, strict=True)}
-
-
-@functools.cache
-def _side_stream() -> torch.cuda.Stream:
-    return torch.cuda.Stream()
-
-
 @Sampling.register
 @old_members("sampling:_SamplerMembers", "sample_kernel", "log_probs_kernel", "take_logprobs", "invariant_logprobs")
 class RequestSampler:
@@ -190,21 +133,23 @@ class RequestSampler:
         self.penalties = Penalties(vocab_size, device)
         self._requests: dict[int, SamplingParams] = {}
         self._parameters: dict[int, _Parameters] = {}
+        self._needs: dict[int, Needs] = {}
         self._new: list[int] = []  # These slots have not been uploaded to the device tables yet.
         # The current batch, and what any of its rows needs.
         self._rows: list[int] | None = None
         self._slots = torch.empty(0, dtype=torch.long, device=device)
-        self._penalized = self._cuts = False
+        self._pieces: list[Piece] = []
+        self._penalized = self._distributions = False
         self._top = 0
-        self._filters: Filters | None = None
-        self._nucleus_rows: list[int] = []
-        self._distributions = False
-        self._filtered: set[int] = set()  # These slots have a logit bias, a min-p or a mask.
+        self._top_rows: dict[int, int] = {}
+        self._top_index = self._order = self._slots
+        #: The latest results with nuclei, and the event after which they may be read.
+        self._unread: tuple[weakref.ref[Draws], torch.cuda.Event] | None = None
         self.last_logprobs: torch.Tensor | None = None
 
     def register(self, slot: int, params: SamplingParams, seed: int, drawn: int) -> None:
         """Set the sampling parameters of `slot` for a sample that has already generated `drawn` tokens."""
-        self._parameters[slot] = _Parameters(
+        self._parameters[slot] = own = _Parameters(
             temperature=1.0 if params.greedy else params.temperature,
             top_p=params.top_p,
             top_k=0 if params.top_k <= 0 or params.top_k >= self.vocab_size else params.top_k,
@@ -213,11 +158,24 @@ class RequestSampler:
             draw=drawn,
         )
         self._requests[slot] = params
-        self._filtered.discard(slot)
-        if params.logit_bias or params.min_p or params.constrained:
-            self._filtered.add(slot)
+        self._needs[slot] = Needs(
+            cuts=(own.top_k > 0 or own.top_p < 1) and not own.greedy,
+            nucleus=params.return_nucleus,
+            filtered=bool(params.logit_bias or params.min_p or params.constrained),
+            masked=params.constrained,
+            biased=bool(params.logit_bias),
+        )
         self._new.append(slot)
         self._rows = None
+
+    def warm_up(self, logits: torch.Tensor, slot: int, chains: Chains | None = None) -> None:
+        """Compile every kernel by sampling one row of the model's `logits` for an unused `slot`."""
+        # The kernels are compiled for the logits themselves, for a copy, and for a copy in float32.
+        for min_p, bias in ((0.0, ()), (0.5, ()), (0.0, ((0, 1.0),))):
+            for top_p in (1.0, 0.5):
+                params = SamplingParams(top_p=top_p, min_p=min_p, logit_bias=bias, return_nucleus=True)
+                self.register(slot, params, seed=0, drawn=0)
+                self.sample(logits, [slot], chains)
 
     def _write_tables(self) -> None:
         """Upload the newly registered slots."""
@@ -238,19 +196,18 @@ class RequestSampler:
             self._write_tables()
         self._rows, self._slots = slots, to_device(torch.tensor(slots), self.device)
         self._penalized = self.penalties.enter(slots)
-        self._cuts = any(
-            (p.top_k > 0 or p.top_p < 1) and not p.greedy for p in map(self._parameters.__getitem__, slots)
-        )
-        self._top = max(self._requests[slot].top_logprobs for slot in slots)
-        self._nucleus_rows = [row for row, slot in enumerate(slots) if self._requests[slot].return_nucleus]
-        self._distributions = any(self._requests[slots[row]].return_nucleus_distribution for row in self._nucleus_rows)
-        self._filters = None
-        if not self._filtered.isdisjoint(slots):
-            filtered = {row: self._requests[slot] for row, slot in enumerate(slots) if slot in self._filtered}
-            self._filters = Filters(filtered, self.device)
-
-    def _column(self, name: str) -> torch.Tensor:
-        return self._tables[name][self._slots]
+        requests = [self._requests[slot] for slot in slots]
+        self._distributions = any(params.return_nucleus_distribution for params in requests)
+        needs = [self._needs[slot] for slot in slots]
+        self._pieces = divide(slots, self._slots, requests, needs, self.penalties, self.vocab_size, self._distributions)
+        if len(self._pieces) > 1:
+            numbers = torch.tensor([row for piece in self._pieces for row in piece.numbers])
+            self._order = to_device(numbers.argsort(), self.device)
+        top_rows = [row for row, params in enumerate(requests) if params.top_logprobs]
+        self._top = max((requests[row].top_logprobs for row in top_rows), default=0)
+        if top_rows:
+            self._top_rows = {row: index for index, row in enumerate(top_rows)}
+            self._top_index = to_device(torch.tensor(top_rows), self.device)
 
     def sample(
         self, logits: torch.Tensor, slots: list[int], chains: Chains | None = None, masks: torch.Tensor | None = None
@@ -261,83 +218,112 @@ class RequestSampler:
             logits: [n, at least the vocabulary].
             slots: Each row's request.
             chains: The drafts, if a request has several rows. No token counts as generated until `commit` is called.
-            masks: The allowed tokens of the rows of constrained requests, as `Filters.select` takes them.
+            masks: uint8 [constrained rows, at least vocabulary / 8], with one bit per allowed token, lowest bit first.
 
         Returns:
             The tokens on the device, and everything that the host needs.
         """
+        self._make_room(slots)
         self._enter(slots)
-        allowed = logits = logits[:, : self.vocab_size]
-        if self._penalized:
-            allowed = self._penalize(logits, chains)
-        filters = self._filters
-        own = filters.select(allowed, masks) if filters else allowed
-        normalizers = None
-        if self._cuts:
-            allowed, normalizers = self._truncate(allowed, self._slots)
-        tokens, within = self.draw(allowed, self._slots, None if chains is None else chains.ahead)
-        if filters:
-            own, tokens[filters.rows], own_within = self._draw_again(filters, own, chains)
+        logits = logits[:, : self.vocab_size]
+        nucleus_rows = [row for piece in self._pieces if piece.needs.nucleus for row in piece.numbers]
+        nuclei = Nuclei(nucleus_rows, logits, distributions=self._distributions) if nucleus_rows else None
+        parts = [self._sample_piece(piece, logits, chains, masks, nuclei) for piece in self._pieces]
+        columns = (
+            torch.cat(column)[self._order] if len(parts) > 1 else column[0] for column in zip(*parts, strict=True)
+        )
+        tokens, self.last_logprobs = columns
         if self._penalized and chains is None:
-            self.penalties.count(tokens)
+            self._count(tokens)
 
-        if self.invariant:
-            self.last_logprobs = self._invariant_logprobs(logits, tokens)
-        elif allowed is logits and not self.raw_logprobs:
-            self.last_logprobs = within
-            if filters:
-                rows = filters.rows
-                within[rows] = _pick(self._log_softmax(logits[rows], rows), tokens[rows])
-        elif normalizers is not None and not self.raw_logprobs:
-            scaled = (_pick(logits, tokens) - normalizers[:, 0]) / self._column("temperature")
-            self.last_logprobs = scaled - normalizers[:, 1]
-        else:
-            self.last_logprobs = _pick(self._log_softmax(logits), tokens)
-        if filters:
-            found = self.last_logprobs[filters.rows]
-            self.last_logprobs[filters.rows] = found.masked_fill(~own_within.isfinite() & ~found.isnan(), -torch.inf)
         draws = Draws(to_host(tokens), to_host(self.last_logprobs))
         if self._top:
-            top = self._log_softmax(logits).topk(self._top)
-            draws.top = to_host(top.indices), to_host(top.values)
-        if self._nucleus_rows:
-            if filters:
-                allowed = allowed.to(own.dtype).index_copy(0, filters.rows, own)
-                within = within.index_copy(0, filters.rows, own_within)
-            if self.invariant and not (self._penalized or filters):
-                within = self._invariant_logprobs(allowed, tokens)
-            self._keep_nuclei(draws, allowed, tokens, within)
+            slices = self._top_index.split(rows_at_once(self.vocab_size, 16))
+            values, ids = zip(*(self._log_softmax(logits[rows], rows).topk(self._top) for rows in slices), strict=True)
+            draws.top = to_host(torch.cat(ids)), to_host(torch.cat(values))
+            draws.top_rows = self._top_rows
+        if nuclei:
+            nuclei.hand_to(draws)
+            if self.device.type == "cuda":
+                self._unread = weakref.ref(draws), torch.cuda.Event()
+                self._unread[1].record()
         return tokens, draws
 
-    def _draw_again(
-        self, filters: Filters, own: torch.Tensor, chains: Chains | None
-    ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Draw from the filtered rows with the same random numbers. Return their final logits, tokens and logprobs."""
-        slots = self._slots[filters.rows]
-        if self._cuts:
-            own, _ = self._truncate(own, slots)
-        own = filters.apply_min_p(own, self._tables["temperature"][slots])
-        ahead = torch.full_like(slots, -1) if chains is None else chains.ahead[filters.rows]
-        return own, *self.draw(own, slots, ahead)
+    def _make_room(self, slots: list[int]) -> None:
+        """Move the last step's nuclei to the host if it or this step returns distributions, which are too large for two.
 
-    def _keep_nuclei(self, draws: Draws, allowed: torch.Tensor, tokens: torch.Tensor, within: torch.Tensor) -> None:
-        greedy = self._column("greedy")
-        rows = to_device(torch.tensor(self._nucleus_rows), self.device)
-        mask = ((allowed > -torch.inf) & ~greedy[:, None]).scatter_(1, tokens[:, None], True)[rows]
-        draws.kept = self._nucleus_rows, mask, to_host(within.masked_fill(greedy, 0))
-        if self._distributions:
-            scaled = allowed[rows].float() / self._column("temperature")[rows, None]
-            draws.kept_logprobs = scaled.masked_fill_(~mask, -torch.inf).log_softmax(-1)
+        The forward pass is queued by now, so the device stays busy during the wait.
+        """
+        if self._unread is None:
+            return
+        reference, done = self._unread
+        coming = (self._requests[slot].return_nucleus_distribution for slot in slots)
+        if (draws := reference()) and (draws.kept_logprobs is not None or any(coming)):
+            done.synchronize()
+            draws.leave_device()
+        self._unread = None
 
-    def _penalize(self, logits: torch.Tensor, chains: Chains | None) -> torch.Tensor:
-        if chains is None:
-            return self.penalties.apply(logits, self._column("draw"))
-        drafts = chains.inputs[chains.siblings[:, 1:]]
-        earlier = (torch.arange(drafts.shape[1], device=self.device) < chains.ahead[:, None]).int()
-        self.penalties.count(drafts, earlier)
-        allowed = self.penalties.apply(logits, self._column("draw") + chains.ahead)
-        self.penalties.count(drafts, -earlier)
-        return allowed
+    def _sample_piece(
+        self,
+        piece: Piece,
+        logits: torch.Tensor,
+        chains: Chains | None,
+        masks: torch.Tensor | None,
+        nuclei: Nuclei | None,
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the tokens of a piece and their logprobs. The other arguments are those of the whole batch."""
+        slots = piece.slots
+        needs = piece.needs
+        allowed = self._altered(piece, logits, chains, masks)
+        normalizers = None
+        if needs.cuts:
+            allowed, normalizers = self._truncate(allowed, slots)
+        if piece.filters:
+            piece.filters.apply_min_p(allowed, self._tables["temperature"][slots])
+        tokens, within = self.draw(allowed, slots, None if chains is None else piece.take(chains.ahead))
+        if nuclei and needs.nucleus:
+            reported = self._invariant_logprobs(allowed, tokens, slots) if self.invariant else within
+            temperature, greedy = (self._tables[name][slots] for name in ("temperature", "greedy"))
+            nuclei.add(piece.rows, allowed, tokens, reported, temperature, greedy)
+        del allowed
+
+        drawn_from_the_models = not (needs.altered or self.raw_logprobs)
+        if self.invariant:
+            logprobs = self._invariant_logprobs(piece.take(logits), tokens, slots)
+        elif drawn_from_the_models and not needs.cuts:
+            logprobs = within
+        elif drawn_from_the_models and normalizers is not None:
+            scaled = (logits[piece.rows, tokens] - normalizers[:, 0]) / self._tables["temperature"][slots]
+            logprobs = scaled - normalizers[:, 1]
+        else:
+            slices = zip(*(x.split(rows_at_once(self.vocab_size, 16)) for x in (piece.rows, tokens)), strict=True)
+            logprobs = torch.cat([_pick(self._log_softmax(logits[rows], rows), own) for rows, own in slices])
+        if piece.filters:
+            logprobs = logprobs.masked_fill(~within.isfinite() & ~logprobs.isnan(), -torch.inf)
+        return tokens, logprobs
+
+    def _altered(
+        self, piece: Piece, logits: torch.Tensor, chains: Chains | None, masks: torch.Tensor | None
+    ) -> torch.Tensor:
+        """Return the logits of a piece with their penalties, biases and masks."""
+        own = piece.take(logits).float() if piece.needs.float32 else piece.take(logits)
+        if piece.penalties:
+            drawn = self._tables["draw"][piece.slots]
+            drafts = None
+            if chains is not None:
+                ahead = piece.take(chains.ahead)
+                drawn += ahead
+                proposed = chains.inputs[piece.take(chains.siblings)[:, 1:]]
+                drafts = proposed, torch.arange(proposed.shape[1], device=self.device) < ahead[:, None]
+            self.penalties.penalize(piece.penalties, own, drawn, drafts)
+        if piece.filters:
+            piece.filters.bias_and_mask(own, masks)
+        return own
+
+    def _count(self, tokens: torch.Tensor, times: torch.Tensor | None = None) -> None:
+        self.penalties.count(tokens, times)
+        if self.penalties.end_step():
+            self._rows = None  # A row now belongs to another piece.
 
     def commit(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
         """Count as generated the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
@@ -352,7 +338,7 @@ class RequestSampler:
         """Do the rest of `commit`: count the tokens for the penalties."""
         if self._penalized:
             kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[self._slots, None]
-            self.penalties.count(tokens[chains.siblings], kept)
+            self._count(tokens[chains.siblings], kept)
 
     def _truncate(self, logits: torch.Tensor, slots: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Apply top-k and top-p. The kernel also returns the normalizers of the whole distribution."""
@@ -361,10 +347,9 @@ class RequestSampler:
             from megatron_rollout.kernels.top_k_top_p import truncate
 
             return truncate(logits, slots, *tables)
-        temperature, top_k, top_p = (table[slots] for table in tables)
-        scaled = logits.float() / temperature[:, None]
-        slices = (x.split(64) for x in (scaled, top_k, top_p))  # Chunking bounds the sort's memory.
-        outside = torch.cat([apply_top_k_top_p(*rows).isneginf() for rows in zip(*slices, strict=True)])
+        size = rows_at_once(self.vocab_size, 64)  # Most of that is the sort's own buffers.
+        slices = zip(logits.split(size), *(table[slots].split(size) for table in tables), strict=True)
+        outside = torch.cat([apply_top_k_top_p(x.float() / t[:, None], k, p).isneginf() for x, t, k, p in slices])
         return logits.masked_fill(outside, -torch.inf), None
 
     def draw(
@@ -416,13 +401,13 @@ class RequestSampler:
         scale = temperature * ~greedy
         return lambda index, tokens: _token_noise(bits[index], tokens) * scale
 
-    def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor) -> torch.Tensor:
+    def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, slots: torch.Tensor) -> torch.Tensor:
         from megatron_rollout.kernels.logprobs import logprobs
 
-        return logprobs(logits, tokens, self._column("temperature"), self.vocab_size)
+        return logprobs(logits, tokens, self._tables["temperature"][slots], self.vocab_size)
 
     def _log_softmax(self, logits: torch.Tensor, requests: torch.Tensor | slice = slice(None)) -> torch.Tensor:
-        temperature = self._column("temperature")[requests, None]
+        temperature = self._tables["temperature"][self._slots[requests], None]
         logits = logits[: len(temperature), : self.vocab_size].float()
         return (logits if self.raw_logprobs else logits / temperature).log_softmax(-1)
 

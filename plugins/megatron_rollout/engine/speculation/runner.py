@@ -62,7 +62,7 @@ class SpeculativeRunner(ModelRunner):
             self.forward.load(dummy, size)
             self.graphs.capture(("commit", size), functools.partial(self.forward.commit_states, size))
         logits = self._logits(self._decoder(dummy, self._padded_size(1, prefill=False)), dummy)
-        self.sampler.sample(logits, dummy.slots.tolist(), Chains(self._newest, *_layout(1, 1, 1)[:2]))
+        self.sampler.warm_up(logits, self.config.max_requests, Chains(self._newest, *_layout(1, 1, 1)[:2]))
 
     def _capture_drafting(self, dummy: Batch) -> None:
         self._describe(0, False)

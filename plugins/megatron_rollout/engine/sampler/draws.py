@@ -1,0 +1,120 @@
+"""What the sampler returns beside the tokens, and how the host reads it: top logprobs and nuclei."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from megatron_rollout.device import to_host
+from megatron_rollout.engine.sampler.memory import rows_at_once
+
+
+@dataclass
+class Draws:
+    """The results of sampling one batch. They may be read once the device has finished the step.
+
+    Attributes:
+        tokens: [n], on the host.
+        logprobs: [n], on the host.
+        top: The ids and the logprobs of the likeliest tokens, [rows, most requested], on the host.
+        kept: The rows that return their nucleus, its mask [rows, vocabulary] on the device, and the logprobs of their
+            tokens within their nuclei, [n], on the host.
+        kept_logprobs: The logprobs within those nuclei, [rows, vocabulary] on the device, if a row asks for them.
+        top_rows: The index in `top` of each row that is in it. By default, all are.
+    """
+
+    tokens: Tensor
+    logprobs: Tensor
+    top: tuple[Tensor, Tensor] | None = None
+    kept: tuple[list[int], Tensor, Tensor] | None = None
+    kept_logprobs: Tensor | None = None
+    top_rows: dict[int, int] | None = None
+
+    def _top(self, row: int, count: int) -> list[np.ndarray]:
+        assert self.top is not None
+        return [part.numpy()[row if self.top_rows is None else self.top_rows[row], :count] for part in self.top]
+
+    def top_logprobs(self, row: int, count: int) -> tuple[tuple[int, float], ...]:
+        """Return (token id, logprob) for the `count` most likely tokens of a row."""
+        ids, logprobs = self._top(row, count)
+        return tuple(zip(ids.tolist(), logprobs.tolist(), strict=True))
+
+    def packed_top_logprobs(self, row: int, count: int) -> bytes:
+        """Return the same as int32 ids, followed by float32 logprobs."""
+        ids, logprobs = self._top(row, count)
+        return ids.astype(np.int32).tobytes() + logprobs.tobytes()
+
+    @property
+    def nuclei(self) -> dict[int, tuple[bytes, float]]:
+        """For each row that asked, the int32 ids that top-k and top-p kept, and its token's logprob among them."""
+        return self._downloaded[0]
+
+    @property
+    def nucleus_distributions(self) -> dict[int, bytes]:
+        """For each row of `nuclei`, the float32 logprobs of the tokens in its nucleus."""
+        return self._downloaded[1]
+
+    @functools.cached_property
+    def _downloaded(self) -> tuple[dict[int, tuple[bytes, float]], dict[int, bytes]]:
+        assert self.kept is not None
+        rows, mask, logprobs = self.kept
+        vocab = mask.shape[1]
+        size = rows_at_once(vocab, 12)  # A nucleus may be the whole vocabulary.
+        ids: list[bytes] = []
+        values: list[bytes] = []
+        with torch.cuda.stream(_side_stream()):  # The engine's stream is busy with the next step.
+            for start in range(0, len(rows), size):
+                found = mask[start : start + size].flatten().nonzero()[:, 0].int()
+                places = found.cpu().numpy()
+                bounds = places.searchsorted(np.arange(1, min(size, len(rows) - start)) * vocab)
+                ids += [part.tobytes() for part in np.split(places % vocab, bounds)]
+                if self.kept_logprobs is not None and len(places):
+                    within = self.kept_logprobs[start : start + size].flatten().index_select(0, found).cpu().numpy()
+                    values += [part.tobytes() for part in np.split(within, bounds)]
+                del found
+        nuclei = dict(zip(rows, zip(ids, logprobs[rows].tolist(), strict=True), strict=True))
+        return nuclei, dict(zip(rows, values, strict=False))
+
+    def leave_device(self) -> None:
+        """Download the nuclei now, and free their device memory."""
+        if self.nuclei:
+            self.kept = self.kept_logprobs = None
+
+
+@functools.cache
+def _side_stream() -> torch.cuda.Stream:
+    return torch.cuda.Stream()
+
+
+class Nuclei:
+    """Collects on the device the nuclei of these `rows` of a batch's `logits`, in the order of `rows`."""
+
+    def __init__(self, rows: list[int], logits: Tensor, *, distributions: bool) -> None:
+        self._rows = rows
+        self._mask = logits.new_empty(len(rows), logits.shape[1], dtype=torch.bool)
+        self._logprobs = torch.empty_like(self._mask, dtype=torch.float) if distributions else None
+        self._within = logits.new_zeros(len(logits), dtype=torch.float)
+        self._filled = 0
+
+    def add(
+        self, rows: Tensor, allowed: Tensor, tokens: Tensor, within: Tensor, temperature: Tensor, greedy: Tensor
+    ) -> None:
+        """Add the next rows, whose `tokens` were drawn from the logits `allowed` with the logprobs `within`."""
+        place = slice(self._filled, self._filled + len(rows))
+        self._filled = place.stop
+        self._within[rows] = within = within.masked_fill(greedy, 0)
+        mask = torch.gt(allowed, -torch.inf, out=self._mask[place])
+        mask.masked_fill_(greedy[:, None], False).scatter_(1, tokens[:, None], True)
+        if self._logprobs is not None:  # The token's logprob gives the normalizer.
+            out = self._logprobs[place].copy_(allowed)
+            out.sub_(out.gather(1, tokens[:, None])).div_(temperature[:, None]).add_(within[:, None])
+            out.masked_fill_(~mask, -torch.inf)
+
+    def hand_to(self, draws: Draws) -> None:
+        """Put the complete nuclei into the step's results."""
+        draws.kept = self._rows, self._mask, to_host(self._within)
+        draws.kept_logprobs = self._logprobs

@@ -1,0 +1,27 @@
+"""The sampler's device memory: the size of the slices in which it works, and the most that it takes. It needs no torch."""
+
+from __future__ import annotations
+
+from megatron_rollout.config import EngineConfig
+
+#: The temporary tensors of one slice of rows take at most so many bytes.
+_SLICE_BYTES = 1 << 28
+
+
+def rows_at_once(vocab_size: int, bytes_per_logit: int) -> int:
+    """Return the rows of a slice, for work whose temporary tensors take `bytes_per_logit`."""
+    return max(1, _SLICE_BYTES // (vocab_size * bytes_per_logit))
+
+
+def power_of_two(at_least: int) -> int:
+    """Return the rows of a table that grows by doubling."""
+    return 1 << (at_least - 1).bit_length()
+
+
+def sampling_bytes(vocab_size: int, config: EngineConfig) -> int:
+    """Return the most memory that the logits and their sampling take on a rank, if all requests use all options."""
+    rows = config.max_requests + config.max_verified_tokens
+    logits = rows * (4 if config.dtype == "float32" else 2)
+    nuclei = rows * 5  # A mask and float32 logprobs.
+    penalty_counts = power_of_two(config.max_requests) * 4
+    return vocab_size * (logits + nuclei + penalty_counts) + _SLICE_BYTES * 5 // 4  # A sort is a slice in a slice.

@@ -1,0 +1,121 @@
+"""Divides a batch into pieces whose rows need the same work, so that only the requests with an option pay for it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from megatron_rollout.device import to_device
+from megatron_rollout.engine.sampler.filters import Filters
+from megatron_rollout.engine.sampler.memory import rows_at_once
+from megatron_rollout.engine.sampler.penalties import PenalizedRows, Penalties
+from megatron_rollout.types import SamplingParams
+
+
+class Needs(NamedTuple):
+    """What a row needs beyond a draw.
+
+    Attributes:
+        cuts: Top-k or top-p.
+        nucleus: It returns its nucleus.
+        filtered: A bias, min-p or a mask.
+        masked: A mask.
+        biased: A bias.
+        counted: A repetition, frequency or presence penalty.
+        too_short: It may not end yet.
+    """
+
+    cuts: bool
+    nucleus: bool
+    filtered: bool
+    masked: bool
+    biased: bool
+    counted: bool = False
+    too_short: bool = False
+
+    @property
+    def altered(self) -> bool:
+        """Whether the logits change before the temperature, or min-p applies."""
+        return self.filtered or self.counted or self.too_short
+
+    @property
+    def float32(self) -> bool:
+        """Whether bfloat16 is too coarse for its logits. Near 100, it would round them to halves."""
+        return self.biased or self.counted
+
+
+@dataclass
+class Piece:
+    """Rows of a batch that are sampled together.
+
+    Attributes:
+        needs: Those of its rows.
+        numbers: Their indices in the batch.
+        rows, slots: The indices and their slots, on the device.
+        whole: Whether it is the whole batch, and can be sampled without a copy.
+        filters, penalties: Those of its rows, if they have any.
+    """
+
+    needs: Needs
+    numbers: list[int]
+    rows: Tensor
+    slots: Tensor
+    whole: bool = False
+    filters: Filters | None = None
+    penalties: PenalizedRows | None = None
+
+    def take(self, tensor: Tensor) -> Tensor:
+        """Return its rows of a tensor for the whole batch. They are a copy unless the piece is `whole`."""
+        return tensor if self.whole else tensor[self.rows]
+
+
+def divide(
+    batch: Sequence[int],
+    slots: Tensor,
+    requests: Sequence[SamplingParams],
+    needs: Sequence[Needs],
+    penalties: Penalties,
+    vocab_size: int,
+    distributions: bool,
+) -> list[Piece]:
+    """Return the pieces of a batch.
+
+    Args:
+        batch, slots: Each row's slot, on the host and on the device.
+        requests, needs: Those of each row, without its penalties.
+        penalties: They must have entered this batch.
+        vocab_size: The columns of a row.
+        distributions: Whether a row returns its nucleus distribution, which leaves no room for a copy of all logits.
+    """
+    groups: dict[Needs, list[int]] = defaultdict(list)
+    counted = penalties.counted
+    too_short = penalties.too_short
+    for row, (slot, own) in enumerate(zip(batch, needs, strict=True)):
+        if slot in counted or slot in too_short:
+            own = own._replace(counted=slot in counted, too_short=slot in too_short)
+        groups[own].append(row)
+    # The kernel for top-k and top-p costs the other rows less than a copy would.
+    if not (distributions or any(own.altered for own in groups)) and len({own.nucleus for own in groups}) == 1:
+        numbers = list(range(len(batch)))
+        return [Piece(max(groups), numbers, torch.arange(len(batch), device=slots.device), slots, whole=True)]
+    masked = sorted(row for own, rows in groups.items() if own.masked for row in rows)
+    mask_rows = {row: index for index, row in enumerate(masked)}
+    pieces = []
+    for own, rows in groups.items():
+        size = rows_at_once(vocab_size, 24 if own.float32 else 4)
+        for start in range(0, len(rows), size):
+            numbers = rows[start : start + size]
+            index = to_device(torch.tensor(numbers), slots.device)
+            piece = Piece(own, numbers, index, slots[index])
+            if own.filtered:
+                its_masks = [mask_rows[row] for row in numbers if own.masked]
+                piece.filters = Filters([requests[row] for row in numbers], its_masks, slots.device)
+            if own.counted or own.too_short:
+                piece.penalties = penalties.select([batch[row] for row in numbers])
+            pieces.append(piece)
+    return pieces
