@@ -103,6 +103,8 @@ STEPS = (
     Step("sglang-4b-tp2", _beside_sglang("qwen3-4b-rank-of-2", "--skip-logprobs"), 300, ""),
     Step("job-long", "benchmarks/bench_job.py --model qwen3-4b --long --num-rollout 3 --output {out}", 300, ""),
     Step("sampling", "benchmarks/bench_sampling.py", 90, "benchmarks/bench_sampling.py --quick"),
+    # The target for `peak_gib` is 1.5.
+    Step("sampler-memory", "benchmarks/bench_sampler_memory.py --output {out}/sampler-memory.json", 90, ""),
     Step("connections", "benchmarks/bench_connections.py", 90, ""),
     Step("small-products", "benchmarks/bench_small_products.py", 90, ""),
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
