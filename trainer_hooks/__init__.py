@@ -5,13 +5,13 @@ The public API is `__all__`. Each name is imported on first use, so importing th
 
 from typing import TYPE_CHECKING
 
-from megatron_rollout import __version__
 from megatron_rollout.compat import aliases as _aliases
 from megatron_rollout.lazy_exports import lazy_exports
 from trainer_hooks.compat import first_release as _first_release
 from trainer_hooks.compat import moved as _moved
 
 if TYPE_CHECKING:
+    from megatron_rollout.version import __version__
     from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments
     from trainer_hooks.audit import AuditReport
     from trainer_hooks.log import Event, EventLog, iter_events, read_events
@@ -31,6 +31,7 @@ __all__ = [
 __getattr__ = lazy_exports(
     __name__,
     {
+        "megatron_rollout.version": ["__version__"],
         "trainer_hooks.arguments": ["add_cell_arguments", "add_engine_arguments"],
         "trainer_hooks.audit": ["AuditReport"],
         "trainer_hooks.log": ["Event", "EventLog", "iter_events", "read_events"],

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from megatron_rollout.placement import Cluster
     from megatron_rollout.sharding import split_train_data_by_dp
     from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
+    from megatron_rollout.version import __version__
 
-__version__ = "0.2.0"
 __all__ = [
     "Cluster",
     "ConfigError",
@@ -45,6 +45,7 @@ __getattr__ = lazy_exports(
         "megatron_rollout.placement": ["Cluster"],
         "megatron_rollout.sharding": ["split_train_data_by_dp"],
         "megatron_rollout.types": ["GenerationOutput", "GenerationRequest", "SamplingParams"],
+        "megatron_rollout.version": ["__version__"],
     },
 )
 

@@ -74,7 +74,8 @@ def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
         return
     if trainer["plugin"] != server["plugin"]:
         text = f"the trainer has megatron-rollout {trainer['plugin']}, the servers have {server['plugin']}"
-        yield Finding(ERROR, "plugin", text, "Run install.py again, which updates both environments.")
+        level = WARNING if "+unknown" in text else ERROR  # A copy of the source without .git may be the same code.
+        yield Finding(level, "plugin", text, "Run install.py again, which updates both environments.")
     if not (trainer["nccl"] and server["nccl"]):
         yield Finding(WARNING, "NCCL", "its version could not be read", "Compare the output of NCCL_DEBUG=VERSION.")
         return

@@ -38,6 +38,7 @@ from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, resta
 from trainer_hooks.frameworks.checkpoints.resume import _keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.nccl import check_nccl
 from trainer_hooks.frameworks.on_policy import use_exact_training
+from trainer_hooks.frameworks.servers.versions import check_version
 
 logger = logging.getLogger(__name__)
 
@@ -153,6 +154,7 @@ def install(framework: Framework) -> None:
             with _explained(framework):
                 choose_token(args)
                 raise_if(framework.problems(args))
+                check_version(args)
                 check_nccl(args)
                 framework.use_servers(args)
         if args.true_on_policy:

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, create_model, model
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
+from megatron_rollout import __version__
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import JSONReply, RequestModel
@@ -77,6 +78,7 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "status": status.state,
         "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],
         "backend": "megatron",
+        "plugin_version": __version__,
         "nccl_version": nccl_version(),
         "true_on_policy": frontend.client.fingerprint if spec.engine.true_on_policy else None,
     }

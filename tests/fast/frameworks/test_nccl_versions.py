@@ -6,6 +6,7 @@ from argparse import Namespace
 import httpx
 import pytest
 
+from megatron_rollout import __version__
 from megatron_rollout.config import ConfigError
 from megatron_rollout.device import nccl_version
 from trainer_hooks.frameworks.nccl import check_nccl, dotted
@@ -15,7 +16,7 @@ from trainer_hooks.frameworks.servers.process import check_backend
 @pytest.fixture(autouse=True)
 def different_versions(monkeypatch):
     monkeypatch.setattr("megatron_rollout.device.nccl_version", lambda: 22705)
-    answer = httpx.Response(200, json={"backend": "megatron", "nccl_version": 22809})
+    answer = httpx.Response(200, json={"backend": "megatron", "nccl_version": 22809, "plugin_version": __version__})
     monkeypatch.setattr(httpx, "get", lambda *_, **__: answer)
 
 

@@ -33,6 +33,7 @@ HEALTHY = {
         ("server", {"cuda_works": False}, 1, "--torch-backend auto"),
         ("server", {"cuda_works": False, "gpus": 0}, 0, "run doctor on a GPU node"),
         ("server", {"plugin": "0"}, 1, "Run install.py again"),
+        ("framework", {"plugin": "0.2.0.1+unknown"}, 0, "the trainer has megatron-rollout 0.2.0.1+unknown"),
         ("framework", {"nccl": 22705}, 1, "--python servers/python nvidia-nccl-cu13==2.27.5"),
         ("framework", {"tested": False}, 0, "not a tested version"),
         ("framework", {"cells": "train_one_step does not exist"}, 1, "train_one_step does not exist"),

@@ -76,6 +76,7 @@ def test_the_commands_run_from_an_installed_package(run, source):
     run("uv", "venv", "-q", "--python", sys.executable, "env")
     run("uv", "pip", "install", "-q", "--python", "env", requirement)
     command = "env/bin/megatron-rollout"
+    assert f"+g{run('git', '-C', ROOT, 'rev-parse', 'HEAD')[:9]}" in run(command, "--version")
     short = "--num-rollout 2 --warmup-steps 2 --num-trainer-cells 1 --colocate --heartbeat-misses 60"
     run(command, "train", "--rollout-backend", "megatron", *short.split())
     assert "clean" in run(command, "audit", "runs/default/events.jsonl")

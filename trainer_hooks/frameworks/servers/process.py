@@ -27,6 +27,7 @@ from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.nccl import always_broadcasts
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S
+from trainer_hooks.frameworks.servers.versions import compare_version
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +105,8 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         raise RuntimeError(
             f"--rollout-backend megatron, but the engine at {url} is {backend}: this framework version is not supported"
         )
+    # Releases that do not report their version were all 0.2.0.
+    compare_version(f"a server on {httpx.URL(url).host}", answer.json().get("plugin_version", "0.2.0"))
     if fingerprint := answer.json().get("true_on_policy"):
         compare_in_job(f"the server at {url}", fingerprint)
     ours = nccl_version()
