@@ -7,28 +7,31 @@ ignored with a warning, and all others are rejected in one error.
 from __future__ import annotations
 
 import argparse
+import bisect
 import difflib
 import functools
 import logging
 import os
+import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
 from megatron_rollout import __version__
 from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, raise_if
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
-from megatron_rollout.engine.cache.cache_size import default_max_requests
-from megatron_rollout.flags import field_values, option_group
+from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
+from megatron_rollout.flags import count, field_values, option_group
 from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
-from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, HARMLESS
+from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, DIFFERENCES, HARMLESS
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
@@ -45,6 +48,14 @@ class _Parser(argparse.ArgumentParser):
         raise ConfigError([message])
 
 
+def tokens(text: str) -> int:
+    """Parse a number of tokens as SGLang does: 4096, 25.6k or 32Ki."""
+    if not (found := re.fullmatch(r"(\d+(?:\.\d+)?)([kMGT]|[KMGT]i)", text.strip())):
+        return int(text)
+    base = 1024 if found[2].endswith("i") else 1000
+    return int(Fraction(found[1]) * base ** (1 + "KMGT".index(found[2][0].upper())))
+
+
 def parser() -> argparse.ArgumentParser:
     """Build the parser. Many flags have both SGLang's name and the trainer's."""
     made = _Parser(prog="megatron-rollout-server", description=__doc__.splitlines()[0], allow_abbrev=False)
@@ -56,6 +67,7 @@ def parser() -> argparse.ArgumentParser:
     _add_http(made)
     add = option_group(made, "Process")
     add("--base-gpu-id", int, "The first GPU of this node's ranks, among the visible ones.", 0)
+    add("--gpu-id-step", int, "The distance between the GPUs of two ranks.", 1)
     add("--nnodes", int, "Number of nodes that the server spans.", 1)
     add("--node-rank", int, "Rank of this node.", 0)
     add("--dist-init-addr --nccl-init-addr", str, "HOST:PORT for the rendezvous of the nodes.")
@@ -73,15 +85,19 @@ def _add_model_and_layout(made: argparse.ArgumentParser) -> None:
     add("--trust-remote-code", None, "Allow custom tokenizer code from the checkpoint.")
     add("--load-format", ("auto", "safetensors", "dummy"), "With dummy, wait for an update and load nothing.", "auto")
     add("--dtype", ("auto", "bfloat16"), "The type of the weights, which is bfloat16 on GPUs and float32 on the CPU.")
-    add("--context-length --max-context-length", int, "Most tokens of prompt and response (default: the model's).")
+    add("--context-length --max-context-length", tokens, "Most tokens of prompt and response (default: the model's).")
     add("--mem-fraction-static", float, "Share of a GPU for weights and KV cache, unless --rollout-kv-cache-gb is set.")
+    add("--max-total-tokens", tokens, "Shrink the KV cache of each attention DP group to this many tokens.")
+    add("--max-running-requests-cap", int, "Run at most this many requests at once, if that is fewer than otherwise.")
     add("--enable-memory-saver", None, "Allow releasing and restoring the weights' memory.")
     add("--discard-weights-on-sleep", None, "Keep no host copy of released weights. Each wake needs a full update.")
     add = option_group(made, "Layout")
     add("--tp-size --tp --tensor-parallel-size --tensor-model-parallel-size", int, "Tensor-parallel size.", 1)
     add("--pp-size --pp --pipeline-parallel-size --pipeline-model-parallel-size", int, "Pipeline-parallel size.", 1)
     add("--rollout-pipeline-model-parallel-size", int, "Rearrange the TP x PP ranks into this many stages.")
-    add("--enable-dp-attention", None, "Divide the TP ranks of an MoE model into groups with their own KV caches.")
+    groups = "Divide the TP ranks of an MoE model into this many groups, each with its own requests and KV cache."
+    add("--attn-dp-size --attention-data-parallel-size", int, groups, 1)
+    add("--enable-dp-attention", None, "With --dp-size, the form of --attn-dp-size before SGLang 1.0.")
     add("--dp-size --dp --data-parallel-size", int, "Number of groups for --enable-dp-attention.", 1)
     add("--ep-size --ep --expert-parallel-size", int, "Ignored. MoE experts are sharded across the TP ranks.", 1)
 
@@ -114,6 +130,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         problems.append(f"--mem-fraction-static {args.mem_fraction_static:g}: must be between 0 and 1")
     if args.dp_size != 1 and not args.enable_dp_attention:
         problems.append(f"--dp-size {args.dp_size}: a server is one replica; start more servers")
+    for name in ("gpu_id_step", "max_total_tokens", "max_running_requests_cap"):
+        if (value := getattr(args, name)) is not None:
+            problems += count.problems(f"--{name.replace('_', '-')}", value)
     if args.nnodes > 1 and not args.dist_init_addr:
         problems.append(f"--nnodes {args.nnodes}: --dist-init-addr is required for the rendezvous")
     if (stages := args.rollout_pipeline_model_parallel_size) is not None:
@@ -139,6 +158,10 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None:
     """Set `attention_dp` to the groups that the model allows, and TP and PP to the layout without groups."""
     asked = tp, pp = args.tp_size, args.pp_size
+    if args.dp_size == 1:
+        args.dp_size = args.attn_dp_size
+    elif args.attn_dp_size not in (1, args.dp_size):
+        logger.warning("--attn-dp-size %d has no effect beside --dp-size %d", args.attn_dp_size, args.dp_size)
     args.attention_dp = groups = args.dp_size
     reason = attention_dp.obstacle(architecture, tp=tp, pp=pp, groups=groups, deterministic=args.deterministic)
     reason = reason or ("--true-on-policy does not cover it" if args.true_on_policy else None)
@@ -159,7 +182,8 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
     known, found = parser()._option_string_actions, []
     for name, value in options.items():
         if name.startswith(HARMLESS) and f"--{name}" not in known:
-            logger.warning("%s has no effect on Megatron rollouts", name)
+            differs = next((f": {text}" for start, text in DIFFERENCES.items() if re.match(start, name)), "")
+            logger.warning("%s has no effect on Megatron rollouts%s", name, differs)
         elif (ours := known.get(f"--{name}")) is None:
             found.append(f"{name}: Megatron rollouts do not support this flag; {_remedy(name, known)}")
         elif ours.choices and value is not None and value not in ours.choices:
@@ -176,6 +200,8 @@ def _remedy(name: str, known: Iterable[str]) -> str:
         one for one in names if sorted(one) == sorted(name)
     ]
     meant = _OTHER_NAMES.get(name) or next(iter(close), None)
+    if not meant and name.startswith("rollout-"):  # A newer launcher may have passed it.
+        return f"leave it out, or upgrade this server from {__version__}"
     return f"did you mean --{meant}?" if meant else "leave it out"
 
 
@@ -258,8 +284,12 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
+    if cap := attention_dp.requests_per_group(vars(args).get("max_running_requests_cap"), groups):
+        engine = replace(engine, max_requests=min(cap, engine.max_requests))
     engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
     engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
+    if limit := vars(args).get("max_total_tokens"):
+        engine = _with_cache_of(limit, engine, architecture, tp, pp)
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
         source = f"a GPU of {total / 1e9:.0f} GB"
@@ -290,6 +320,7 @@ def _warn_if_slower(args: argparse.Namespace, spec: RolloutSpec, architecture: A
         attention_dp=max(1, args.dp_size),
         budget=budget,
         one_shot_all_reduce=args.enable_torch_symm_mem,
+        groups_flag="--sglang-dp-size" if args.enable_dp_attention else "--sglang-attn-dp-size",
     )
     reasons, remedies = slowdowns(server)
     if reasons and args.node_rank == 0:
@@ -311,6 +342,21 @@ def _max_requests(engine: EngineConfig, architecture: Architecture, tp: int, pp:
     if requests != engine.max_requests:
         logger.warning("this server decodes %d samples at once, not %d", requests, engine.max_requests)
     return requests
+
+
+def _with_cache_of(limit: int, engine: EngineConfig, architecture: Architecture, tp: int, pp: int) -> EngineConfig:
+    """Shrink the cache to the least memory that holds `limit` tokens, rounded up to whole blocks."""
+
+    def holds(kib: int) -> bool:
+        try:
+            size = cache_size(architecture, replace(engine, buffer_size_gb=kib / 2**20), tp=tp, pp=pp)
+        except ValueError:  # The recurrent states do not fit.
+            return False
+        return size.blocks * engine.block_size_tokens >= limit
+
+    most = int(engine.buffer_size_gb * 2**20)
+    least = bisect.bisect_left(range(most), True, key=holds)
+    return replace(engine, buffer_size_gb=least / 2**20) if least < most else engine
 
 
 def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, tp: int, pp: int, total: int) -> float:

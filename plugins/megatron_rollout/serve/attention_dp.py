@@ -37,7 +37,8 @@ def obstacle(architecture: Architecture, *, tp: int, pp: int, groups: int, deter
 
 
 def warn_ignored(groups: int, reason: str) -> None:
-    logger.warning("--dp-size %d has no effect, and the server runs without attention DP: %s", groups, reason)
+    flag = f"--attn-dp-size or --dp-size {groups}"
+    logger.warning("%s has no effect, and the server runs without attention DP: %s", flag, reason)
 
 
 def requests_per_group(requests: int | None, groups: int) -> int | None:
@@ -78,6 +79,6 @@ def fitting_spec(groups: int, spec_for: Callable[[int], RolloutSpec]) -> Rollout
     plain = spec_for(1)
     if group_tokens(plain) <= tokens:
         return grouped
-    remedy = "lower --context-length or --dp-size"
+    remedy = "lower --context-length or the number of groups"
     warn_ignored(groups, f"a group would hold only {tokens:,} tokens of the context of {context:,}; {remedy}")
     return plain

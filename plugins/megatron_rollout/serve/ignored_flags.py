@@ -1,10 +1,10 @@
-"""Flags of SGLang, up to release 1.0.1, that the server ignores with a warning because they cannot change a sample."""
+"""Flags of SGLang, up to release 1.0.1, that the server ignores with a warning. None of them makes its samples wrong."""
 
 #: Prefixes of flag names, without the leading dashes. A flag that the server's parser defines takes precedence.
 HARMLESS = (
     # Startup and process management
     "device", "dist-timeout", "download-dir", "enable-draft-weights-cpu-backup", "enable-p2p-check",
-    "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "gpu-id-step", "model-loader-extra-config",
+    "enable-weights-cpu-backup", "engine-info-bootstrap-port", "gc-", "model-loader-extra-config",
     "nccl-port", "numa-node", "skip-server-warmup", "sleep-on-idle", "soft-watchdog-timeout",
     "warmups", "watchdog-timeout", "weight-loader-",
     # CUDA graphs and compilation
@@ -19,16 +19,16 @@ HARMLESS = (
     # Scheduling and speculative decoding
     "disable-overlap-schedule", "enable-dynamic-chunking", "enable-mixed-chunk",
     "enable-multi-layer-eagle", "enable-prefill-delayer", "enable-single-batch-overlap", "enable-two-batch-overlap",
-    "load-balance-method", "max-prefill-tokens", "max-running-requests-cap", "min-free-slots-delay",
+    "load-balance-method", "max-prefill-tokens", "min-free-slots-delay",
     "num-continuous-decode-steps", "pp-async-batch-depth", "pp-max-micro-batch-size", "prefill-decode-interval",
     "prefill-delayer-", "prefill-max-requests", "retraction-policy", "schedule-", "scheduler-", "speculative-",
     "stream-interval", "tbo-",
     # KV cache and prefix cache
     "disable-chunked-prefix-cache", "disable-hybrid-swa-memory", "enable-hicache",
-    "enable-hierarchical-cache", "enable-page-major-kv-layout", "hicache-", "max-mamba-cache-size", "max-total-tokens",
+    "enable-hierarchical-cache", "enable-page-major-kv-layout", "hicache-", "max-mamba-cache-size",
     "page-size", "radix-", "swa-",
     # Communication, and the sharding of attention and MoE experts
-    "attention-context-parallel-size", "attention-data-parallel-size", "attn-cp-size", "attn-dp-size", "dcp-",
+    "attention-context-parallel-size", "attn-cp-size", "dcp-",
     "decode-context-parallel-size", "deepep-", "disable-aiter-", "disable-custom-all-reduce",
     "disable-shared-experts-fusion", "enable-aiter-", "enable-attn-tp-input-scattered",
     "enable-dp-attention-local-control-broadcast", "enable-dp-lm-head", "enable-eplb", "enable-layernorm-sp",
@@ -43,11 +43,33 @@ HARMLESS = (
     "tokenizer-mode", "tokenizer-worker-num",
     # LoRA serving: the server holds one adapter and needs no flag for it
     "enable-lora", "experts-shared-outer-loras", "lora-backend", "lora-target-modules", "lora-use-virtual-experts",
-    "max-device-loras", "max-host-loras", "max-lora",
+    "lora-eviction-policy", "max-device-loras", "max-host-loras", "max-loaded-loras", "max-lora",
     # Logs and metrics
     "bucket-", "crash-dump-folder", "decode-log-interval", "enable-metrics", "enable-mfu-metrics", "enable-nan-detection",
     "enable-request-time-stats-logging", "extra-metric-labels", "log-", "uvicorn-access-log-",
 )  # fmt: skip
+
+#: What differs from SGLang, for the ignored flags that change its results or its capacity, by patterns of their start.
+DIFFERENCES = {
+    "device$": "the server uses GPUs if it sees any; an empty CUDA_VISIBLE_DEVICES selects the CPU",
+    "tokenizer-mode": "text is always tokenized by transformers' default tokenizer, so send token ids if that differs",
+    "speculative-accept-threshold-": "drafts never change the distribution of samples",
+    "mamba-ssm-dtype|mamba-cache-philox": "recurrent states are always kept in float32",
+    "max-mamba-cache-size|mamba-full-memory-ratio": "each of --max-running-requests has a state, in at most half the cache",
+    "swa-|disable-hybrid-swa-memory": "the server itself divides the cache between windowed and full layers",
+    "enable-hicache|enable-hierarchical-cache|hicache-": "evicted prefixes are not kept in host memory",
+    "attention-context-parallel-size|attn-cp-size|dcp-|decode-context-parallel-size|enable-prefill-cp": (
+        "no sequence is split across ranks, so the cache may hold fewer tokens; attention DP splits the batch instead"
+    ),
+    "enable-dp-lm-head|moe-dense-tp-size|moe-dp-size|moe-data-parallel-size": (
+        "experts are sharded across all ranks, and each attention DP group holds its own copy of all other weights"
+    ),
+    "deepep-dispatcher-output-dtype|flashinfer-a2a-dispatch-type|flashinfer-mxfp4-moe-precision": (
+        "this quantization of the experts' inputs is not applied"
+    ),
+    "kt-": "all experts come from the checkpoint and stay on the GPUs",
+    "max-device-loras|max-host-loras|max-loaded-loras|max-loras-per-batch": "the server holds one adapter",
+}
 
 #: Our names for common flags of vLLM.
 _OTHER_NAMES = {

@@ -27,6 +27,7 @@ class Server:
         tp: The TP size of one of the `architecture.attention_dp` groups that this server has.
         attention_dp: The groups into which SGLang would divide the GPUs for attention.
         budget: The bytes per GPU for weights and KV cache.
+        groups_flag: The flag for the number of groups in the user's release of SGLang.
     """
 
     checkpoint: str
@@ -37,6 +38,7 @@ class Server:
     attention_dp: int
     budget: float
     one_shot_all_reduce: bool = False
+    groups_flag: str = "--sglang-dp-size"
 
 
 def slowdowns(server: Server) -> tuple[list[str], list[str]]:
@@ -90,7 +92,7 @@ def _fewer_nodes(server: Server) -> str:
         architecture, gpus = server.architecture.with_attention_dp(groups), groups * server.tp
         divides = gpus % server.gpus_per_node == 0 and server.architecture.attention_dp % groups == 0
         if divides and weight_bytes(architecture, server.tp, 1) <= _MOST_FOR_WEIGHTS * server.budget:
-            return f"--rollout-num-gpus-per-engine {gpus} --sglang-dp-size {groups}"
+            return f"--rollout-num-gpus-per-engine {gpus} {server.groups_flag} {groups}"
     return _NO_BETTER_LAYOUT
 
 

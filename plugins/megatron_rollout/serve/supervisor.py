@@ -42,6 +42,11 @@ def _check_gpus(needed: int) -> None:
         raise ConfigError([f"--base-gpu-id, --tp-size: GPU {needed - 1} is not among the {seen} that are visible"])
 
 
+def _gpu_of(args: argparse.Namespace, index: int) -> int:
+    """Return the GPU of this node's rank `index`. All GPUs stay visible, because CUDA IPC handles refer to their index."""
+    return args.base_gpu_id + index * getattr(args, "gpu_id_step", 1)
+
+
 def wait_at_gate(host: str, port: int) -> None:
     """Block until POST /gate/activate, which a colocated trainer sends once it has freed its GPU memory."""
     opened = threading.Event()
@@ -83,7 +88,7 @@ class Rank(RankProcess):
         self, args: argparse.Namespace, number: int, index: int, started: RankProcess | None = None, **task: Any
     ) -> None:
         self.number = number
-        gpu = args.base_gpu_id + index  # All GPUs stay visible, because CUDA IPC handles refer to them by index.
+        gpu = _gpu_of(args, index)
         faults = args.faults_from_stdin and index == 0
         started = started or RankProcess.start(reads_stdin=faults)
         super().__init__(started.process, started.pipe)
@@ -91,7 +96,7 @@ class Rank(RankProcess):
 
 
 def _checked_spec(args: argparse.Namespace, local: int) -> RolloutSpec:
-    _check_gpus(args.base_gpu_id + local)
+    _check_gpus(_gpu_of(args, local - 1) + 1)
     return make_spec(args)
 
 

@@ -6,8 +6,10 @@ import json
 import pytest
 from megatron_ranks import build_rank
 
+from megatron_rollout.config import ConfigError
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import make_spec, parse
+from megatron_rollout.serve.attention_dp import group_tokens
 from megatron_rollout.serve.memory import weight_bytes
 from megatron_rollout.serve.rank_process import _rank_environment
 from trainer_hooks.frameworks.args import add_launcher_arguments
@@ -95,6 +97,8 @@ def test_attention_dp_divides_the_ranks_and_the_limits(spec_on_h200, caplog, con
     spec = spec_on_h200(config, f"--enable-dp-attention {flags}")
     assert (spec.tp, spec.pp) == (int(flags.split()[1]), 1)
     assert (spec.attention_tp, spec.engine.max_requests, spec.engine.max_tokens) == sizes
+    for name in ("--attn-dp-size", "--attention-data-parallel-size"):
+        assert spec_on_h200(config, flags.replace("--dp", name)) == spec
     assert "no effect" not in caplog.text and "does not divide" not in caplog.text
 
 
@@ -117,6 +121,46 @@ def test_attention_dp_divides_the_ranks_and_the_limits(spec_on_h200, caplog, con
 def test_a_server_that_cannot_use_attention_dp_starts_without(spec_on_h200, caplog, config, flags, groups, reason):
     assert spec_on_h200(config, f"{flags} --enable-dp-attention --dp {groups}") == spec_on_h200(config, flags)
     assert f"--dp-size {groups} has no effect" in caplog.text and reason in caplog.text
+
+
+def test_both_spellings_of_attention_dp_together(spec_on_h200, caplog):
+    assert spec_on_h200(QWEN, "--tp 8 --enable-dp-attention --attn-dp-size 4").attention_dp == 4
+    assert spec_on_h200(QWEN, "--tp 8 --enable-dp-attention --dp-size 2 --attn-dp-size 2").attention_dp == 2
+    assert "no effect" not in caplog.text
+    assert spec_on_h200(QWEN, "--tp 8 --enable-dp-attention --dp-size 2 --attn-dp-size 4").attention_dp == 2
+    assert "--attn-dp-size 4 has no effect beside --dp-size 2" in caplog.text
+    with pytest.raises(ConfigError, match="one replica"):
+        spec_on_h200(QWEN, "--tp 8 --dp-size 2 --attn-dp-size 4")
+
+
+def test_a_better_layout_is_suggested_in_the_users_spelling(spec_on_h200, caplog):
+    spec_on_h200(DEEPSEEK, f"--tp 64 --attn-dp-size 8 {NODES} 8")
+    assert "--sglang-attn-dp-size" in caplog.text and "--sglang-dp-size" not in caplog.text
+
+
+WINDOWS = DENSE | dict(
+    model_type="ministral", sliding_window=512, layer_types=["sliding_attention", "full_attention"] * 24
+)
+
+
+@pytest.mark.parametrize(
+    ("config", "flags"),
+    [(QWEN, "--tp 2"), (QWEN, "--tp 8 --attn-dp-size 4"), (DEEPSEEK, "--tp 32 --attn-dp-size 8"), (WINDOWS, "--tp 1")],
+)
+def test_max_total_tokens_shrinks_each_groups_cache_and_never_grows_it(spec_on_h200, config, flags):
+    whole = spec_on_h200(config, flags)
+    for text, tokens in (("320k", 320_000), ("20001", 20_032)):
+        limited = spec_on_h200(config, f"{flags} --max-total-tokens {text}")
+        assert (group_tokens(limited), limited.attention_dp) == (tokens, whole.attention_dp)
+    assert spec_on_h200(config, f"{flags} --max-total-tokens 1G") == whole
+
+
+@pytest.mark.parametrize(
+    ("flags", "requests"),
+    [("", 64), ("--max-running-requests 32", 32), ("--max-running-requests 512 --attn-dp-size 4", 16)],
+)
+def test_the_cap_on_running_requests_is_for_the_whole_server(spec_on_h200, flags, requests):
+    assert spec_on_h200(QWEN, f"--tp 8 --max-running-requests-cap 64 {flags}").engine.max_requests == requests
 
 
 def _held(rank, world, checkpoint, layout):

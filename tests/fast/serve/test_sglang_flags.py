@@ -1,12 +1,17 @@
 """The server ignores SGLang's tuning flags and rejects those that would change the samples."""
 
+from unittest import mock
+
 import pytest
 from chat_model import EOS, chat_tokenizer
 
+from megatron_rollout import __version__
 from megatron_rollout.config import ConfigError
-from megatron_rollout.serve.args import make_settings, make_spec, option_problems, parse
+from megatron_rollout.serve.args import make_settings, make_spec, option_problems, parse, tokens
+from megatron_rollout.serve.ignored_flags import DIFFERENCES
+from megatron_rollout.serve.supervisor import Rank, _checked_spec
 
-TUNING = """disable-decode-cuda-graph disable-prefill-cuda-graph attention-data-parallel-size attn-dp-size
+TUNING = """disable-decode-cuda-graph disable-prefill-cuda-graph max-loaded-loras lora-eviction-policy
     flashinfer-allreduce-fusion-backend decode-attention-backend enable-torch-compile enable-mixed-chunk hicache-ratio"""
 SEMANTIC = "quantization enable-watermark preferred-sampling-params disaggregation-mode lora-paths ssl-keyfile"
 
@@ -15,6 +20,54 @@ SEMANTIC = "quantization enable-watermark preferred-sampling-params disaggregati
 def test_tuning_flags_of_sglang_1_0_1_are_ignored_with_a_warning(flag, caplog):
     assert option_problems({flag: None}) == []
     assert f"{flag} has no effect" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("flag", "difference"),
+    [
+        ("device", "CUDA_VISIBLE_DEVICES"),
+        ("device-lora-eviction-policy", "rollouts\n"),
+        ("speculative-accept-threshold-acc", "never change the distribution"),
+        ("hicache-ratio", "host memory"),
+        ("dcp-size", "fewer tokens"),
+    ],
+)
+def test_the_warning_says_what_differs_in_results_or_capacity(flag, difference, caplog):
+    assert option_problems({flag: None}) == []
+    assert difference in caplog.text
+
+
+@pytest.mark.parametrize(("pattern", "text"), DIFFERENCES.items(), ids=list(DIFFERENCES))
+def test_every_difference_belongs_to_ignored_flags(pattern, text, caplog):
+    flags = pattern.replace("$", "").split("|")
+    assert option_problems(dict.fromkeys(flags)) == []
+    assert caplog.messages == [f"{flag} has no effect on Megatron rollouts: {text}" for flag in flags]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"), [("4096", 4096), ("1k", 1000), ("25.6k", 25600), ("1M", 10**6), ("32Ki", 32768), ("1Mi", 2**20)]
+)
+def test_numbers_of_tokens_take_sglangs_suffixes(text, value):
+    assert tokens(text) == value
+
+
+@pytest.mark.parametrize("flag", ["--max-total-tokens", "--max-running-requests-cap", "--gpu-id-step"])
+@pytest.mark.parametrize("value", ["0", "many"])
+def test_a_limit_must_be_a_positive_number(checkpoints, flag, value):
+    with pytest.raises(ConfigError, match=f"{flag}.*{value}"):
+        parse(["--model-path", str(checkpoints["qwen3"]), flag, value])
+
+
+def test_ranks_take_every_second_gpu_with_a_step_of_two(checkpoints, monkeypatch):
+    args = parse(["--model-path", str(checkpoints["qwen3"]), "--tp=2", "--base-gpu-id=1", "--gpu-id-step=2"])
+    process = mock.Mock()
+    for index in range(2):
+        Rank(args, index, index, process)
+    assert [call.args[0]["gpu"] for call in process.pipe.send.call_args_list] == [1, 3]
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 3)
+    monkeypatch.setattr("torch.cuda.is_available", lambda: True)
+    with pytest.raises(ConfigError, match="GPU 3 is not among the 3"):
+        _checked_spec(args, 2)
 
 
 @pytest.mark.parametrize("flag", SEMANTIC.split())
@@ -30,6 +83,7 @@ def test_flags_that_change_behavior_are_rejected(flag):
         ("context-lenght", "did you mean --context-length?"),
         ("max-model-len", "did you mean --context-length?"),
         ("quantization", "leave it out"),
+        ("rollout-of-a-later-release", f"upgrade this server from {__version__}"),
     ],
 )
 def test_a_misspelled_flag_or_one_of_vllm_gets_a_suggestion(flag, remedy):
