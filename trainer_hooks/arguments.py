@@ -42,18 +42,9 @@ def add_engine_arguments(
     ours = "--rollout-backend megatron"
     add = option_group(parser, "Megatron rollouts")
     add("--rollout-backend", BACKENDS, "Inference engine for rollouts", "sglang")
-    add(
-        "--rollout-tensor-model-parallel-size",
-        count,
-        "TP size of a server (default: that of training; in slime and Miles, from --rollout-num-gpus-per-engine)",
-        needs=ours,
-    )
-    add(
-        "--rollout-pipeline-model-parallel-size",
-        count,
-        "PP size of a server (default: that of training; in slime and Miles, from --sglang-pp-size)",
-        needs=ours,
-    )
+    size = "{} size of a server (default: that of training; in slime and Miles, from {})"
+    add("--rollout-tensor-model-parallel-size", count, size.format("TP", "--rollout-num-gpus-per-engine"), needs=ours)
+    add("--rollout-pipeline-model-parallel-size", count, size.format("PP", "--sglang-pp-size"), needs=ours)
     for flag in ENGINE_FLAGS:
         flag.add_to(parser, "Megatron rollouts" if flag.basic else "Advanced: Megatron rollouts", entry_point)
     return parser
@@ -67,23 +58,15 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     """
     add = option_group(parser, "Independent trainer cells")
     add("--num-trainer-cells", count, "Number of trainer cells (default: off in slime and Miles, else from the GPUs)")
-    add(
-        "--on-cell-failure",
-        ("continue", "wait"),
-        "Retry a step with the surviving cells, or wait for the replacement",
-        "continue",
-    )
+    retry = "Retry a step with the surviving cells, or wait for the replacement"
+    add("--on-cell-failure", ("continue", "wait"), retry, "continue")
     add("--control-port", port, "Port of the dashboard and control API; 0 picks a free one (default: off)")
     add("--control-host", str, "Address of the dashboard and control API", "127.0.0.1", needs="--control-port")
     add = option_group(parser, "Advanced: trainer cells")
     restarts = "Restarts of one cell within 100 rollouts before its GPUs are excluded"
     add("--max-cell-restarts", natural, restarts, 5, needs="--use-fault-tolerance")
-    add(
-        "--no-warm-spares",
-        None,
-        "Keep no idle processes for fast restarts, which saves CPU memory",
-        needs="--use-fault-tolerance",
-    )
+    spares = "Keep no idle processes for fast restarts, which saves CPU memory"
+    add("--no-warm-spares", None, spares, needs="--use-fault-tolerance")
     stall = "Seconds that a cross-cell all-reduce may stall after all cells have entered it"
     add("--cross-cell-timeout", positive, stall, 120.0)
     add("--heartbeat-interval", positive, "Seconds between heartbeats", 0.5)
