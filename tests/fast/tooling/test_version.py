@@ -104,7 +104,7 @@ def test_pip_replaces_an_older_build_from_every_source(repository, tmp_path):
     wheels = tmp_path / "wheels"
 
     def wheel(tree):
-        run(uv, "build", "-q", "--out-dir", wheels, tree)  # This builds the wheel from a source distribution.
+        run(uv, "build", "-q", "--python", python, "-o", wheels, tree)  # This goes through a source distribution.
         return max(wheels.glob("*.whl"), key=os.path.getmtime)
 
     sources = [
