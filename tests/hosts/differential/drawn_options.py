@@ -139,7 +139,6 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
             trial["estimator"] == "ppo" and mtp,
-            framework == "miles" and trial["layout"] == "dp, overlapped",  # miles-rl alone fails in its second rollout.
             framework == "miles" and (trial["estimator"] in ("ppo", "cispo") or trial["optimizer"] == "reset"),
         )
     )

@@ -42,6 +42,8 @@ _COMMON = (
     f"--num-rollout {ROLLOUTS} --rollout-batch-size {STEPS[0] * BATCH // _ANSWERS} --n-samples-per-prompt {_ANSWERS} "
     f"--global-batch-size {BATCH} --adam-eps 1e-3 --data-pad-size-multiplier 1 --attention-softmax-in-fp32"
 )
+#: These change no result. With the last one, both frameworks alone fail an assertion in their second rollout.
+_ONLY_IN_CELLS = ("--async-save", "--colocate", "--overlap-grad-reduce")
 #: What every rank would import while it starts.
 _PRELOAD = ["trial_runs", "torch._dynamo", "transformers.models.qwen3", "transformers.models.auto.tokenization_auto"]
 
@@ -156,7 +158,7 @@ class Job:
     def _parse(self, name: str, gpus: int, more: Sequence[str], add: Any = None) -> Harness:
         given = f"""{_COMMON} --load-debug-rollout-data {self.directory}/{{rollout_id}}.pt
             --ref-load {self.model}/start --load {self.directory}/none""".split()
-        own = [word for word in self.trial.options if name == "cells" or word not in ("--async-save", "--colocate")]
+        own = [word for word in self.trial.options if name == "cells" or word not in _ONLY_IN_CELLS]
         if name == "alone" and FRAMEWORK == "miles":  # Only its script would offload.
             own = [word for word in own if word != "--offload-train"]
         options = functools.partial(with_transformer_engine, gpus=gpus)
@@ -196,8 +198,8 @@ class Job:
                 worlds.append([start(size, rank, "127.0.0.1", port) for rank in range(size)])
                 calls = [rank.init.remote(args, role, _has_reference(args, role)) for rank in worlds[-1]]
                 ray.get(calls, timeout=_TIMEOUT_S)
-            # slime's `init` leaves the reference model's weights in the model.
-            ray.get([rank._switch_model.remote("actor") for rank in worlds[-1]], timeout=_TIMEOUT_S)
+            if not args.offload_train:  # slime's `init` then leaves the reference model's weights in the model.
+                ray.get([rank._switch_model.remote("actor") for rank in worlds[-1]], timeout=_TIMEOUT_S)
             yield Alone(host, worlds)
 
     @contextlib.contextmanager

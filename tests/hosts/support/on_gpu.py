@@ -77,7 +77,7 @@ def main() -> None:
     harness.TrainActor = Actor
     place = host_group.CellPlace
     # NCCL needs one GPU per rank.
-    host_group.CellPlace = lambda index, timeouts, over_nccl: place(index, timeouts, False)
+    host_group.CellPlace = lambda index, timeouts, over_nccl, *rest: place(index, timeouts, False, *rest)
     out = Path(sys.argv[1])
     job = make_job(out / "job")
     began = time.monotonic()

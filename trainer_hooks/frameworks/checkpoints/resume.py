@@ -185,10 +185,8 @@ def prepare_resume(args: Namespace) -> bool:
     """
     path = Path(args.output_dir) / "events.jsonl"
     roles = _roles(args)
-    if any(getattr(own, "save", None) and getattr(own, "no_save_optim", False) for own in roles.values()):
-        logger.warning(
-            "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
-        )
+    for warning in {_weakness(own) for own in roles.values() if getattr(own, "save", None)} - {""}:
+        logger.warning(warning)
     if not path.exists():
         if _overwrite_each_other(roles):
             logger.warning("This run will not be able to resume. %s", _SHARED_SAVE)
@@ -227,6 +225,16 @@ def prepare_resume(args: Namespace) -> bool:
         )
     args.load = position
     return True
+
+
+def _weakness(args: Namespace) -> str:
+    """Say what a restart from a role's checkpoints would lose, or return ""."""
+    if getattr(args, "no_save_optim", False):
+        return "--no-save-optim: a restart from a checkpoint resets the optimizer's moments and master weights."
+    on_gpu = getattr(args, "use_precision_aware_optimizer", False) and not args.optimizer_cpu_offload
+    if on_gpu and args.dist_ckpt_optim_fully_reshardable:
+        return "--dist-ckpt-optim-fully-reshardable: Megatron cannot restart the precision-aware optimizer from it."
+    return ""
 
 
 def _keep_wandb_run(args: Namespace, resumes: bool) -> None:

@@ -158,6 +158,9 @@ def check_trainer_cells(args: argparse.Namespace) -> None:
         problems.append("--indep-dp: these are Miles' own trainer cells; leave it out")
     if args.offload_train and not args.colocate:
         problems.append("--offload-train without --colocate: weights that are offloaded cannot be broadcast")
+    on_gpu = getattr(args, "use_precision_aware_optimizer", False) and not args.optimizer_cpu_offload
+    if on_gpu and is_package() and args.save and not args.no_save_optim:
+        logger.warning("--use-precision-aware-optimizer: miles-rl cannot restart from its state; add --no-save-optim.")
     raise_if(problems, "--num-trainer-cells")
 
 
