@@ -35,7 +35,7 @@ install --no-deps miles-rl==0.0.2
 engine=${python%/bin/python}/transformer-engine
 rm -rf "$engine"
 install --no-deps --target "$engine" transformer-engine==2.16.1
-python3 "$here/transformer_engine/prepare.py" "$engine"
+python3 "$here/te_on_cpu/prepare.py" "$engine"
 packages=$("$python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 if [[ $checkout ]]; then
   if [[ $1 == miles ]]; then rm -rf "$packages/miles"; fi

@@ -34,5 +34,5 @@ def use_transformer_engine() -> None:
     installed = Path(sys.prefix, "transformer-engine")
     if not installed.is_dir():
         raise FileNotFoundError(f"{installed} is missing; run tests/hosts/make_env.sh again")
-    _add_paths(installed, HOSTS / "transformer_engine/kernels")
+    _add_paths(installed, HOSTS / "te_on_cpu/kernels")
     os.environ["CUDA_DEVICE_MAX_CONNECTIONS"] = "1"
