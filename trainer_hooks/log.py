@@ -252,6 +252,7 @@ class EventLog:
         self._unsynced = bytearray()
         self._needs_sync = False
         self._failing = False
+        self._may_be_torn = False  # Whether the file may extend beyond `_end`, after a failure or an interrupt.
 
     @property
     def recovered(self) -> Iterator[Event]:
@@ -273,15 +274,16 @@ class EventLog:
             event = Event(self._seq, time.time(), kind, fields)
             line, chained = _encode(event, self._sum)
             if self._outlasts_failures:
-                self._unsynced += line
                 self._needs_sync |= KINDS[kind].durable
-                self._catch_up()
+                self._unsynced += line
             else:
                 self._write(line)
                 self._end += len(line)
             self._seq += 1
             self._sum = chained
-            if KINDS[kind].durable and not self._outlasts_failures:
+            if self._outlasts_failures:
+                self._catch_up()  # The event has been counted, so Ctrl-C during the write cannot break the chain.
+            elif KINDS[kind].durable:
                 self._sync()
         for listener in self.listeners:
             listener(event)
@@ -319,8 +321,9 @@ class EventLog:
     def _catch_up(self) -> None:
         """Write the lines that the file lacks. After a failure, the next call repeats what may have been lost."""
         try:
-            if self._failing:
+            if self._may_be_torn:
                 os.ftruncate(self._fd, self._end)
+            self._may_be_torn = True
             while self._end < self._synced + len(self._unsynced):
                 written = self._end - self._synced
                 self._end += os.write(self._fd, self._unsynced[written : written + _WRITE_BYTES])
@@ -340,14 +343,14 @@ class EventLog:
         else:
             if self._failing:
                 logger.warning("%s is complete again.", self.path)
-            self._failing = False
+            self._failing = self._may_be_torn = False
 
     def _write(self, line: bytes) -> None:
         written = 0
         try:
             while written < len(line):
                 written += os.write(self._fd, line[written:])
-        except OSError as cause:
+        except BaseException as cause:
             try:
                 os.ftruncate(self._fd, self._end)
             except OSError:

@@ -10,9 +10,10 @@ import os
 import shlex
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +56,9 @@ class Checkpoints:
         self.log = self.actor.log
         self.prompts = prompts
         self.directory = save_directory(args)
-        self._thread = ThreadPoolExecutor(1, "checkpoint")  # Waits for the files while training continues.
+        self._thread = ThreadPoolExecutor(1, "checkpoint")  # Ctrl-C reaches only the main thread.
+        self._saving = threading.Lock()  # Held from the start of the copy until the checkpoint is published.
+        self._ending = False
         self._writing: Future[None] | None = None
         self._failures = 0
         self._abandoned = False
@@ -134,21 +137,44 @@ class Checkpoints:
             if self._failures:
                 self._begin(rollout_id)
 
+    def finish(self, note: Callable[[str], None]) -> None:
+        """Let a checkpoint that has begun finish, unless Ctrl-C is pressed meanwhile. No further one begins."""
+        self._ending = True
+        try:
+            if self._saving.locked():
+                note("waiting for the checkpoint that is being written; press Ctrl-C again to skip it")
+                with self._saving:
+                    pass
+        except KeyboardInterrupt:
+            self._abandoned = True
+
     def interrupt(self, note: Callable[[str], None]) -> None:
-        """Let the checkpoint that is being written finish, unless interrupted again, and tell `note` how to resume."""
-        if self._writing is not None and not self._writing.done():
-            note("waiting for the checkpoint that is being written; press Ctrl-C again to skip it")
-            try:
-                self._writing.exception()
-            except KeyboardInterrupt:
-                self._abandoned = True
+        """Call `finish`, and tell `note` how to resume."""
+        self.finish(note)
         found = complete(self.directory) if self.args.save or self.args.save_interval else []
         if found:
             how = "the same command resumes from it" if "output_dir" in self.args.given else _hint(found)
             note(f"the latest checkpoint is {found[-1]}; {how}")
 
     def _begin(self, rollout_id: int) -> None:
-        """Let a cell of each role copy its state and begin to write it."""
+        """Start a checkpoint, and return once the state has been copied. Raises the error of a failed copy."""
+        copied: Future[None] = Future()
+
+        def save() -> None:
+            with self._saving:
+                if not self._ending:
+                    complete_it = self._copy(rollout_id)
+                    copied.set_result(None)
+                    complete_it()
+
+        writing = self._thread.submit(save)
+        next(as_completed([copied, writing]))
+        if not copied.done():
+            writing.result()
+        self._writing = writing
+
+    def _copy(self, rollout_id: int) -> Callable[[], None]:
+        """Let a cell of each role copy its state and begin to write it. Return the function that completes the save."""
         partial = self.directory / f"rollout-{rollout_id:07d}.partial"
         shutil.rmtree(partial, ignore_errors=True)
         began = time.monotonic()
@@ -167,7 +193,7 @@ class Checkpoints:
             "data": self.prompts.state_dict(),
             "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
         }
-        self._writing = self._thread.submit(self._complete, partial, state, savings, began)
+        return lambda: self._complete(partial, state, savings, began)
 
     def _settle(self, *, wait: bool) -> None:
         """Collect the result of the save in progress, and raise its error if saves keep failing."""

@@ -75,6 +75,9 @@ def train(job: Job, runtime: Runtime, report: Report) -> None:
     except KeyboardInterrupt:
         checkpoints.interrupt(report.note)
         raise
+    except Exception:  # For example, a reward has failed. The checkpoint is sound.
+        checkpoints.finish(report.note)
+        raise
 
 
 def _train(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Report) -> None:

@@ -1,0 +1,182 @@
+"""Ctrl-C never loses a checkpoint that has begun, or damages the event log that a resume needs."""
+
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import ray
+from generation_support import local_ray
+from job_support import _COMMAND, _end
+from test_checkpoint import Run
+
+import trainer_hooks.chaos.testbed
+from trainer_hooks import log
+from trainer_hooks.audit.cli import main as audit
+from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.chaos.testbed.fork_servers import fork_servers
+from trainer_hooks.trainer import checkpoint, loop
+
+
+@pytest.fixture
+def ctrl_c():
+    """Provide a function that sends SIGINT to the main thread."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # Background jobs of a shell ignore it.
+    yield lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    signal.signal(signal.SIGINT, before)
+
+
+def train(run, monkeypatch, note, then):
+    """Run two rollouts and `then` under the trainer's handling of interrupts and errors."""
+
+    def rollouts(*_):
+        run.rollout(0)
+        run.rollout(1)
+        then()
+
+    monkeypatch.setattr(loop, "Checkpoints", lambda *_: run.checkpoints)
+    monkeypatch.setattr(loop, "_train", rollouts)
+    anything = SimpleNamespace(args=None, prompts=None, run=None, groups=None, note=note)
+    loop.train(anything, anything, anything)
+
+
+@pytest.mark.parametrize("again", [False, True], ids=["once", "twice"])
+@pytest.mark.parametrize("rollouts", [2, 9], ids=["last", "not last"])
+@pytest.mark.parametrize("phase", ["copy", "write", "publish"])
+def test_ctrl_c_waits_for_the_checkpoint_unless_it_is_repeated(tmp_path, monkeypatch, ctrl_c, phase, rollouts, again):
+    run = Run(tmp_path, num_rollout=rollouts, given={"output_dir"})
+    notes = []
+    go_on = threading.Event()
+
+    def reach(now, path):
+        if now == phase and "0000001" in str(path):
+            time.sleep(0.02)  # Python would notice a signal late if it came just as the main thread begins to wait.
+            ctrl_c()
+            assert go_on.wait(30)
+
+    def begin_save(directory, begin=run.group.begin_save):
+        reach("copy", directory)
+        digests = begin(directory)
+        return lambda: reach("write", directory) or digests()
+
+    def publish(path, text, write=checkpoint.write_atomically):
+        reach("publish", path)
+        write(path, text)
+
+    def note(text):
+        notes.append(text)
+        if text.startswith("waiting"):
+            threading.Timer(0.05, ctrl_c if again else go_on.set).start()
+
+    run.group.begin_save = begin_save
+    monkeypatch.setattr(checkpoint, "write_atomically", publish)
+    with pytest.raises(KeyboardInterrupt):
+        train(run, monkeypatch, note, then=lambda: [time.sleep(0.01) for _ in range(3000)])
+    saved = run.names()
+    go_on.set()
+    run.checkpoints.finish(print)
+    assert saved == ([0] if again else [0, 1])
+    assert notes[0].startswith("waiting for the checkpoint")
+    assert notes[1:] == [
+        f"the latest checkpoint is {tmp_path}/rollout-{saved[-1]:07d}; the same command resumes from it"
+    ]
+
+
+def test_an_error_waits_for_the_checkpoint_too(tmp_path, monkeypatch):
+    run = Run(tmp_path, save_interval=2)
+    run.group.fast.clear()
+    with pytest.raises(ZeroDivisionError):
+        train(run, monkeypatch, lambda _: threading.Timer(0.05, run.group.fast.set).start(), then=lambda: 1 / 0)
+    assert run.names() == [1]
+
+
+def test_a_failed_copy_raises_in_the_training_loop(tmp_path):
+    def no_cell(_):
+        raise NoLiveCells("none is left")
+
+    run = Run(tmp_path)
+    run.group.begin_save = no_cell
+    with pytest.raises(NoLiveCells):
+        run.rollout(0)
+
+
+@pytest.mark.parametrize("outlast_failures", [False, True])
+@pytest.mark.parametrize("call", ["write", "fsync"])
+def test_ctrl_c_within_a_write_leaves_the_event_log_whole(tmp_path, monkeypatch, call, outlast_failures):
+    def interrupted(*arguments, real=getattr(os, call)):  # noqa: B008
+        real(*arguments)
+        raise KeyboardInterrupt
+
+    with log.EventLog(tmp_path / "events.jsonl", outlast_failures=outlast_failures) as events:
+        events.append("run_started", run="demo", trainer_cells=1, rollout_cells=1)
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(os, call, interrupted)
+            events.append("run_finished", rollouts=1)
+        events.append("run_finished", rollouts=2)
+    found = [event.get("rollouts") for event in log.read_events(events.path)]
+    assert found == ([None, 2] if call == "write" and not outlast_failures else [None, 1, 2])
+
+
+# -- whole jobs ---------------------------------------------------------------------------------------------------------
+
+_MODULES = ["preloaded", "trainer_hooks.trainer.loop", "megatron_rollout.rank.worker"]
+_TINY = "--num-trainer-cells 1 --colocate --warmup-steps 0 --rollout-batch-size 2 --n-samples-per-prompt 2"
+
+
+@pytest.fixture
+def ray_address(ctrl_c, monkeypatch):
+    """Start a Ray node for all jobs. Drivers and workers are forks of a process that has done the imports."""
+    site = Path(trainer_hooks.chaos.testbed.__file__).with_name("site")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(site), *sys.path]))
+    monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # Otherwise drivers replace the loopback address.
+    with fork_servers({sys.executable: _MODULES}, {}) as servers:
+        for name, value in servers.variables.items():
+            monkeypatch.setenv(name, value)
+        with local_ray(1):
+            yield ray.get_runtime_context().gcs_address
+
+
+def newest_begun(output):
+    return max((int(path.stem.split("-")[1]) for path in output.glob("checkpoints/rollout-*")), default=-1)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_run_resumes_from_the_newest_checkpoint_that_had_begun(tmp_path, ray_address):
+    """Each start checks the interrupt before it. Half of the signals come during the save that should end the run."""
+    saved = -1
+    for seed in [*range(20), None]:
+        rng = random.Random(seed)
+        target = saved + rng.randint(1, 2)
+        last = seed is None or seed % 2 == 1
+        options = f"--output-dir {tmp_path} --save {tmp_path}/checkpoints --save-interval 1 {_TINY}".split()
+        options += ["--ray-address", ray_address, "--num-rollout", str(target + 1 if last else 1000)]
+        job = subprocess.Popen([*_COMMAND, *options], stderr=subprocess.PIPE, text=True, start_new_session=True)
+        try:
+            deadline = time.monotonic() + 120
+            while newest_begun(tmp_path) < target:
+                assert job.poll() is None and time.monotonic() < deadline, job.poll() and job.stderr.read()
+                time.sleep(0.001)
+            if seed is not None:
+                time.sleep(rng.uniform(0, 0.02 if last else 0.3))
+                begun = newest_begun(tmp_path)
+                unfinished = bool(list(tmp_path.glob("checkpoints/*.partial")))
+                os.killpg(job.pid, signal.SIGINT)
+            said = job.communicate(timeout=120)[1]
+        finally:
+            _end(job)
+        assert re.findall(r"resumed after (\d+) rollouts", said) == [str(saved + 1)] * (saved >= 0), said
+        assert job.returncode == (0 if seed is None else 130), said
+        saved = newest_begun(tmp_path)
+        assert not list(tmp_path.glob("checkpoints/*.partial")), said
+        if seed is not None:
+            assert saved >= begun
+            print(f"seed {seed}: checkpoint {begun} was {'being saved' if unfinished else 'complete'}; {saved} is kept")
+    assert audit([str(tmp_path)]) == 0
