@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import os
 import uuid
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
@@ -50,6 +51,11 @@ def refit_group(ip: str, port: int, *, world_size: int, train_world_size: int, *
     return place | dict(world_size=world_size, source_ranks=train_world_size) | options
 
 
+def _like(data: Any, batch: dict[str, Any]) -> dict[str, Any]:
+    """Return `batch` as a `BatchedDataDict` of NeMo RL if `data` is one."""
+    return type(data)(batch) if hasattr(data, "from_batches") else batch
+
+
 class WorkerGroup(NamedTuple):
     """The actors of all rollout cells in cell order, and the number of cells (`dp_size`)."""
 
@@ -64,11 +70,13 @@ class MegatronGeneration(Generation):
         config: A `RolloutConfig`, or a NeMo RL policy configuration (see `driver.nemo_rl_setup`).
         tokenizer: Supplies `pad_token_id` only. The cells load the checkpoint's tokenizer themselves.
         cluster: Where to place dedicated cells, or a function that creates the actors for a cell index.
-        policy: For colocated generation, a function that returns the running actors of a trainer cell.
+        policy: For colocated generation, a function that returns the running actors of a trainer cell, or a policy
+            whose `worker_group` has them in cell order.
         name_prefix: Prefix of the Ray actor names.
         processor: The model's transformers processor. With it, batches may have images (see `driver.images`).
         skip_weight_load: Start the engines and HTTP servers at the first refit instead of loading the checkpoint.
         reserved_http_server_ports: The ports returned by `reserve_http_server_addresses`.
+        weights_path: The checkpoint that the trainer resumes. It is not read, so a refit must bring its weights.
         hf_checkpoint: A checkpoint directory or Hugging Face Hub name. The default is the configuration's `model_name`.
         sampling: Default sampling parameters.
         pad_token_id: Overrides the tokenizer's padding token.
@@ -78,6 +86,7 @@ class MegatronGeneration(Generation):
         ConfigError: The arguments are invalid. The message lists every problem.
     """
 
+    weight_synchronizer: Any = None  # NeMo RL sets and calls it.
     _membership: Any = None
     _refits: Sequence[tuple[RolloutCell, Any, int]] = ()  # (cell, Ray reference, version) of pending refits
     _refit_backend: str | None = None  # The backend that the trainer passed to `init_collective`.
@@ -96,12 +105,13 @@ class MegatronGeneration(Generation):
         skip_weight_load: bool = False,
         reserved_http_server_ports: Mapping[int, int] | None = None,
         *,
+        weights_path: str | os.PathLike[str] | None = None,
         hf_checkpoint: str | None = None,
         sampling: SamplingParams | None = None,
         pad_token_id: int | None = None,
         **options: Any,
     ) -> None:
-        own = setup.config_of(cluster, config)
+        own = setup.config_of(cluster or policy, config)
         self.cfg: Any = config
         if not isinstance(config, RolloutConfig):
             self.cfg = config["generation"]
@@ -115,6 +125,10 @@ class MegatronGeneration(Generation):
             (policy and not own.colocate, "policy generates in the trainer's processes, so colocate must be set"),
             (cluster and own.colocate, "cluster starts dedicated rollout cells, so colocate must not be set"),
             (policy and skip_weight_load, "skip_weight_load needs cluster, because policy already has its weights"),
+            (
+                weights_path and cluster and not skip_weight_load,
+                "weights_path needs skip_weight_load, and then a refit",
+            ),
             (processor is not None and not callable(processor), "processor must be a transformers processor"),
             (policy and ports is not None, "reserved_http_server_ports need cluster instead of policy"),
             (ports and not own.expose_http, "reserved_http_server_ports need expose_http, which is not set"),
@@ -138,9 +152,12 @@ class MegatronGeneration(Generation):
         self.pad_token_id = pad_token_id or 0
         self._calls = itertools.count()
         self._run = uuid.uuid4().hex[:8]
+        place: Any = cluster or policy
+        if not callable(place):
+            place = setup.actors_of(place, own) if policy else setup.actors_on(place, own, name_prefix)
         super().__init__(
             own,
-            setup.actors_on(cluster, own, name_prefix) if isinstance(cluster, Cluster) else cluster or policy,  # type: ignore[arg-type]
+            place,
             hf_checkpoint=checkpoint,
             ports={cell: ports[rank] for cell, rank in enumerate(leaders)} if ports is not None else None,
             **options,
@@ -176,7 +193,7 @@ class MegatronGeneration(Generation):
         requests = self._requests(data, greedy)
         outputs = self.run(requests)
         self.check_failures(outputs)
-        return batch_of(outputs, requests, data, pad_token_id=self.pad_token_id)
+        return _like(data, batch_of(outputs, requests, data, pad_token_id=self.pad_token_id))
 
     async def generate_async(
         self, data: Mapping[str, Any], greedy: bool = False
@@ -203,7 +220,7 @@ class MegatronGeneration(Generation):
                 if failed > self.config.max_failed_fraction * len(requests):
                     raise GenerationFailed(describe_failure(row, output))
                 columns = take_rows(data, [row], of=len(requests))
-                yield row, batch_of([output], [requests[row]], columns, pad_token_id=self.pad_token_id)
+                yield row, _like(data, batch_of([output], [requests[row]], columns, pad_token_id=self.pad_token_id))
         finally:
             self.dispatcher.abort(rows)
 
@@ -252,6 +269,13 @@ class MegatronGeneration(Generation):
             return ray.put(False)
         return self.cells[shard_idx].leader.is_alive.remote()
 
+    def get_logger_metrics(self) -> dict[str, Any]:
+        """Return the engine metrics for NeMo RL's logger. As with its own Megatron backend, there are none."""
+        return {}
+
+    def clear_logger_metrics(self) -> None:
+        """Do nothing (see `get_logger_metrics`)."""
+
     def start_gpu_profiling(self) -> None:
         """Start the CUDA profiler in every rollout process. When colocated, the trainer does this instead."""
         if not self.config.colocate:
@@ -274,12 +298,16 @@ class MegatronGeneration(Generation):
     ) -> None:
         """Start recording the samples that are served over HTTP. Fetch them with `captured_tokens`.
 
-        `dp_cfg` and `staging_partition` configure NeMo RL's data plane and are ignored. With `capture_media`, each
-        output has the `images` of its prompt.
+        With `capture_media`, each output has the `images` of its prompt.
 
         Raises:
-            ValueError: HTTP is not exposed, or `top_logprobs` is not 0.
+            ValueError: HTTP is not exposed, `top_logprobs` is not 0, or `dp_cfg` enables NeMo RL's data plane.
         """
+        if isinstance(dp_cfg, Mapping) and dp_cfg.get("enabled") and staging_partition:
+            raise ValueError(
+                f"dp_cfg enables NeMo RL's data plane, but no tokens would reach its partition {staging_partition!r}; "
+                "turn off its token capture, or pass no dp_cfg and fetch the samples with captured_tokens()"
+            )
         if top_logprobs:
             raise ValueError(f"top_logprobs is {top_logprobs}, but must be 0; ask for them in each request instead")
         if not self.config.expose_http:
@@ -449,7 +477,7 @@ class MegatronGeneration(Generation):
         """Like `update_weights_from_collective`, over the group of `init_nccl_reshard_comm_group`."""
         return self.update_weights_from_collective(refit_timeout_s, version=version)
 
-    def prepare_for_generation(self, tags: Sequence[str] | None = None) -> bool:
+    def prepare_for_generation(self, tags: Sequence[str] | None = None, **for_other_backends: object) -> bool:
         """Start or wake the engines. The tag "colocated_refit" first copies the weights of the colocated trainer."""
         self._settle_refits()
         if tags is not None and "colocated_refit" in tags:

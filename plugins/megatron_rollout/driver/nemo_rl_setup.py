@@ -4,23 +4,26 @@ The configuration is a plain mapping. These keys are used:
 
 - `model_name`, `precision`, `max_total_sequence_length` and `megatron_cfg`.
 - In `generation`: the sampling parameters, `colocated.enabled`, `refit_transport` and `num_rollout_cells`.
-- In `generation.mcore_generation_config`: the fields of `LayoutConfig` and `EngineConfig`, `expose_http_server`,
-  `refit_backend`, `host` and `token`. Unknown keys there are ignored with a warning.
+- In `generation.mcore_generation_config`: the fields of `LayoutConfig` and `EngineConfig`, `max_model_len`,
+  `expose_http_server`, `refit_backend`, `host` and `token`. Unknown keys there are ignored with a warning.
+
+A cluster is our `Cluster` or NeMo RL's `RayVirtualCluster`.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
-from dataclasses import fields
+from dataclasses import fields, replace
 from ipaddress import ip_address
+from itertools import batched
 from typing import Any
 
 from megatron_rollout.config import (
-    EXPERTS_OVER_TP,
     KV_MODES,
     ConfigError,
     EngineConfig,
@@ -41,6 +44,7 @@ logger = logging.getLogger(__name__)
 _LAYOUT = {f.name for f in fields(LayoutConfig)}
 _ENGINE = {f.name for f in fields(EngineConfig)}
 _SERVER = {"host", "token"}
+_TRANSLATED = {"max_model_len", "expose_http_server", "refit_backend"}
 _EXPERTS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
 
 
@@ -50,6 +54,11 @@ _EXPERTS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
 def layout_of(megatron_cfg: Mapping[str, Any]) -> LayoutConfig:
     """Return the parallel layout in `megatron_cfg`. Missing or None keys take Megatron's defaults."""
     return LayoutConfig(**{key: megatron_cfg[key] for key in _LAYOUT if megatron_cfg.get(key) is not None})
+
+
+def _expert_ranks(megatron_cfg: Mapping[str, Any]) -> int:
+    """Return the number of ranks that share the experts of a layer."""
+    return math.prod(megatron_cfg.get(name) or 1 for name in _EXPERTS)
 
 
 def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,7 +97,10 @@ def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 def nvlink_domain_span(config: RolloutConfig | Mapping[str, Any]) -> int:
     """Return how many GPUs must share an NVLink domain. When colocated, the training layout counts too."""
     own = config_of(None, config)
-    return max(own.layout.span, own.train_layout.span if own.colocate and own.train_layout is not None else 1)
+    if not own.colocate or own.train_layout is None:
+        return own.layout.span
+    experts = 1 if isinstance(config, RolloutConfig) else _expert_ranks(config["megatron_cfg"])
+    return max(own.layout.span, own.train_layout.span, experts)
 
 
 def init_cluster_placement_groups(cluster: Cluster, config: RolloutConfig | Mapping[str, Any]) -> None:
@@ -98,7 +110,25 @@ def init_cluster_placement_groups(cluster: Cluster, config: RolloutConfig | Mapp
         ValueError: The cells do not need exactly the cluster's bundles.
         TimeoutError: Ray found no room within `timeouts.reserve_s`.
     """
-    places_of(cluster, config_of(cluster, config))
+    if isinstance(cluster, Cluster):
+        places_of(cluster, config_of(cluster, config))
+    else:
+        _reserve_bundles(cluster, config)
+
+
+def _reserve_bundles(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> list[Any]:
+    """Let a `RayVirtualCluster` reserve its bundles, and return their scheduling strategies in the order of the ranks."""
+    from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+    strategy = None if config_of(cluster, config).colocate else "PACK"
+    spans_nodes = nvlink_domain_span(config) > cluster.num_gpus_per_node
+    groups = cluster._init_placement_groups(strategy=strategy, use_unified_pg=spans_nodes)
+    by_topology = cluster._sorted_bundle_indices  # Only a single group of GPUs has this order.
+    return [
+        PlacementGroupSchedulingStrategy(group, bundle)
+        for group in groups
+        for bundle in by_topology or range(group.bundle_count)
+    ]
 
 
 def frontend_ranks(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> list[int]:
@@ -109,6 +139,8 @@ def frontend_ranks(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> l
 
 def places_of(cluster: Cluster, config: RolloutConfig) -> list[list[Any]]:
     """Return Ray's `scheduling_strategy` for each rank of each cell."""
+    if not isinstance(cluster, Cluster):
+        return list(map(list, batched(_reserve_bundles(cluster, config), config.ranks_per_cell)))
     cells = Cells(config.num_cells, config.ranks_per_cell, config.layout.span)
     return cluster.place(cells, config.timeouts.reserve_s)
 
@@ -121,16 +153,16 @@ def is_colocated(config: Mapping[str, Any]) -> bool:
 # -- options ----------------------------------------------------------------------------------------------------------
 
 
-def validate_settings(master_config: Mapping[str, Any]) -> None:
-    """Validate a NeMo RL master configuration.
+def validate_settings(master_config: object) -> None:
+    """Validate a NeMo RL master configuration, which may be its pydantic model.
 
     Raises:
         ConfigError: The trainer is not Megatron, `recompute_kv_cache_after_weight_updates` contradicts the KV cache
             mode, or the layout is invalid. The message lists every problem.
     """
     problems = []
-    policy, grpo = master_config["policy"], master_config.get("grpo") or {}
-    recomputes = bool((grpo.get("async_grpo") or {}).get("recompute_kv_cache_after_weight_updates", False))
+    policy = _entry(master_config, "policy")
+    recomputes = bool(_entry(master_config, "grpo", "async_grpo", "recompute_kv_cache_after_weight_updates"))
     training, generation = policy.get("megatron_cfg") or {}, policy.get("generation") or {}
     if not training.get("enabled"):
         problems.append("generation by Megatron needs the Megatron trainer: megatron_cfg.enabled is not set")
@@ -142,6 +174,13 @@ def validate_settings(master_config: Mapping[str, Any]) -> None:
             "set it to True if and only if the mode is 'recompute'"
         )
     raise_if(problems + problems_of(merged_megatron_cfg, {"megatron_cfg": training, "generation": generation}))
+
+
+def _entry(config: Any, *path: str) -> Any:
+    """Follow keys or attributes, and return None if one is missing."""
+    for name in path:
+        config = config.get(name) if isinstance(config, Mapping) else getattr(config, name, None)
+    return config
 
 
 def problems_of(check: Callable[[Any], Any], config: Any) -> list[str]:
@@ -165,11 +204,13 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
     own = dict(generation.get("mcore_generation_config") or {})
     colocate = is_colocated(config)
     engine = {name: value for name, value in own.items() if name in _ENGINE and value is not None}
-    if (length := config.get("max_total_sequence_length")) is not None:
+    if engine.get("num_cuda_graphs") == -1:  # megatron-core's value for its default.
+        del engine["num_cuda_graphs"]
+    if (length := own.get("max_model_len") or config.get("max_total_sequence_length")) is not None:
         engine.setdefault("max_sequence_length", length)
     if (precision := config.get("precision")) is not None:
         engine.setdefault("dtype", precision)
-    known = _ENGINE | _LAYOUT | _SERVER | {"expose_http_server", "refit_backend"} | set(config["megatron_cfg"])
+    known = _ENGINE | _LAYOUT | _SERVER | _TRANSLATED | {*_EXPERTS} | set(config["megatron_cfg"])
     if unread := sorted(set(own) - known):
         logger.warning("mcore_generation_config: %s have no effect on rollout cells", ", ".join(unread))
     transport, backend = generation.get("refit_transport"), None
@@ -178,10 +219,12 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
     if transport == "mcore":
         backend = own.get("refit_backend") or "gloo"
     effective = effective_megatron_cfg(config)
-    experts = {name: effective.get(name) or 1 for name in _EXPERTS}
-    raise_if(f"{name} {size}: {EXPERTS_OVER_TP}" for name, size in experts.items() if size != 1)
+    layout = layout_of(effective)
+    if (ranks := _expert_ranks(effective)) > layout.tensor_model_parallel_size:
+        logger.warning("rollout cells shard experts across their TP ranks, so they use TP %d for EP x ETP", ranks)
+        layout = replace(layout, tensor_model_parallel_size=ranks)
     return RolloutConfig(
-        layout=layout_of(effective),
+        layout=layout,
         engine=EngineConfig.for_device(device, **engine),
         train_layout=layout_of(config["megatron_cfg"]) if colocate else None,
         colocate=colocate,
@@ -195,13 +238,16 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
 
 
 def config_of(cluster: Any, config: RolloutConfig | Mapping[str, Any]) -> RolloutConfig:
-    """Return `config` as a `RolloutConfig` for `cluster`, translating it if necessary."""
+    """Return `config` as a `RolloutConfig` for a cluster or a policy, translating it if necessary."""
     if isinstance(config, RolloutConfig):
         return config
     from megatron_rollout.device import on_gpu  # Imported late, because it loads torch.
 
     device = "cuda" if on_gpu() else "cpu"
-    return rollout_config(config, device=device, world_size=getattr(cluster, "world_size", None))
+    size = (
+        len(cluster.worker_group.workers) if hasattr(cluster, "worker_group") else getattr(cluster, "world_size", None)
+    )
+    return rollout_config(config, device=device, world_size=size() if callable(size) else size)
 
 
 def sampling_of(config: Mapping[str, Any]) -> SamplingParams:
@@ -243,6 +289,16 @@ def actors_on(cluster: Cluster, config: RolloutConfig, name: str) -> MakeActors:
     return make
 
 
+def actors_of(policy: Any, config: RolloutConfig) -> MakeActors:
+    """Return a function that selects a cell's actors from the workers of a NeMo RL policy, or raise ConfigError."""
+    workers = policy.worker_group.workers
+    if not all(hasattr(worker, "host_rollout") for worker in workers):
+        raise ConfigError(
+            ["colocated generation runs in the policy's workers, which must extend RolloutWorker; NeMo RL's own do not"]
+        )
+    return lambda cell: workers[cell * config.ranks_per_cell : (cell + 1) * config.ranks_per_cell]
+
+
 # -- addresses --------------------------------------------------------------------------------------------------------
 
 
@@ -257,13 +313,16 @@ class PortHolder(HeldPort):
 
 
 def reserve_http_server_addresses(
-    cluster: Cluster, policy_config: RolloutConfig | Mapping[str, Any]
+    cluster: Cluster,
+    policy_config: RolloutConfig | Mapping[str, Any] | None = None,
+    *,
+    config: RolloutConfig | Mapping[str, Any] | None = None,
 ) -> tuple[list[str], dict[int, int], list[Any]]:
     """Reserve an HTTP address for each cell before any rollout process starts.
 
     Args:
         cluster: The resources of the rollout cells. Its placement groups are reserved if necessary.
-        policy_config: A `RolloutConfig` or a NeMo RL policy configuration.
+        policy_config, config: Two names for a `RolloutConfig` or a NeMo RL policy configuration.
 
     Returns:
         (base URLs, {leader rank: port}, holder actors), in cell order. The caller must `ray.kill` the holders once the
@@ -275,7 +334,9 @@ def reserve_http_server_addresses(
     """
     import ray
 
-    config = config_of(cluster, policy_config)
+    if (config := config or policy_config) is None:
+        raise TypeError("reserve_http_server_addresses needs config")
+    config = config_of(cluster, config)
     remote = ray.remote(num_cpus=0, max_restarts=0)(PortHolder)
     leaders = [cell[0] for cell in places_of(cluster, config)]
     holders = [remote.options(scheduling_strategy=place).remote(config.host) for place in leaders]

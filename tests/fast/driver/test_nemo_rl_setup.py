@@ -5,12 +5,14 @@ from __future__ import annotations
 import copy
 import logging
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from config_support import CP, PP, TP, problems_of
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic import BaseModel
 
 from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, rollout_spec
 from megatron_rollout.driver.nemo_rl_setup import (
@@ -52,10 +54,48 @@ def test_explicit_generation_cp_is_rejected(colocated: bool) -> None:
     assert "--pipeline-model-parallel-size must be an integer >= 1" in problems[1]  # Both problems are reported.
 
 
-def test_expert_parallelism_is_rejected() -> None:
-    config = layouts({TP: 2}, {"expert_model_parallel_size": 2})
-    [problem] = problems_of(rollout_config, config, device="cpu", world_size=2)
-    assert problem.startswith("expert_model_parallel_size 2: experts are sharded across the tensor-parallel ranks")
+@pytest.mark.parametrize(("tp", "ep", "etp", "ranks"), [(2, 2, 1, 2), (4, 2, None, 4), (2, 8, 1, 8), (1, 2, 2, 4)])
+def test_a_cell_has_at_least_the_ranks_that_share_the_experts(tp, ep, etp, ranks) -> None:
+    config = layouts({TP: tp}, {"expert_model_parallel_size": ep, "expert_tensor_parallel_size": etp})
+    own = rollout_config(config, device="cpu", world_size=8)
+    assert (own.layout.tensor_model_parallel_size, own.num_cells) == (ranks, 8 // ranks)
+    cluster = SimpleNamespace(world_size=lambda: 8)  # As in NeMo RL, this is a method.
+    assert MegatronGeneration.frontend_ranks(cluster, config) == list(range(0, 8, ranks))
+
+
+def test_the_experts_of_a_colocated_trainer_count_for_the_nvlink_domain() -> None:
+    config = layouts({TP: 2, "expert_model_parallel_size": 8}, {"expert_model_parallel_size": 4}, colocated=True)
+    assert MegatronGeneration.nvlink_domain_span(config) == 8
+
+
+def test_the_engine_takes_max_model_len_and_an_automatic_number_of_graphs() -> None:
+    config = layouts({}, {"max_model_len": 96, "num_cuda_graphs": -1}) | {"max_total_sequence_length": 128}
+    engine = rollout_config(config, device="cpu", world_size=1).engine
+    assert (engine.max_sequence_length, engine.num_cuda_graphs) == (96, None)
+
+
+def test_the_master_configuration_may_be_a_pydantic_model() -> None:
+    class Section(BaseModel, extra="allow"):
+        pass
+
+    grpo = Section(async_grpo=Section(recompute_kv_cache_after_weight_updates=True))
+    MegatronGeneration.validate_settings(
+        Section(policy=layouts({}, {"kv_cache_management_mode": "recompute"}), grpo=grpo)
+    )
+    with pytest.raises(ConfigError, match="if and only if the mode is 'recompute'"):
+        MegatronGeneration.validate_settings(Section(policy=layouts({}), grpo=grpo))
+
+
+def test_what_the_cells_cannot_do_for_nemo_rl_is_refused(tmp_path) -> None:
+    policy = SimpleNamespace(worker_group=SimpleNamespace(workers=[object()]))
+    with pytest.raises(ConfigError, match="must extend RolloutWorker"):
+        MegatronGeneration(layouts({}, colocated=True), policy=policy, hf_checkpoint=str(tmp_path))
+    with pytest.raises(ConfigError, match="weights_path needs skip_weight_load"):
+        MegatronGeneration(
+            layouts({}), cluster=print, hf_checkpoint=str(tmp_path), weights_path="step_3/policy/weights"
+        )
+    with pytest.raises(ValueError, match="no tokens would reach its partition 'staging'"):
+        MegatronGeneration.setup_token_capture(None, {"enabled": True, "impl": "transfer_queue"}, "staging")
 
 
 @pytest.mark.parametrize(
