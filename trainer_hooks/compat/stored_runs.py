@@ -5,8 +5,10 @@ Commits b584427 and e1b3eb7 both wrote files without a format version, so the mi
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import json
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -26,7 +28,8 @@ def migrate_event(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def migrate_run_state(state: dict[str, Any], path: Path) -> None:
-    """Add what b584427 did not store to the contents of the `run.json` at `path`."""
+    """Add what earlier releases did not store to the contents of the `run.json` at `path`."""
+    state["data"].setdefault("legacy_reading", True)  # Up to 31bfec3. The prompts of a run must not change.
     if "day" in state["data"]:
         return
     state["tool_key"] = ""  # That release ignored the tools column, and the prompts must not change.
@@ -48,6 +51,17 @@ def migrate_data_position(position: dict[str, Any], prompts: Any) -> dict[str, A
     if position["content"] != digest.hexdigest()[:16]:
         return position
     return {**position, "content": prompts.state_dict()["content"]}
+
+
+def legacy_conversation(cell: str) -> object:
+    """Return the prompt that 31bfec3 read from a cell of a table. Messages as NumPy prints them remained text."""
+    if re.match(r"\s*\[\s*\{", cell):
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                messages = json.loads(json.dumps(parse(cell.strip())))
+                if all(isinstance(message, dict) and "role" in message for message in messages):
+                    return messages
+    return cell
 
 
 def migrate_task_files(directory: Path) -> dict[str, str]:

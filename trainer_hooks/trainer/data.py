@@ -1,7 +1,7 @@
 """Samples and the prompt data that they come from, iterated in epochs with a resumable position.
 
 Each record of `--prompt-data` has the prompt under `--input-key`, the reference answer under `--label-key`, tool
-schemas under `--tool-key`, and anything else that a reward needs under `--metadata-key`.
+schemas under `--tool-key`, and anything else that a reward needs under `--metadata-key` or in further columns.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from megatron_rollout.compat._adapters import old_arguments, old_members
 from trainer_hooks.compat import _adapters as _old
 from trainer_hooks.trainer.prompt_files import read_records
 from trainer_hooks.trainer.prompt_files import split_slice as split_slice
+from trainer_hooks.trainer.prompt_values import decoded
 
 # Matches calls of `strftime_now`, through which chat templates get the current date.
 _TODAY = re.compile(r"""strftime_now\(\s*(?P<quote>["'])(?P<form>.*?)(?P=quote)\s*\)""")
@@ -47,7 +48,7 @@ class Sample:
             it.
         weight_versions: `[[start, version], ...]`: the weight version of the response tokens from each start on.
         reward: A number, or a mapping from which `--reward-key` selects one.
-        metadata: The record's `--metadata-key` column, and its tools under "tools".
+        metadata: The record's `--metadata-key` column, its further columns, and its tools under "tools".
         train_metadata: Passed to the loss, not to the reward.
         remove_sample: Whether to exclude the sample from the loss.
         cell: The rollout cell that generated it, or -1.
@@ -116,6 +117,8 @@ class PromptData:
         tokenizer: Its chat template renders the prompts, with `template_kwargs`. None uses them as they are.
         shuffle: Whether to shuffle each epoch. The order depends only on `seed` and the epoch.
         day: When the run started. It is saved with the position (see `on_day`).
+        metadata_columns: The further columns that are added to the metadata, by default all. A resume ignores changes.
+        legacy_reading: Whether to read the file as 31bfec3 did. It is saved with the position.
 
     Raises:
         OSError: The file cannot be read.
@@ -137,6 +140,8 @@ class PromptData:
         seed: int = 0,
         day: datetime | None = None,
         tool_key: str = "tools",
+        metadata_columns: Sequence[str] | None = None,
+        legacy_reading: bool = False,
     ) -> None:
         if tokenizer is not None and not getattr(tokenizer, "chat_template", None):
             raise ValueError("--apply-chat-template: the tokenizer of --hf-checkpoint has no chat template")
@@ -145,25 +150,37 @@ class PromptData:
         self.shuffle = shuffle
         self.seed = seed
         self.day = day or datetime.now()
+        self.legacy_reading = legacy_reading
         self.prompts: list[Prompt] = []
         content = hashlib.sha256()
-        for where, record in read_records(path, option, [input_key, label_key] if label_key else [input_key]):
+        keys = [input_key, label_key] if label_key else [input_key]
+        optional = [metadata_key, tool_key, *(metadata_columns or ())]
+        takes_all = metadata_columns is None and not legacy_reading
+        records = read_records(path, option, keys, optional=optional, further=takes_all, legacy=legacy_reading)
+        for name in metadata_columns or ():
+            if records and not any(name in record for _, record in records):
+                raise ValueError(f"{option} {path}: no record has the column {name!r} (--metadata-columns)")
+        if len(records) == 1:
+            _reject_whole_table(*records[0], input_key)
+        for where, record in records:
             value = _value(record, input_key, "--input-key", where)
             label = _value(record, label_key, "--label-key", where) if label_key else None
-            metadata = _json_column(record.get(metadata_key))
+            metadata = decoded(record.get(metadata_key))
             metadata = {} if metadata is None else metadata
             if not isinstance(metadata, dict):
-                got = type(metadata).__name__
+                got = f"{metadata!r:.80}"
                 raise ValueError(f"{where}: {metadata_key!r} (--metadata-key) must be an object or its JSON, got {got}")
             used = {"prompt": value, "label": label, "metadata": metadata}
-            text, tools = value, _json_column(record.get(tool_key))
+            text, tools = value, decoded(record.get(tool_key))
             if tokenizer is not None:
                 options = dict(template_kwargs or {})
                 if tools:
                     options["tools"] = used["tools"] = _checked_tools(tools, tool_key, tokenizer, where)
                 text = _templated(value, input_key, tokenizer, options, where)
-            if isinstance(tools, list):
+            if isinstance(tools, list) or (tools and not legacy_reading):
                 metadata = {"tools": tools} | metadata
+            further = [name for name in record if name not in (*keys, *optional)] if takes_all else metadata_columns
+            metadata = {name: record.get(name) for name in further or ()} | metadata
             self.prompts.append(Prompt(_checked(text, input_key, where), label, metadata))
             content.update(json.dumps(used, sort_keys=True).encode())
         self._content = content.hexdigest()[:16]
@@ -192,7 +209,8 @@ class PromptData:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position and a fingerprint of the data, as JSON values."""
-        return {"samples": self._samples, "groups": self._groups, "day": self.day.isoformat(), **self._identity()}
+        position = {"samples": self._samples, "groups": self._groups}
+        return {**position, "day": self.day.isoformat(), "legacy_reading": self.legacy_reading, **self._identity()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume at a saved position. `n_samples_per_prompt` may have changed.
@@ -244,12 +262,15 @@ def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
     return record[key]
 
 
-def _json_column(value: Any) -> Any:
-    """Decode a column that holds JSON as a string. Any other value is returned as it is."""
-    try:
-        return json.loads(value or "null") if isinstance(value, str) else value
-    except (ValueError, RecursionError):
-        return value
+def _reject_whole_table(where: str, record: Mapping[str, Any], key: str) -> None:
+    """Raise ValueError if the only record of a file wraps the rows, or holds them by column."""
+    prompt = record.get(key)
+    is_prompt = isinstance(prompt, str) or (isinstance(prompt, list) and all(isinstance(one, dict) for one in prompt))
+    if not is_prompt and any(isinstance(value, dict | list) for value in record.values()):
+        raise ValueError(
+            f"{where}: no prompt under {key!r} (--input-key) in the file's only object, which has "
+            f"{', '.join(record):.200}; if it holds the whole table, save one object per row (orient='records' in pandas)"
+        )
 
 
 def _checked_tools(tools: Any, key: str, tokenizer: Any, where: str) -> list[dict[str, Any]]:

@@ -23,7 +23,7 @@ from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
-from trainer_hooks.arguments import add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
+from trainer_hooks.arguments import BACKENDS, add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.data import split_slice
 from trainer_hooks.trainer.rewards import REWARDS
@@ -65,7 +65,7 @@ def build_parser() -> argparse.ArgumentParser:
     """Return the parser of the built-in trainer, with the advanced option groups last."""
     parser = _Parser(
         prog="python -m trainer_hooks.trainer",
-        usage="%(prog)s --rollout-backend megatron [OPTION ...]",
+        usage="%(prog)s [OPTION ...]",
         description="RL post-training with Megatron rollouts on independent DP cells. Without data and checkpoint it "
         "trains a tiny model on a built-in task, which also works on the CPU.",
         formatter_class=partial(argparse.HelpFormatter, max_help_position=44),
@@ -96,6 +96,8 @@ def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     add("--input-key", str, "Field that holds the prompt.", "input", needs="--prompt-data")
     add("--label-key", str, "Field that holds the label for the reward.", needs="--prompt-data")
     add("--metadata-key", str, "Field that holds extra data for the reward.", "metadata", needs="--prompt-data")
+    further = "Further fields that the reward gets in its metadata (default: all). Without names, it gets none."
+    add("--metadata-columns", str, further, nargs="*", metavar="NAME", needs="--custom-rm-path")
     add("--tool-key", str, "Key of the tool schemas for the chat template.", "tools", needs="--prompt-data")
     add("--apply-chat-template", None, "Format prompts with the tokenizer's chat template.")
     switches = "Chat template arguments as JSON, such as '{\"enable_thinking\": false}'."
@@ -117,6 +119,8 @@ def _add_rollout(parser: argparse.ArgumentParser) -> None:
     add("--rollout-shuffle", None, "Shuffle the prompts in each epoch.")
     add("--eval-interval", count, "Also evaluate every this many rollouts.", needs="--eval-prompt-data")
     servers = "HOST:PORT of each running SGLang server to generate on."
+    engine = "Inference engine (default: megatron, or sglang with --rollout-external-engine-addrs)."
+    add("--rollout-backend", BACKENDS, engine, "sglang")
     add("--rollout-external-engine-addrs", str, servers, nargs="+", needs="--rollout-backend sglang")
     add = option_group(parser, "Advanced: sampling")
     add("--rollout-top-p", share, "Top-p (nucleus) sampling threshold.", 1.0)
@@ -262,6 +266,8 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     args.given = frozenset(name for name in defaults if getattr(args, name) is not None)
     for name in defaults.keys() - args.given:
         setattr(args, name, defaults[name])
+    if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
+        args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
     args.use_critic = args.use_critic or args.advantage_estimator == "ppo"
     for name in (*(f"rollout_{n}" for n in _LAYOUT[:2]), *(f"critic_{n}" for n in _LAYOUT)):
@@ -416,10 +422,7 @@ def _backend(args: argparse.Namespace) -> Iterator[str]:
             yield "--update-weight-disk-dir needs --refit-transport disk"
         return
     if not addresses:
-        yield (
-            "--rollout-backend megatron is needed, or for the default, sglang, "
-            "--rollout-external-engine-addrs HOST:PORT …"
-        )
+        yield "--rollout-backend sglang needs --rollout-external-engine-addrs HOST:PORT …"
     elif args.num_rollout_cells not in (None, len(addresses)):
         yield f"--num-rollout-cells {args.num_rollout_cells}: --rollout-external-engine-addrs names {len(addresses)}"
     if transport == "broadcast":

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ast
-import codecs
 import csv
 import io
-import json
 import logging
 import re
 from collections.abc import Iterator, Sequence
@@ -14,18 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
+from trainer_hooks.compat.stored_runs import legacy_conversation
+
 logger = logging.getLogger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".tab", ".txt")
 _DELIMITERS = ",;\t|"
 #: Titles and notes may precede the header by this many lines.
 _HEADER_LINES = 50
-_BOMS = {
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
 _RESAVE = 'save it as "CSV UTF-8"'
 
 type _Row = tuple[int, list[str]]
@@ -41,23 +34,31 @@ class _Header:
     padded: bool
 
 
-def read_table(data: bytes, source: str, keys: Sequence[str]) -> Iterator[tuple[str, dict[str, object]]]:
+def read_table(
+    data: bytes, source: str, keys: Sequence[str], *, legacy: bool = False
+) -> Iterator[tuple[str, dict[str, object]]]:
     """Yield each row's location and its cells by column.
 
     Args:
-        keys: The columns that every row must fill. The first holds the prompt, and identifies the header.
+        keys: The columns that identify the header. The first holds the prompt.
+        legacy: See `read_records`.
 
     Raises:
         ValueError: The table is damaged or ambiguous.
     """
     csv.field_size_limit(2**31 - 1)
-    lines = io.StringIO(_decode(data, source), newline=None).readlines()
+    text = _decode(data, source)
+    # If no line ends in a bare LF, the line breaks within the cells may have been converted with the others.
+    lines = io.StringIO(text, newline=None if legacy or not re.search(r"(?<!\r)\n", text) else "").readlines()
     if not any(line.strip() for line in lines):
         return
     header, rows = _parse(lines, source, keys)
-    for name in keys:
-        if header.names.count(name) > 1:
+    if header.delimiter == "\t" and len(header.names) > 1 and not legacy and _is_unquoted(lines, header, rows, source):
+        rows = _rows(lines, header, source, quoted=False)
+    for name in {name for name in header.names if name and header.names.count(name) > 1}:
+        if name in keys:
             raise ValueError(f"{source}, line {header.index + 1}: two columns are called {name!r}; rename one")
+        logger.warning("%s has two columns called %r; only the last is read.", source, name)
     for number, cells in rows:
         where = f"{source}, line {number}"
         if not any(cell.strip() for cell in cells) or _names(cells, keys) == header.names:
@@ -69,22 +70,19 @@ def read_table(data: bytes, source: str, keys: Sequence[str]) -> Iterator[tuple[
             )
         cells += [""] * (len(header.names) - len(cells))
         record = {name: cell for name, cell in zip(header.names, cells, strict=False) if name}
-        for name in keys:
-            if name in record and not record[name].strip():
-                raise ValueError(f"{where}: the column {name!r} is empty; fill it, or remove the row")
-        yield where, {name: _conversation(cell) if name in keys[:1] else cell for name, cell in record.items()}
+        yield (
+            where,
+            {name: legacy_conversation(cell) if legacy and name in keys[:1] else cell for name, cell in record.items()},
+        )
 
 
 def _decode(data: bytes, source: str) -> str:
-    encoding = next((name for mark, name in _BOMS.items() if data.startswith(mark)), "utf-8-sig")
-    if encoding == "utf-8-sig" and b"\0" in data[:2]:
-        encoding = "utf-16-be" if data[0] == 0 else "utf-16-le"
     try:
-        return data.decode(encoding).removesuffix("\x1a")
+        return data.decode("utf-8-sig").removesuffix("\x1a")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         # Western text has few accented letters in a row. Other scripts, and damaged UTF-8, would be misread.
-        if encoding == "utf-8-sig" and not re.search(rb"[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2\x80", data):
+        if not re.search(rb"[\x80-\xff]{4}|[\xc2\xc3][\x80-\xbf]|\xe2\x80", data):
             with suppress(UnicodeDecodeError):
                 text = data.decode("cp1252")
                 shown = text[max(0, error.start - 20) : error.start + 20]
@@ -132,12 +130,17 @@ def _headers(lines: list[str], source: str, keys: Sequence[str]) -> list[_Header
 
 
 def _names(cells: list[str], keys: Sequence[str]) -> list[str]:
-    """Return the column names. One that differs from a key only in case takes the key's spelling."""
+    """Return the column names, in the spelling of the keys."""
     names = [cell.strip().lstrip("\ufeff") for cell in cells]
-    spelling = {key.casefold(): key for key in keys if key not in names}
     while names and not names[-1]:
         names.pop()
-    return [spelling.get(name.casefold(), name) for name in names]
+    return respelled(names, keys)
+
+
+def respelled(names: Sequence[str], keys: Sequence[str]) -> list[str]:
+    """Give a name that differs from a key only in case the key's spelling, unless another name has it."""
+    spelling = {key.casefold(): key for key in keys if key not in names}
+    return [name if name in keys else spelling.get(name.casefold(), name) for name in names]
 
 
 def _rows(lines: list[str], header: _Header, source: str, *, quoted: bool = True) -> list[_Row]:
@@ -166,12 +169,25 @@ def _overflows(cells: list[str], header: _Header) -> bool:
     return any(cell.strip() for cell in cells[len(header.names) :])
 
 
-def _conversation(cell: str) -> object:
-    """Return the messages in a cell that holds them as JSON or, as pandas writes them, as a Python literal."""
-    if re.match(r"\s*\[\s*\{", cell):
-        for parse in (json.loads, ast.literal_eval):
-            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-                messages = json.loads(json.dumps(parse(cell.strip())))
-                if all(isinstance(message, dict) and "role" in message for message in messages):
-                    return messages
-    return cell
+def _is_unquoted(lines: list[str], header: _Header, rows: list[_Row], source: str) -> bool:
+    """Return whether the quotes of a TSV file are part of its text. `rows` were read as if they enclosed values.
+
+    Raises:
+        ValueError: Both readings give a whole table, with different rows.
+    """
+    table = [line for line in lines[header.index :] if line.strip()]
+    if '"' in table[0] or not all("\t" in line for line in table):
+        return False
+    whole = len({line.count("\t") for line in table}) == 1
+    for number, cells in rows:
+        if any("\t" in cell and (whole or "\n" in cell) for cell in cells):
+            problem = (
+                f'{source}, line {number}: a " begins either a value with tabs, or plain text that a later " would '
+                "merge with the cells that follow; save the file as CSV or JSONL, or quote every cell and the header"
+            )
+            if whole:
+                raise ValueError(problem)
+            logger.warning("%s. It is read as one value.", problem)
+            return False
+    # A program that quotes would have quoted a cell with a quote inside.
+    return whole and any('"' in cell and cell.lstrip()[0] != '"' for line in table for cell in line.split("\t"))

@@ -55,6 +55,50 @@ def refuse(capsys: pytest.CaptureFixture[str], *argv: str) -> list[str]:
     return lines
 
 
+def test_the_backend_is_megatron_unless_servers_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+    for options, backend in (([], "megatron"), (["--rollout-external-engine-addrs", "h:1"], "sglang")):
+        validate(args := parse_args(options))
+        assert args.rollout_backend == backend
+    (line,) = refuse(capsys, "--rollout-backend", "sglang")
+    assert "needs --rollout-external-engine-addrs" in line
+
+
+@pytest.mark.parametrize(
+    ("options", "metadata"),
+    [
+        ("--rm-type exact_match", {}),
+        ("--custom-rm-path my.reward", {"tests": "f(1)", "source": "web"}),
+        ("--custom-rm-path my.reward --metadata-columns tests", {"tests": "f(1)"}),
+        ("--custom-rm-path my.reward --metadata-columns", {}),
+    ],
+)
+def test_a_custom_reward_gets_the_further_columns(checkpoint: Path, options: str, metadata: dict[str, str]) -> None:
+    Path("prompts.csv").write_text("input,tests,source\na>,f(1),web\n")
+    args = parse_args(f"--hf-checkpoint {checkpoint} --prompt-data prompts.csv {options}".split())
+    validate(args)
+    add_dimensions(args)
+    assert read_prompts(args, read_tokenizer(args))[0].next_batch(1)[0].metadata == metadata
+
+
+@pytest.mark.parametrize("saved", [{}, {"legacy_reading": True}, {"legacy_reading": False}])
+def test_only_a_run_that_began_in_an_earlier_release_keeps_empty_labels(
+    checkpoint: Path, saved: dict[str, bool]
+) -> None:
+    Path("prompts.jsonl").write_text('{"input": "a>", "label": null}')
+    Path("saved/rollout-0000000").mkdir(parents=True)
+    state = dict(run="r", shards="", rollout_id=0, version=1, steps={}, files={}, data={"day": "2026-01-01", **saved})
+    Path("saved/rollout-0000000/run.json").write_text(json.dumps(state))
+    args = parse_args(
+        f"--hf-checkpoint {checkpoint} --prompt-data prompts.jsonl --label-key label --load saved".split()
+    )
+    add_dimensions(args)
+    if saved.get("legacy_reading", True):
+        assert read_prompts(args, read_tokenizer(args))[0].state_dict()["legacy_reading"]
+    else:
+        with pytest.raises(ValueError, match="the column 'label' is empty"):
+            read_prompts(args, read_tokenizer(args))
+
+
 def test_an_unknown_option_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     (line,) = refuse(capsys, "--no-such-option", "3")
     assert "--no-such-option" in line

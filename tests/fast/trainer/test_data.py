@@ -38,21 +38,23 @@ def numbered(n: int) -> list[dict[str, Any]]:
 
 def test_keys_blank_lines_and_metadata(write: Any) -> None:
     path = write(
-        b"\xef\xbb\xbf" + json.dumps({"q": "één", "a": 3, "extra": {"level": [1]}, "note": "ignored"}).encode(),
+        b"\xef\xbb\xbf" + json.dumps({"q": "één", "a": 3, "extra": {"level": [1]}, "note": "n"}).encode(),
         b"",
-        {"q": "two", "a": None, "extra": None},
+        {"q": "two", "a": 0, "extra": None},
     )
     data = PromptData(path, input_key="q", label_key="a", metadata_key="extra", n_samples_per_prompt=2)
     samples = data.next_batch(2)
     assert [(s.prompt, s.label, s.group_index, s.index) for s in samples] == [
         ("één", 3, 0, 0),
         ("één", 3, 0, 1),
-        ("two", None, 1, 2),
-        ("two", None, 1, 3),
+        ("two", 0, 1, 2),
+        ("two", 0, 1, 3),
     ]
-    assert samples[0].metadata == {"level": [1]} and samples[2].metadata == {}
+    assert samples[0].metadata == {"level": [1], "note": "n"} and samples[2].metadata == {}
     samples[0].metadata["level"].append(2)
-    assert samples[1].metadata == data.all()[0].metadata == {"level": [1]}, "samples of a prompt share nothing"
+    assert samples[1].metadata == data.all()[0].metadata == {"level": [1], "note": "n"}, (
+        "samples of a prompt share nothing"
+    )
 
 
 BAD_LINES = {
@@ -135,7 +137,7 @@ def test_parquet_dates_become_strings(tmp_path):
 @pytest.mark.parametrize("unit", ["line", "item", "row"])
 @pytest.mark.parametrize(
     ("prompt", "problem"),
-    [(None, "must be a string"), ([{"role": "user", "text": "1+1?"}], "needs a 'content'")],
+    [(None, "is empty"), ([{"role": "user", "text": "1+1?"}], "needs a 'content'")],
     ids=["D1-null-prompt", "D2-no-content"],
 )
 def test_a_record_without_text_is_an_error_with_its_number(tmp_path, unit, prompt, problem):
@@ -199,7 +201,7 @@ def test_content_parts_are_handled_as_on_the_server(write: Any) -> None:
         ([{"role": "tool", "content": "x"}], "a conversation begins with a user"),
         ([{"content": "x"}], "list of messages with a 'role'"),
         ([], "list of messages with a 'role'"),
-        (["x"], "list of messages with a 'role'"),
+        (["x"], "if it holds the whole table"),
     ],
 )
 def test_conversations_that_the_template_rejects(write: Any, value: Any, expected: str) -> None:

@@ -1,0 +1,57 @@
+"""Decode the lists and objects that a prompt file holds as text: JSON, or what Python and NumPy print."""
+
+from __future__ import annotations
+
+import ast
+import json
+import math
+import re
+from contextlib import suppress
+
+#: Strings, which stay as they are, and the parts of NumPy's output that are not Python literals.
+_NUMPY = re.compile(
+    r"""(?P<string>'(?:[^'\\]|\\.)*+'?|"(?:[^"\\]|\\.)*+"?)
+      | (?P<missing_comma>(?<=\})\s+(?=\{))
+      | (?P<nan>\bnan\b)
+      | \b(?:array|np\.\w+)(?=\() | ,\s*dtype=\w+""",
+    re.VERBOSE,
+)
+_MESSAGES = re.compile(r"""\s*\[\s*\{(?=\s*["']).*?["'](role|content|from)["']\s*:""", re.DOTALL)
+_PROSE_AFTER_LIST = re.compile(r"\}\s*\]\s+\w[^\]]*$")
+
+
+def is_empty(value: object) -> bool:
+    """Return whether a value is null, NaN or blank text, which are the ways in which tables store a missing one."""
+    if isinstance(value, str):
+        return not value.strip()
+    return value is None or (isinstance(value, float) and math.isnan(value))
+
+
+def decoded(value: object) -> object:
+    """Return what a text spells, or None for an empty value. Anything else is returned as it is."""
+    if is_empty(value):
+        return None
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+            return json.loads(json.dumps(ast.literal_eval(_NUMPY.sub(_as_literal, value.strip()))))
+    return value
+
+
+def _as_literal(match: re.Match[str]) -> str:
+    return {"string": match[0], "missing_comma": ",", "nan": "None"}.get(match.lastgroup or "", "")
+
+
+def conversation(prompt: object, where: str) -> object:
+    """Return the messages that a prompt spells, or else the prompt. Raise ValueError if they are damaged."""
+    if not isinstance(prompt, str) or not _MESSAGES.match(prompt):
+        return prompt
+    if isinstance(messages := decoded(prompt), list):
+        return messages
+    if _PROSE_AFTER_LIST.search(prompt):
+        return prompt
+    raise ValueError(
+        f"{where}: the prompt looks like a list of messages, but is cut off or is neither JSON nor a Python literal "
+        f"(it ends in {prompt[-40:]!r}); write it with json.dumps, or save the file as JSONL or Parquet"
+    )
