@@ -76,6 +76,26 @@ def test_streams_need_events():
         assert (x + 1).tolist() == [2, 2]
 
 
+def test_memory_is_not_freed_while_another_stream_uses_it():
+    x = torch.ones(2, device="cuda")
+    side = torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        x.add_(1)
+    del x
+    with pytest.raises(Fault, match="record_stream"):
+        torch.ones(2, device="cuda")
+
+
+def test_a_storage_that_was_resized_to_nothing_cannot_be_read():
+    x = torch.ones(2, device="cuda")
+    x.untyped_storage().resize_(0)
+    with pytest.raises(Fault, match="unmapped"):
+        x + 1
+    x.untyped_storage().resize_(8)
+    assert x.isnan().all()
+
+
 def test_collectives_follow_nccl():
     if not dist.is_initialized():
         dist.init_process_group("cpu:gloo,cuda:nccl", store=dist.HashStore(), rank=0, world_size=1)

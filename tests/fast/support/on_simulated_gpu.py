@@ -4,7 +4,7 @@ import os
 import sys
 from pathlib import Path
 
-from dist_utils import RankPool
+from dist_utils import DEFAULT_TIMEOUT_S, RankPool
 
 DIRECTORY = Path(__file__).parents[2] / "simulated_gpu"
 
@@ -15,10 +15,20 @@ def environment(capability=90, *, dry=False):
     return dict(SIMULATED_CUDA=str(capability), SIMULATED_CUDA_DRY=str(int(dry)), PYTHONPATH=os.pathsep.join(paths))
 
 
-def run_ranks(function, world, *args, capability=90, dry=False, timeout=280):
-    """Run `function(rank, world, *args)` on new ranks, each with a simulated GPU, and return their results."""
-    with RankPool(world, timeout=timeout, env=environment(capability, dry=dry)) as pool:
-        pool.run(_install)
+class SimulatedRanks(RankPool):
+    """A `RankPool` in which each rank has a simulated GPU."""
+
+    def __init__(self, world, *, capability=90, dry=False, timeout=DEFAULT_TIMEOUT_S):
+        super().__init__(world, timeout=timeout, env=environment(capability, dry=dry))
+
+    def _start(self):
+        super()._start()
+        self.run(_install)
+
+
+def run_ranks(function, world, *args, **options):
+    """Run `function(rank, world, *args)` on new `SimulatedRanks` with these options, and return their results."""
+    with SimulatedRanks(world, **options) as pool:
         return pool.run(function, *args)
 
 

@@ -20,6 +20,7 @@ struct Guard : impl::NoOpDeviceGuardImpl<DeviceType::CUDA> {
 };
 
 struct Hooks : at::CUDAHooksInterface {
+  void init() const override {}
   bool isBuilt() const override { return true; }
   bool hasPrimaryContext(DeviceIndex) const override { return false; }
 };

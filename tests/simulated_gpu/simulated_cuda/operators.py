@@ -63,10 +63,8 @@ class Operators(TorchDispatchMode):
             return copy(*args, **kwargs)
         if packet is aten._to_copy and from_cuda != to_cuda:
             return _move(args[0], kwargs.get("dtype"), kwargs.get("non_blocking", False))
-        if func is aten.set_.source_Storage:
-            tensor, storage = args
-            tensor.data = view_of(storage, tensor.dtype, (storage.nbytes() // tensor.itemsize,), (1,), 0)
-            return tensor
+        if func in (aten.set_.source_Storage, aten.set_.source_Storage_storage_offset):
+            return _set_storage(*args)
         return _run_on_device(func, operator, args, kwargs, tensors)
 
 
@@ -83,6 +81,13 @@ def _move(source, dtype, non_blocking):
         return copy(on_device(torch.empty_like(source, dtype=dtype)), source, non_blocking)
     target = torch.empty_like(on_host(source), dtype=dtype)
     return copy(pin(target) if non_blocking else target, source, non_blocking)
+
+
+def _set_storage(tensor, storage, offset=0, shape=None, stride=None):
+    shape = (storage.nbytes() // tensor.itemsize,) if shape is None else shape
+    stride = stride or torch.empty(shape, device="meta").stride()
+    tensor.data = view_of(storage, tensor.dtype, shape, stride, offset)
+    return tensor
 
 
 def _run_on_device(func, operator, args, kwargs, tensors):

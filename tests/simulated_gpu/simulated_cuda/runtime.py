@@ -6,10 +6,11 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import torch
+import torch.utils._device
 
 from simulated_cuda import gpu, graphs
 from simulated_cuda.gpu import memory
-from simulated_cuda.tensors import block_of, require_arrived, resize
+from simulated_cuda.tensors import block_of, map_tensors, require_arrived, resize
 
 #: By compute capability: the multiprocessors, the shared memory of one in KB, and the memory in GB.
 _GPUS = {80: (108, 164, 80), 89: (142, 100, 48), 90: (132, 228, 140), 100: (148, 228, 180)}
@@ -31,6 +32,8 @@ def install():
     torch.Tensor.record_stream = lambda tensor, stream: setattr(block_of(tensor), "shared", True)
     torch.Tensor.tolist = _once_arrived(torch.Tensor.tolist)
     torch.Tensor.numpy = _once_arrived(torch.Tensor.numpy)
+    torch.utils._device._device_constructors()  # `with torch.device(...)` must know torch's own functions.
+    torch.tensor = _reading_scalars_first(torch.tensor)
     resize_on_cpu = torch.UntypedStorage.resize_
     torch.UntypedStorage.resize_ = lambda storage, size: (resize if storage.is_cuda else resize_on_cpu)(storage, size)
 
@@ -38,6 +41,20 @@ def install():
 def _constant(value):
     """Return a new function each time, because Dynamo wants each of torch's functions to be another object."""
     return lambda *args, **options: value
+
+
+def _reading_scalars_first(create):
+    """`torch.tensor` reads a list of tensors with the dispatch mode turned off."""
+
+    def tensor(data, *args, **options):
+        first = data
+        while isinstance(first, (list, tuple)) and first:
+            first = first[0]
+        if first is not data and isinstance(first, torch.Tensor):
+            data = map_tensors(torch.Tensor.cpu, data)
+        return create(data, *args, **options)
+
+    return tensor
 
 
 def _once_arrived(read):
