@@ -122,6 +122,7 @@ STEPS = (
     Step("attention-dp", _tests("attention_dp", "-n 3"), 600),
     Step("attention-variants", _tests("attention_variants", "-n 8"), 420),
     Step("families", _tests("families", "-n 6"), 420),
+    Step("combined-features", _tests("combinations random_features", "-n 6"), 600),
     # The target for the ratios is 1.05. The weights take 42 and 50 GB of disk.
     Step("sglang-gpt-oss", _beside_sglang("gpt-oss-20b", "--skip-logprobs"), 600, ""),
     Step("sglang-gemma-4", _beside_sglang("gemma-4-26b-a4b", "--skip-logprobs"), 600, ""),

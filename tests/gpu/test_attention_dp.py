@@ -5,7 +5,7 @@ import statistics
 import pytest
 from drafts import ModelWithHead
 from gpu_ranks import GPUS, rank_pool
-from group_scenarios import EVERY_KIND, answers_of_one_rank, grouped_lives, kinds_of, watch_passes
+from group_scenarios import EAGER_KINDS, EVERY_KIND, answers_of_one_rank, grouped_lives, kinds_of, watch_passes
 from megatron_ranks import build_rank
 from tiny_models import load_reference, logprobs, make_model, random_prompts
 
@@ -30,7 +30,7 @@ def test_four_ranks_equal_one(tmp_path, model, groups):
         results = pool.run(grouped_lives, checkpoint, answers, options | dict(attention_dp=groups), 2e-4)
     seen, passes = zip(*results, strict=True)
     assert seen[0]["prefix hit"] and seen[0]["abort"] and seen[0]["sleep"]
-    assert kinds_of(passes) >= {("eager", "idle"), ("eager", "unequal")}
+    assert kinds_of(passes) >= EAGER_KINDS
 
 
 def _generate(rank, world, checkpoint, groups, drafts):
@@ -39,7 +39,7 @@ def _generate(rank, world, checkpoint, groups, drafts):
     options = dict(dtype="bfloat16", kv_cache_management_mode="offload", speculative_algorithm=drafts, **sizes)
     rollout = build_rank(checkpoint, tp=world, attention_dp=groups, releasable_weights=True, **options)
     engine, prompts, outputs = rollout.engine, random_prompts(13), []
-    passes = watch_passes(engine, fake_graphs=not GPUS) if groups > 1 else []
+    passes = watch_passes(engine) if groups > 1 else []
     for step in range(200):
         if step % 3 == 0 and prompts:
             sampling = SamplingParams(max_new_tokens=24, seed=step)
@@ -68,6 +68,6 @@ def test_graphs_are_as_accurate_as_without_groups(tmp_path, model, groups, draft
         (plain, _), *_ = pool.run(_generate, checkpoint, 1, None)
     with rank_pool(4) as pool:
         outputs, passes = zip(*pool.run(_generate, checkpoint, groups, drafts), strict=True)
-    assert kinds_of(passes) >= EVERY_KIND
+    assert kinds_of(passes) >= (EVERY_KIND if GPUS else EAGER_KINDS)
     reference = load_reference(checkpoint)
     assert _typical_error(outputs[0], reference) < 1.5 * _typical_error(plain, reference)

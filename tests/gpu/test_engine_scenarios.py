@@ -5,7 +5,7 @@ import pytest
 import torch
 from engine_scenarios import gpu_like_engine, live
 from engine_support import add_all, finish, full_precision_logits, plain_logits, prompts
-from interpreted_kernels import check_top_k_top_p
+from generation_kernels import check_top_k_top_p
 from tiny_models import make_model
 
 from megatron_rollout.types import SamplingParams

@@ -204,7 +204,7 @@ def test_paged_attention_equals_torch(backend: str) -> None:
 
 
 def test_filtered_rows_match_torch_and_non_finite_logits_are_noticed() -> None:
-    from interpreted_kernels import check_filters, check_non_finite_logits
+    from generation_kernels import check_filters, check_non_finite_logits
 
     check_filters("cuda")
     check_non_finite_logits("cuda")

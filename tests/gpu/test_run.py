@@ -16,7 +16,7 @@ from job_support import (
 
 SHORT = ["--colocate", "--warmup-steps", "40", "--rollout-kv-cache-gb", "2"]
 
-pytestmark = pytest.mark.timeout(DEADLINE_S + 60)
+pytestmark = [pytest.mark.timeout(DEADLINE_S + 60), pytest.mark.real_gpu("speed", "whole runs take too many steps")]
 
 
 def test_one_gpu_trains_and_generates(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from constraint_scenarios import constrained_lives
 from drafts import ModelWithHead, Script, head_agreement, speculative_lives
 from engine_support import add_all, finish, full_precision_logits, plain_logits, prompts
 from megatron_ranks import build_rank
+from sizes import sized
 
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.types import SamplingParams
@@ -42,18 +43,22 @@ def test_true_on_policy_gives_the_same_bits(make_rank):
     assert finish(engine) == expected and engine.draft_counts.tokens_per_step > 1.5
 
 
-def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank):
+@pytest.mark.parametrize(
+    "adaptive", [False, pytest.param(True, marks=pytest.mark.real_gpu("speed", "drafts must make steps faster"))]
+)
+def test_gumbel_drafts_foresee_the_kernels_noise_and_change_no_sample(make_rank, adaptive):
     """A repeated request finds its own records, so its drafts are right only if both sides have the same noise."""
     shared = dict(true_on_policy=True, sampling_noise="gumbel")
-    choices = ({}, NGRAM, dict(speculative_algorithm="ngram"))
-    plain, fixed, timed = (make_rank("small-cpu", **shared, **options).engine for options in choices)
+    plain = make_rank("small-cpu", **shared).engine
+    drafting = make_rank("small-cpu", **shared, **NGRAM | dict(speculative_adaptive=adaptive)).engine
+    texts = prompts(sized(12, 3), 8000)
     runs = []
-    for engine in (plain, fixed, fixed, timed, timed):
-        add_all(engine, prompts(12, 8000), lambda i: SamplingParams(max_new_tokens=200, ignore_eos=True, seed=i))
+    for engine in (plain, drafting, drafting):
+        add_all(engine, texts, lambda i: SamplingParams(max_new_tokens=sized(200, 120), ignore_eos=True, seed=i))
         runs.append({name: (out.output_ids, out.logprobs) for name, out in finish(engine).items()})
         engine.drop_prefix_cache()
     assert all(run == runs[0] for run in runs)
-    assert fixed.draft_counts.tokens_per_step > 1.5 and timed.draft_counts.accepted
+    assert drafting.draft_counts.accepted if adaptive else drafting.draft_counts.tokens_per_step > 1.5
 
 
 @pytest.mark.parametrize("model", ["0.5b", "latent", "delta"])

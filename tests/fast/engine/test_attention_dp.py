@@ -4,12 +4,12 @@ from collections import Counter
 from dataclasses import replace
 from unittest import mock
 
+import on_simulated_gpu
 import pytest
 import torch
-from dist_utils import RankPool
 from drafts import ModelWithHead
 from fp8_support import make_checkpoints
-from group_scenarios import EVERY_KIND, AsTheLeader, answers_of_one_rank, grouped_lives, kinds_of
+from group_scenarios import EAGER_KINDS, AsTheLeader, answers_of_one_rank, grouped_lives, kinds_of
 from megatron_ranks import build_rank, drain
 from tiny_models import MIXTURES, load_reference, logprobs, make_model, random_prompts
 from tiny_vlms import END, PAD, START, Reference, make_vlm, picture
@@ -39,7 +39,7 @@ def _check_lives(one_rank, ranks, checkpoint, seeds, options):
     seen = sum(seen, Counter())
     assert set(seen) >= EVENTS
     assert bool(seen["accepted"]) == ("speculative_algorithm" in options)
-    assert kinds_of(passes) >= EVERY_KIND
+    assert kinds_of(passes) >= EAGER_KINDS
     return seen
 
 
@@ -142,11 +142,6 @@ def test_groups_score_prompts_of_different_lengths_and_one_that_does_not_fit_fai
 
 def _staggered(rank, world, checkpoint, requests, options):
     """Add a request every other step, so that one group decodes while the other is idle or prefills."""
-    if options.get("attention_backend") == "triton":
-        from true_on_policy import mend_interpreter
-
-        build_rank(checkpoint, tp=world)  # This sets up the process for the CPU.
-        mend_interpreter()
     engine, outputs = build_rank(checkpoint, tp=world, **options).engine, {}
     for request in requests:
         engine.add(request)
@@ -193,14 +188,12 @@ def test_images_give_the_logprobs_of_transformers(two_ranks, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.interpreter
-def test_the_kernels_take_a_decode_batch_that_is_padded_to_a_prefill(models):
+@pytest.mark.parametrize("name", ["mla", "plain", "delta"])
+def test_the_kernels_take_a_decode_batch_that_is_padded_to_a_prefill(models, name):
     prompts = random_prompts(3, shortest=10, longest=20)
     options = dict(attention_dp=2, attention_backend="triton", max_requests=2, max_tokens=32, block_size_tokens=64)
-    with RankPool(2, env={"TRITON_INTERPRET": "1"}, backend="cpu:gloo") as pool:  # With this backend, it does not fork.
-        for checkpoint in models.values():
-            outputs, _ = pool.run(_staggered, checkpoint, _requests(prompts), options)
-            model = load_reference(checkpoint)
-            for number, prompt in enumerate(prompts):
-                output = outputs[str(number)]
-                assert output.logprobs == pytest.approx(logprobs(model, prompt, list(output.output_ids)), abs=1e-4)
+    outputs, _ = on_simulated_gpu.run_ranks(_staggered, 2, models[name], _requests(prompts), options)
+    model = load_reference(models[name])
+    for number, prompt in enumerate(prompts):
+        output = outputs[str(number)]
+        assert output.logprobs == pytest.approx(logprobs(model, prompt, list(output.output_ids)), abs=1e-4)

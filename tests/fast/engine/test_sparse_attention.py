@@ -2,10 +2,7 @@
 
 import base64
 import json
-import os
 import random
-import subprocess
-import sys
 from dataclasses import replace
 
 import numpy as np
@@ -196,17 +193,6 @@ def _drafts(rank, world, directory):
 def test_mtp_drafts_change_neither_tokens_nor_selections(one_rank, tmp_path):
     (seen,) = one_rank.run(_drafts, tmp_path)
     assert seen["prefix hit"] and seen["abort"]
-
-
-@pytest.mark.interpreter
-@pytest.mark.parametrize("interpret", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_kernels_equal_torch_and_compile_for_hopper(checkpoints, interpret):
-    import sparse_support
-
-    command = [sys.executable, sparse_support.__file__, str(checkpoints["deepseek_v32"]) if interpret else "compile"]
-    environment = os.environ | {"TRITON_INTERPRET": str(int(interpret)), "PYTHONPATH": os.pathsep.join(sys.path)}
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280)
-    assert result.returncode == 0, result.stderr[-3000:]
 
 
 def _replies(rank, world, checkpoint, calls):

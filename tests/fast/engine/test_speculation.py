@@ -1,11 +1,7 @@
 """Whatever is drafted, a request gets the tokens, logprobs and experts that it gets without speculative decoding."""
 
-import os
-import subprocess
-import sys
 from dataclasses import replace
 
-import drafts
 import pytest
 from drafts import Script, speculative_lives
 from engine_scenarios import BLOCK, gpu_like_engine, run_alone
@@ -41,22 +37,6 @@ def test_right_wrong_and_random_drafts_change_no_sample(one_rank, checkpoints, f
 def test_two_ranks_verify_in_lockstep(two_ranks, checkpoints, family, options, layout):
     first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options, layout)
     assert first == second and first["prefix hit"]
-
-
-def _interpret(*arguments):
-    environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-    return subprocess.run([sys.executable, drafts.__file__, *arguments], env=environment, timeout=280).returncode
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("family", [family for family, _ in CASES])
-def test_the_verification_kernels_agree_with_torch(checkpoints, family):
-    assert _interpret(checkpoints[family]) == 0
-
-
-@pytest.mark.interpreter
-def test_true_on_policy_logprobs_stay_the_same_to_the_bit(checkpoints):
-    assert _interpret(checkpoints["qwen3"], "exact") == 0
 
 
 def _sampling_options(rank, world, checkpoint):

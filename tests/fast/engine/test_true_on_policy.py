@@ -22,23 +22,6 @@ from true_on_policy import use_interpreter
 from megatron_rollout.types import GenerationRequest, SamplingParams
 
 SUPPORT = Path(__file__).parents[1] / "support"
-
-
-def interpreted(*arguments: str | Path) -> str:
-    """Run Python with these arguments and with Triton's interpreter, and return its output."""
-    paths = [str(SUPPORT), str(SUPPORT.parents[1] / "gpu"), *sys.path]
-    environment = os.environ | {"TRITON_INTERPRET": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join(paths)}
-    ended = subprocess.run([sys.executable, *arguments], env=environment, capture_output=True, text=True, timeout=280)
-    assert ended.returncode == 0, ended.stderr[-3000:]
-    return ended.stdout
-
-
-@pytest.mark.interpreter
-def test_moe_kernels_match_torch() -> None:
-    """Run the MoE kernel check of `tests/gpu/test_kernels.py` in Triton's interpreter."""
-    interpreted("-c", "import test_kernels as t; t.check_experts(40, 'cpu', t.torch.float32, tolerance=1e-4)")
-
-
 TEMPERATURE = 0.7
 CUTS = ({"micro_batch_size": 3}, {"micro_batch_size": 2, "qkv_format": "bshd"})
 SHAPES = {

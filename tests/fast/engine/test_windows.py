@@ -1,14 +1,10 @@
 """Layers with a sliding window keep only their window, also through prefix hits, preemptions, drafts and sleep."""
 
 import json
-import os
 import random
-import subprocess
-import sys
 from dataclasses import replace
 from unittest import mock
 
-import attention_variants
 import pytest
 from engine_scenarios import gpu_like_engine, live, run_alone
 from megatron_ranks import drain
@@ -160,11 +156,3 @@ def test_random_events_change_no_sample_and_no_routing(one_rank, checkpoints, mi
     checkpoint = mistral if seed // 4 else checkpoints["gpt_oss"]
     [seen] = one_rank.run(_random_events, str(checkpoint), seed, _OPTIONS[seed % 4])
     assert seen["abort"] and (seen["prefix hit"] or seed % 4 == 3)
-
-
-@pytest.mark.interpreter
-def test_the_kernels_variants_equal_torch(checkpoints):
-    command = [sys.executable, attention_variants.__file__, str(checkpoints["gpt_oss"])]
-    environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280)
-    assert result.returncode == 0, result.stderr[-3000:]

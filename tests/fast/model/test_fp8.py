@@ -2,10 +2,7 @@
 
 import functools
 import json
-import os
 import shutil
-import subprocess
-import sys
 from dataclasses import replace
 
 import fp8_support
@@ -152,13 +149,6 @@ def test_the_option_the_gpu_and_the_config_decide_what_stays_in_fp8(models, tmp_
         kept(8, fp8_weights="keep")
     with pytest.raises(ConfigError, match="true_on_policy"):
         kept(9, fp8_weights="keep", true_on_policy=True)
-
-
-@pytest.mark.slow
-def test_kernels_equal_torch_in_the_interpreter(models):
-    command = [sys.executable, fp8_support.__file__, models("glm4_moe_lite"), models("qwen3_5_text")]
-    environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-    subprocess.run(command, env=environment, check=True, timeout=280)
 
 
 EXCLUSIONS = [

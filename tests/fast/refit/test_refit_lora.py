@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -254,9 +251,3 @@ def _harmless_keys(rank, world):
 
 def test_the_configs_of_miles_and_peft_are_accepted(one_rank):
     assert one_rank.run(_harmless_keys) == [[2, 2, 2]]
-
-
-@pytest.mark.slow
-def test_expert_kernel_in_tritons_interpreter():
-    environment = os.environ | {"TRITON_INTERPRET": "1", "PYTHONPATH": os.pathsep.join(sys.path)}
-    subprocess.run([sys.executable, "-m", "lora_support"], env=environment, check=True, timeout=200)

@@ -1,7 +1,4 @@
-"""Checks of the kernels' activations, expert biases and soft cap. They run on a GPU, or in Triton's interpreter:
-
-TRITON_INTERPRET=1 python activation_kernels.py
-"""
+"""Checks of the kernels' activations, expert biases and soft cap, for a real or a simulated GPU."""
 
 import torch
 
@@ -56,14 +53,3 @@ def check_elementwise(device, dtype):
     assert_near(soft_cap(x * 8, 30.0), 30 * (x.float() * 8 / 30).tanh())
     assert soft_cap(x.new_tensor([-1e30, 0, 1e30]), 30.0).tolist() == [-30, 0, 30]
     assert soft_cap(x.new_tensor([torch.nan]), 30.0).isnan()
-
-
-if __name__ == "__main__":
-    from true_on_policy import mend_interpreter
-
-    mend_interpreter()
-    check_elementwise("cpu", torch.float32)
-    for one in ACTIVATIONS:
-        clamped = one.kind == "clamped"
-        check_experts("cpu", torch.float32, one, 9, 80, 72, biased=clamped, adapted=False)
-    check_experts("cpu", torch.float32, ACTIVATIONS[2], 9, 80, 72, biased=True, adapted=True)

@@ -1,10 +1,6 @@
-"""Checks of the kernels' windows, sinks, soft caps and FP8 cache against torch, on a GPU or in Triton's interpreter:
-
-TRITON_INTERPRET=1 python attention_variants.py CHECKPOINT...
-"""
+"""Checks of the kernels' windows, sinks, soft caps and FP8 cache against torch, for a real or a simulated GPU."""
 
 import random
-import sys
 
 import numpy as np
 import torch
@@ -135,20 +131,3 @@ def check_engine(checkpoint, **options):
     for name, output in expected.items():
         assert found[name].output_ids == output.output_ids
         torch.testing.assert_close(found[name].logprobs, output.logprobs, atol=tolerance, rtol=0)
-
-
-if __name__ == "__main__":
-    from megatron_rollout import device
-
-    device.setup_process()
-    from fp8_support import mend_fp8_interpreter
-
-    from megatron_rollout.distributed.parallel import init_world
-
-    mend_fp8_interpreter()
-    for number, variant in enumerate(VARIANTS):
-        check_attention("cpu", number, **variant)
-    check_fp8_append("cpu")
-    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    for path in sys.argv[1:]:
-        check_engine(path, kv_cache_dtype="fp8_e4m3")

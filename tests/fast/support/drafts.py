@@ -1,12 +1,8 @@
-"""Scripted drafts and tiny checkpoints with MTP heads. The CPU and GPU suites share them.
-
-As a script, it checks the kernels in Triton's interpreter: TRITON_INTERPRET=1 python drafts.py CHECKPOINT [exact]
-"""
+"""Scripted drafts and tiny checkpoints with MTP heads. The CPU and GPU suites share them."""
 
 import copy
 import json
 import random
-import sys
 from collections import Counter
 
 import torch
@@ -151,16 +147,3 @@ def check_kernels(checkpoint, exact):
     for name, expected in script.answers.items():
         assert outputs[name].output_ids == expected.output_ids
         torch.testing.assert_close(outputs[name].logprobs, expected.logprobs, atol=0 if exact else 1e-4, rtol=0)
-
-
-if __name__ == "__main__":
-    from megatron_rollout import device
-
-    device.setup_process()
-    from true_on_policy import mend_interpreter
-
-    from megatron_rollout.distributed.parallel import init_world
-
-    mend_interpreter()
-    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    check_kernels(sys.argv[1], exact="exact" in sys.argv[2:])

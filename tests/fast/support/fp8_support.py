@@ -1,14 +1,12 @@
-"""FP8 checks shared by the CPU and GPU tests. As a script, it checks the kernels in Triton's interpreter."""
+"""FP8 checks shared by the CPU and GPU tests."""
 
 import itertools
 import json
 import re
 import shutil
-import sys
-from pathlib import Path
 
 import torch
-from megatron_ranks import build_rank, drain
+from megatron_ranks import drain
 from safetensors.torch import load_file, save_file
 from tiny_models import load_reference, logprobs, make_model, random_prompts
 
@@ -161,53 +159,3 @@ def check_experts(device, dtype, count, lora, tolerance):
     outputs = project((torch.nn.functional.silu(gate) * up).to(dtype), 1)
     expected = sum(outputs[i] * (scores * (chosen == i + 1)).sum(1, keepdim=True) for i in range(3))
     _assert_near(experts(tokens, scores, chosen, *weights, 1, *adapters * lora, scales=scales), expected, tolerance)
-
-
-def mend_fp8_interpreter():
-    """The interpreter drops the carry when it rounds to FP8, and `mend_interpreter` multiplies FP8's bit patterns."""
-    import triton.language as tl
-    from triton.runtime.interpreter import InterpreterBuilder, TensorHandle
-    from true_on_policy import mend_interpreter
-
-    mend_interpreter()
-    dot = InterpreterBuilder.create_dot
-
-    def widen(x):
-        if not x.dtype.is_fp8():
-            return x
-        return TensorHandle(torch.tensor(x.data).view(torch.float8_e4m3fn).float().numpy(), tl.float32)
-
-    def convert(self, x, dtype, rounding):
-        if x.dtype.is_fp8():
-            assert dtype.scalar == tl.float32
-            return widen(x)
-        assert dtype.scalar == tl.float8e4nv
-        return TensorHandle(torch.tensor(x.data).to(torch.float8_e4m3fn).view(torch.uint8).numpy(), dtype.scalar)
-
-    InterpreterBuilder.create_dot = lambda self, a, b, *rest: dot(self, widen(a), widen(b), *rest)
-    InterpreterBuilder.create_fp_to_fp = convert
-
-
-if __name__ == "__main__":
-    from megatron_rollout.device import setup_process
-
-    setup_process()
-    mend_fp8_interpreter()
-    check_quantizers("cpu", torch.float32)
-    for rows in (128, 2):
-        check_matmul("cpu", torch.float32, (3, 70), 200, 1152, rows, 1e-5)
-    for count, lora in ((7, True), (60, False)):
-        check_experts("cpu", torch.float32, count, lora, 2e-3)
-
-    from megatron_rollout.distributed.parallel import init_world
-
-    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    for directory in map(Path, sys.argv[1:]):
-        engine = build_rank(
-            str(directory / "fp8"), attention_backend="triton", fp8_weights="keep", max_requests=6
-        ).engine
-        for seed in range(6):
-            engine.add(GenerationRequest(str(seed), (5 + seed, 6), SamplingParams(max_new_tokens=2, seed=seed)))
-        error = errors(drain(engine).values(), directory / "plain", quantize=True).amax(1)
-        # A float32 rounding error can move an activation to the next FP8 value, so the sequences are short.
-        assert error.max() < 1e-4, error

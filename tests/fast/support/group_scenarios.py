@@ -5,7 +5,6 @@ import random
 from collections import Counter
 from types import SimpleNamespace
 
-import torch
 import torch.distributed as dist
 from drafts import Script
 from engine_scenarios import _requests, gpu_like_engine, live
@@ -13,7 +12,8 @@ from engine_scenarios import _requests, gpu_like_engine, live
 from megatron_rollout.engine.engine import StepResult
 
 REQUESTS = 24
-EVERY_KIND = {(how, groups) for how in ("eager", "graph") for groups in ("idle", "unequal")}
+EAGER_KINDS = {("eager", "idle"), ("eager", "unequal")}
+EVERY_KIND = EAGER_KINDS | {("graph", "idle"), ("graph", "unequal")}
 
 
 def _calmed(engine):
@@ -66,17 +66,9 @@ class AsTheLeader:
         return self._of_leader(self._engine.abort(request_ids))
 
 
-def watch_passes(engine, *, fake_graphs):
-    """Return a list that receives (own tokens, padded size, key of the replayed graph or None) for each decoder pass.
-
-    A fake graph runs the function that a CUDA graph would have captured.
-    """
+def watch_passes(engine):
+    """Return a list that receives (own tokens, padded size, key of the replayed graph or None) for each decoder pass."""
     runner, passes = engine.runner, []
-    if fake_graphs:
-        runner._sizes[False] = [1, 2, 4, 8, 32]
-        runner._graph_hidden = torch.zeros(32, 1, engine.architecture.hidden_size)
-        for size in runner._sizes[False]:
-            runner.graphs[False, size] = SimpleNamespace(replay=functools.partial(runner._run_in_place, size))
 
     def replay(key, graph):
         passes[-1][2] = key
@@ -109,7 +101,7 @@ def kinds_of(passes):
 def grouped_lives(rank, world, checkpoint, answers, options, tolerance=2e-5):
     """Run the scenario of each seed in `answers`. Return what happened, and this rank's passes."""
     engine = _calmed(gpu_like_engine(checkpoint, 5, tp=world, **options))
-    passes = watch_passes(engine, fake_graphs=not torch.cuda.is_available())
+    passes = watch_passes(engine)
     script = Script(engine, 0.7) if engine.config.draft_tokens else SimpleNamespace(answers={})
     seen = Counter()
     for seed, expected in answers.items():

@@ -1,4 +1,4 @@
-"""LoRA checks shared by the CPU and GPU tests. As a script, it checks the MoE kernel in Triton's interpreter."""
+"""LoRA checks shared by the CPU and GPU tests."""
 
 import pickle
 
@@ -63,14 +63,3 @@ def check_expert_kernel(device, dtype, count, tolerance):
     expected = sum(outputs[i] * (scores * (chosen == i + 1)).sum(1, keepdim=True) for i in range(3))
     found = experts(tokens, scores, chosen, *weights, 1, *adapters)
     assert (found - expected).norm() < tolerance * expected.norm()
-
-
-if __name__ == "__main__":
-    from megatron_rollout.device import setup_process
-
-    setup_process()
-    from true_on_policy import mend_interpreter
-
-    mend_interpreter()
-    for tokens in (7, 400):
-        check_expert_kernel("cpu", torch.float32, tokens, 1e-5)

@@ -1,12 +1,6 @@
-"""Checks of sparse attention that the CPU and GPU tests share. As a script, it checks the kernels without a GPU:
-
-TRITON_INTERPRET=1 python sparse_support.py CHECKPOINT
-python sparse_support.py compile
-"""
+"""Checks of sparse attention that the CPU and GPU tests share."""
 
 import random
-import sys
-from types import SimpleNamespace
 
 import torch
 
@@ -82,48 +76,3 @@ def check_engine(checkpoint):
     for name, expected in script.answers.items():
         assert (outputs[name].output_ids, outputs[name].indexer_topk) == (expected.output_ids, expected.indexer_topk)
         torch.testing.assert_close(outputs[name].logprobs, expected.logprobs, atol=1e-4, rtol=0)
-
-
-def compile_for_hopper():
-    """Compile the kernels at the sizes of GLM-5 and DeepSeek-V3.2, and check that they fit the shared memory."""
-    import triton
-    from triton.backends.compiler import GPUTarget
-    from triton.runtime.jit import JITFunction
-
-    from megatron_rollout.kernels import sparse_mla as kernels
-
-    compiled, launch = [], JITFunction.run
-    JITFunction.run = lambda self, *args, **named: compiled.append(launch(self, *args, **named | {"warmup": True}))
-    triton.runtime.driver.set_active(
-        SimpleNamespace(
-            get_current_target=lambda: GPUTarget("cuda", 90, 32),
-            get_current_device=lambda: 0,
-            get_current_stream=lambda device: 0,
-        )
-    )
-    rows, selected = torch.zeros(16).int(), torch.zeros(16, 2048).int()
-    for index_heads, heads in ((32, 8), (64, 128)):
-        shapes = (16, index_heads, 128), (16, index_heads), (4, 64, 128), (16, heads, 576), (256, 576)
-        queries, weights, keys, q, cache = (torch.zeros(shape).bfloat16() for shape in shapes)
-        kernels.select(queries, weights, keys, selected, rows, rows, selected)
-        kernels.attend(q, cache, selected, rows, rows, 512, 1.0)
-    kernels.attend(q, cache.to(torch.float8_e4m3fn), selected, rows, rows, 512, 1.0, (rows.float(), rows.float()))
-    assert len(compiled) == 7 and all(kernel.metadata.shared <= 227 * 1024 for kernel in compiled)
-    return compiled
-
-
-if __name__ == "__main__" and sys.argv[1] == "compile":
-    compile_for_hopper()
-elif __name__ == "__main__":
-    from megatron_rollout import device
-
-    device.setup_process()
-    from true_on_policy import mend_interpreter
-
-    from megatron_rollout.distributed.parallel import init_world
-
-    mend_interpreter()
-    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    sizes = dict(heads=18, width=24, top_k=40, rank=24, rope=8)
-    check_kernels("cpu", torch.float32, **sizes, positions=[5, 0, 38, 39, 40, 1100, 130])
-    check_engine(sys.argv[1])

@@ -1,4 +1,4 @@
-"""Make Triton's interpreter run our kernels as a GPU would."""
+"""Run the kernels of --true-on-policy in Triton's interpreter, for trainers on the CPU and their servers."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def use_interpreter(*_: Any) -> None:
     interpreted = functools.cache(InterpretedFunction)
     JITFunction.run = lambda self, *args, **named: interpreted(self.fn).run(*args, **named)
     JITFunction.__call__ = lambda self, *args, **named: interpreted(self.fn)(*args, **named)
-    mend_interpreter()
+    _mend_interpreter()
 
 
-def mend_interpreter() -> None:
+def _mend_interpreter() -> None:
     """Patch Triton's interpreter so that it runs our kernels.
 
     - Triton 3.6 calls int() on one-element arrays, which numpy 2.4 rejects.

@@ -1,10 +1,6 @@
-"""Checks of the generation kernels against torch. They run on a GPU, or as a script in Triton's interpreter:
-
-TRITON_INTERPRET=1 python interpreted_kernels.py CHECKPOINT...
-"""
+"""Checks of the generation kernels against torch, for a real or a simulated GPU."""
 
 import random
-import sys
 
 import torch
 
@@ -113,22 +109,3 @@ def check_non_finite_logits(device):
         tokens, _ = sampler.sample(logits, list(range(5)))
         assert sampler.last_logprobs.isfinite().tolist() == [True] + [False] * 4, (params, options)
         assert 0 <= tokens.min() <= tokens.max() < 4100
-
-
-if __name__ == "__main__":
-    from megatron_rollout import device
-
-    device.setup_process()
-    from true_on_policy import mend_interpreter
-
-    from megatron_rollout.distributed.parallel import init_world
-
-    mend_interpreter()
-    init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-    check_top_k_top_p("cpu", 5000)
-    check_sampling("cpu", gumbel=False)
-    check_sampling("cpu", gumbel=True)
-    check_filters("cpu")
-    check_non_finite_logits("cpu")
-    for path in sys.argv[1:]:
-        check_engine(path)
