@@ -7,11 +7,19 @@ from typing import NamedTuple
 
 
 class ReasoningTags(NamedTuple):
-    """The tags that open and close reasoning. `label` is text after the opening tag that is not part of the thought."""
+    """The tags that open and close reasoning.
+
+    Attributes:
+        label: Text after the opening tag that is not part of the thought.
+        after: Text that must follow the closing tag.
+        answer: The header of an answer, with or without reasoning before it.
+    """
 
     open: str
     close: str
     label: str = ""
+    after: str = ""
+    answer: str = ""
 
     @property
     def opening(self) -> str:
@@ -20,7 +28,9 @@ class ReasoningTags(NamedTuple):
 
 THINK = ReasoningTags("<think>", "</think>")
 #: gpt-oss writes a sequence of messages, of which those in the channel "analysis" are its reasoning.
-HARMONY = ReasoningTags("<|channel|>", "<|end|>", "analysis<|message|>")
+HARMONY = ReasoningTags(
+    "<|channel|>", "<|end|>", "analysis<|message|>", "<|start|>assistant", "<|channel|>final<|message|>"
+)
 _GEMMA = ReasoningTags("<|channel>", "<channel|>", "thought")
 _MISTRAL = ReasoningTags("[THINK]", "[/THINK]")
 

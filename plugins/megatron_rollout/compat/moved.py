@@ -12,8 +12,8 @@ _FROZEN = """config construction dynamic_engine generation handlers layout lifec
 _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
     engine.speculation._delivery engine.speculation._groups engine.speculation._suffix_table
-    engine.speculation._timed_length http._chat_template http._encoding http._harmony http._in_flight http._structured
-    http._tool_grammars kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
+    engine.speculation._timed_length http._encoding http._in_flight http._structured
+    kernels._activations kernels._exact kernels._exact.attention kernels._exact.logprobs
     kernels._exact.norms kernels._exact.products kernels._sparse_mla model._activation model._exact
     model._exact.agreement model._exact.coverage model._exact.layer model._exact.probe model._exact.ranks
     model._exact.training model._exact.weights model._hub model._indexer_config model._layer_types model._rope_tables
@@ -67,6 +67,9 @@ MODULES = moved_modules(
     engine.triton_rows -> kernels.sampling
     engine.weights -> model.weights
     external -> driver.external
+    http._chat_template -> http.chat.template
+    http._harmony -> http.chat.harmony
+    http._tool_grammars -> http.chat.grammars
     http.ports -> distributed.ports
     http.wire -> http.protocol
     nemo_rl_setup -> driver.nemo_rl_setup

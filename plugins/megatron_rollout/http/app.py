@@ -27,7 +27,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from megatron_rollout.compat.http import admit_token_holder
 from megatron_rollout.distributed.ports import FrontendSettings, base_url, is_loopback
-from megatron_rollout.http import control, openai, sglang
+from megatron_rollout.http import control, openai, sglang, token_routes
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, error_body, to_http_error
 from megatron_rollout.http.leader import LeaderClient
@@ -59,6 +59,8 @@ ROUTES: tuple[control.Endpoint, ...] = (
     ("POST", "/v1/completions", _from_arrival(openai.completions)),
     ("POST", "/v1/chat/completions", _from_arrival(openai.chat_completions)),
     ("GET", "/v1/models /v1/models/{model:path}", openai.models),
+    ("POST", "/tokenize /v1/tokenize", token_routes.tokenize),
+    ("POST", "/detokenize /v1/detokenize", token_routes.detokenize),
     ("POST", "/partial_responses", partial_responses),
     *control.ROUTES,
 )

@@ -13,10 +13,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
-from megatron_rollout.http.chat_template import plain_message, render_chat
+from megatron_rollout.http.chat.harmony import message_reader
+from megatron_rollout.http.chat.template import plain_message, render_chat, template_traits
 from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
-from megatron_rollout.http.harmony import message_reader
 from megatron_rollout.http.images import chat_images
 from megatron_rollout.http.logprobs import _SamplerFields, top_rows
 from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, _ThinkingBudget, json_logprob, parse
@@ -31,7 +31,7 @@ from megatron_rollout.http.structured import Constraint, ResponseFormat, Structu
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
 from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
-from megatron_rollout.reasoning_tags import THINK
+from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import PromptScoring
 
 #: OpenAI's limit per token.
@@ -200,9 +200,21 @@ async def chat_completions(frontend: Frontend, request: Request) -> Response:
         await frontend.images.check("messages")  # A template for text would fail on them with an obscure error.
     if body.input_ids is not None and not is_token_ids(body.input_ids):
         raise bad_field("input_ids", "must be a non-empty list of token ids")
-    prompt = body.input_ids or await render_chat(frontend.tokens.tokenizer, body, frontend.settings.chat_template)
+    prompt = body.input_ids or await chat_prompt(frontend, body)
     limit = body.max_completion_tokens if body.max_completion_tokens is not None else body.max_tokens
     return await _answer(frontend, request, body, {"messages": prompt}, limit, body.top_logprobs)
+
+
+async def chat_prompt(frontend: Frontend, body: ChatRequest) -> str:
+    """Render a chat with the server's template."""
+    settings = frontend.settings
+    return await render_chat(
+        frontend.tokens.tokenizer,
+        body,
+        settings.chat_template,
+        tags=frontend.tokens.reasoning,
+        parser=settings.tool_call_parser,
+    )
 
 
 async def _answer(
@@ -244,8 +256,8 @@ async def _answer(
             check_experts(frontend, body, len(ids))
             outputs = _sampler_outputs(body, body)
             thinking = _starts_in_reasoning(frontend, body, ids)
-            if thinking is not None and frontend.tokens.reasoning is not THINK:
-                body.skip_special_tokens = False  # The other tags are special tokens.
+            if frontend.tokens.hides_reasoning_tags:  # Either we or the client split the response at them.
+                body.skip_special_tokens = False
         grammar = await constraint.compiled(frontend, ids, budget, reasons=thinking is not None, thinking=thinking)
         name = f"{call_id}-{position}"
         frontend.add_samples(
@@ -263,7 +275,7 @@ async def _answer(
         )
 
     tools = {name: parameter_types(schema) for name, schema in schemas.items()}
-    readers = [_reader(frontend, body, tools, thinking) for _ in samples]
+    readers = [_reader(frontend, body, tools, thinking, constraint.enforces_calls) for _ in samples]
 
     def whole() -> dict[str, Any]:
         choices = Rows(_choice(frontend, body, sample, readers[sample.index]) for sample in samples)
@@ -284,7 +296,11 @@ async def _answer(
 
 def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) -> bool | None:
     """Return whether the prompt ends inside reasoning, or None if reasoning stays in the content."""
-    if not (body.separate_reasoning and frontend.settings.separate_reasoning):
+    # gpt-oss's messages make no sense as one text.
+    if (
+        not (body.separate_reasoning and frontend.settings.separate_reasoning)
+        and frontend.tokens.reasoning is not HARMONY
+    ):
         return None
     if body.input_ids and frontend.tokens.ends_in_thought(ids):
         return True
@@ -297,7 +313,7 @@ def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) 
 
 
 def _reader(
-    frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], thinking: bool | None
+    frontend: Frontend, body: Body, tools: dict[str, dict[str, Any]], thinking: bool | None, enforced: bool
 ) -> MessageReader | None:
     """Return the parser for a chat response, or None if all of it is content."""
     if not isinstance(body, ChatRequest) or (not tools and thinking is None):
@@ -306,7 +322,11 @@ def _reader(
     if settings.inline_reasoning:
         thinking, prefix = None, tags.opening if thinking and not body.continue_final_message else ""
     parser, parallel = settings.tool_call_parser, body.parallel_tool_calls
-    return message_reader(tools, thinking=thinking, parser=parser, parallel=parallel, tags=tags, prefix=prefix)
+    is_rendered = tools and not body.input_ids
+    gap = template_traits(frontend.tokens.tokenizer, body, settings.chat_template).gap if is_rendered else None
+    return message_reader(
+        tools, thinking=thinking, parser=parser, parallel=parallel, tags=tags, prefix=prefix, enforced=enforced, gap=gap
+    )
 
 
 def _choice(frontend: Frontend, body: Body, sample: Sample, reader: MessageReader | None) -> dict[str, Any]:

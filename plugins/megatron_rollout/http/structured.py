@@ -10,11 +10,12 @@ from typing import Any, Literal
 
 from pydantic import ConfigDict, Field
 
+from megatron_rollout.engine.grammar.compiler import lark_string
 from megatron_rollout.http.calls import Frontend
+from megatron_rollout.http.chat.grammars import tool_grammar
+from megatron_rollout.http.chat.layouts import HARMONY_FORMAT, taught_layouts
 from megatron_rollout.http.errors import bad_field, short_repr
 from megatron_rollout.http.protocol import RequestModel, SamplingFields, _Schema
-from megatron_rollout.http.tool_grammars import format_name, tool_grammar
-from megatron_rollout.http.tools import _HARMONY_PARSER
 from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import SamplingParams
 
@@ -30,10 +31,11 @@ class NamedSchema(RequestModel):
 
 
 class ResponseFormat(RequestModel):
-    """OpenAI's `response_format`."""
+    """OpenAI's `response_format`. Other servers also take a `schema` beside the type."""
 
     type: Literal["text", "json_object", "json_schema"] = "text"
     json_schema: NamedSchema | None = None
+    text: _Schema = Field(None, alias="schema")
 
 
 class StructuredOutputs(RequestModel):
@@ -56,6 +58,9 @@ class Constraint:
         response_format: As in the request.
         structured: As in the request.
         choice: vLLM's `guided_choice`.
+
+    Attributes:
+        enforces_calls: Whether the grammar gives the format of tool calls.
     """
 
     def __init__(
@@ -65,6 +70,8 @@ class Constraint:
         structured: StructuredOutputs | None = None,
         choice: list[str] | None = None,
     ) -> None:
+        self._asked = asked
+        self.enforces_calls = False
         found: list[tuple[str, str, str | None]] = [(kind, kind, getattr(asked, kind)) for kind in _KINDS]
         found.append(("guided_choice", "grammar", _one_of(choice)))
         if structured is not None:
@@ -83,12 +90,9 @@ class Constraint:
     def allow_tools(
         self, frontend: Frontend, schemas: Mapping[str, Mapping[str, Any]], choice: Any, parallel: bool
     ) -> None:
-        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead.
-
-        With gpt-oss, the JSON then also gets its place in the sequence of messages.
-        """
-        forced, harmony = choice not in (None, "auto", "none"), frontend.tokens.reasoning is HARMONY
-        if not forced and not ((schemas or harmony) and self._kind == "json_schema"):
+        """Force a call if `tool_choice` asks for one. Otherwise, let a response with a JSON schema be a call instead."""
+        forced = choice not in (None, "auto", "none")
+        if not forced and not (schemas and self._kind == "json_schema"):
             return
         if forced and self._text and self._kind != "json_schema":
             raise bad_field("tool_choice", f"cannot force a call together with {self._field}")
@@ -98,15 +102,16 @@ class Constraint:
             raise bad_field("tool_choice", "'required' needs tools")
         if (tokenizer := frontend.tokens.tokenizer) is None:
             raise bad_field("tools", "structured output needs a tokenizer; see --tokenizer-path")
-        parser = _HARMONY_PARSER if harmony else frontend.settings.tool_call_parser
-        name = format_name(parser, str(frontend.settings.chat_template or tokenizer.chat_template))
-        self._field = "tools" if forced else self._field + " or tools" * bool(schemas)
+        parser = HARMONY_FORMAT if frontend.tokens.reasoning is HARMONY else frontend.settings.tool_call_parser
+        layouts = taught_layouts(parser, str(frontend.settings.chat_template or tokenizer.chat_template))
+        self._field = "tools" if forced else f"{self._field} or tools"
         try:
             answer = None if forced else json.loads(self._text or "")
-            self._text = tool_grammar(name, schemas, frontend.tokens.added, parallel=parallel, answer=answer)
+            self._text = tool_grammar(layouts, schemas, frontend.tokens.added, parallel=parallel, answer=answer)
         except ValueError as error:
             raise bad_field(self._field, str(error)) from None
         self._kind = "grammar"
+        self.enforces_calls = True
 
     async def compiled(
         self, frontend: Frontend, ids: list[int], budget: int, *, reasons: bool, thinking: bool | None = None
@@ -125,10 +130,13 @@ class Constraint:
         fields["thinking_token_budget"] = budget if limited else None
         if self._text is None and not limited:
             return fields
+        tags = frontend.tokens.reasoning
+        if self._text and frontend.tokens.hides_reasoning_tags:  # A grammar may ask for them.
+            self._asked.skip_special_tokens = False
         if reasons or limited:
             if frontend.tokens.ends_in_thought(ids) if thinking is None else thinking:
                 fields["reasoning_state"] = "open"
-            elif limited or frontend.tokens.reasoning.close not in frontend.tokens.last_turn(ids):
+            elif limited or (tags.answer or tags.close) not in frontend.tokens.last_turn(ids):
                 fields["reasoning_state"] = "optional"
         try:
             await asyncio.wrap_future(_COMPILERS.submit(frontend.client.check_grammar, SamplingParams(**fields)))
@@ -138,6 +146,8 @@ class Constraint:
 
 
 def _schema_of(response_format: ResponseFormat) -> str | None:
+    if response_format.type != "text" and response_format.text and not response_format.json_schema:
+        return response_format.text
     if response_format.type != "json_schema":
         return '{"type": "object"}' if response_format.type == "json_object" else None
     if response_format.json_schema is None:
@@ -146,7 +156,7 @@ def _schema_of(response_format: ResponseFormat) -> str | None:
 
 
 def _one_of(texts: list[str] | None) -> str | None:
-    return f"start: {' | '.join(json.dumps(text, ensure_ascii=False) for text in texts)}" if texts else None
+    return f"start: {' | '.join(map(lark_string, texts))}" if texts else None
 
 
 def _chosen_tool(schemas: Mapping[str, Mapping[str, Any]], choice: Any) -> dict[str, Mapping[str, Any]]:

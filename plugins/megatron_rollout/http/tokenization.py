@@ -43,6 +43,8 @@ class TokenText:
             self.special = frozenset({*(i for i, token in added.items() if token.special), *tokenizer.all_special_ids})
             self.added = {token.content: token_id for token_id, token in added.items()}
         self.reasoning = reasoning_tags(self.added)
+        #: Whether `skip_special_tokens` would omit the tags of reasoning.
+        self.hides_reasoning_tags = any(self.added.get(tag) in self.special for tag in self.reasoning[:2])
         self._turn_marks = {
             token_id
             for text, token_id in self.added.items()

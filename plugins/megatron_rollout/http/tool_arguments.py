@@ -7,16 +7,16 @@ import contextlib
 import json
 import math
 import re
+import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
-from megatron_rollout.types import several
+from megatron_rollout.http.chat.schemas import TYPE_NAMES, ToolSchema
 
-_SCHEMA_TYPES: dict[type, set[str]] = {
-    bool: {"boolean"}, int: {"integer", "number"}, float: {"number"}, str: {"string"}, list: {"array"},
-    dict: {"object"}, type(None): {"null"},
-}  # fmt: skip
+#: In the result of `parameter_types`, this stands for the parameters that the schema allows without naming them.
+OTHER_KEYS = ""
 _CONSTANTS = {"true": True, "false": False, "null": None, "none": None}
 _INTEGER = re.compile(r"[+-]?[0-9]+")
 
@@ -37,6 +37,12 @@ def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 #: Rejects NaN, infinities and repeated keys.
 STRICT_JSON = json.JSONDecoder(parse_float=_finite_float, parse_constant=_finite_float, object_pairs_hook=unique_keys)
+#: For text that a grammar has enforced, which cannot rule out a repeated key or an overflow. The first value counts.
+ENFORCED_JSON = json.JSONDecoder(
+    parse_float=lambda text: max(-sys.float_info.max, min(float(text), sys.float_info.max)),
+    parse_constant=_finite_float,
+    object_pairs_hook=lambda pairs: dict(pairs) | dict(reversed(pairs)),
+)
 
 
 def escape_surrogates(text: str) -> str:
@@ -46,33 +52,36 @@ def escape_surrogates(text: str) -> str:
 
 def parameter_types(parameters: Mapping[str, Any]) -> dict[str, Any]:
     """Reduce a tool's JSON schema to `{parameter: {"type": [...]}}`, following its local `$ref`s."""
-    return {
-        name: {"type": sorted(_allowed_types(schema, parameters))}
-        for part in _subschemas(parameters, parameters)
-        if isinstance(part.get("properties"), dict)
-        for name, schema in part["properties"].items()
-    }
+    schema = ToolSchema(parameters)
+    types: dict[str, set[str]] = {}
+    with contextlib.suppress(ValueError, RecursionError, OverflowError):
+        for one in schema.alternatives(parameters):
+            for key in (*one.keys(), *([None] if one.each("additionalProperties", "minProperties") else ())):
+                types.setdefault(key or OTHER_KEYS, set()).update(_allowed_types(schema, one.member(key)))
+    return {key: {"type": sorted(names)} for key, names in types.items() if key or names}
 
 
-def typed_value(text: str, schema: Any) -> Any:
+def typed_value(text: str, schema: Any, *, decoder: json.JSONDecoder = STRICT_JSON) -> Any:
     """Convert an unquoted argument to a type that its schema allows. Text that fits none is returned unchanged."""
-    types = _allowed_types(schema, schema)
+    types = set() if schema is None else _allowed_types(ToolSchema(schema), [schema])
     if types == {"string"}:
         return text
-    # "007" is a number only where it cannot be a string.
-    for read in (_read_json, _read_leniently) if types and "string" not in types else (_read_json,):
+    readers: list[Callable[[str], Any]] = [partial(_read_json, decoder=decoder)]
+    if types and "string" not in types:  # "007" is a number only where it cannot be a string.
+        readers.append(_read_leniently)
+    for read in readers:
         try:
             value = read(text.strip())
         except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError, OverflowError):
             continue
-        if "string" not in types or _SCHEMA_TYPES[type(value)] & (types - {"string"}):
+        if "string" not in types or TYPE_NAMES[type(value)] in types - {"string"}:
             return value
     return text
 
 
-def _read_json(text: str) -> Any:
+def _read_json(text: str, decoder: json.JSONDecoder) -> Any:
     """Read JSON, or one of Python's constants, which chat templates write for scalars."""
-    return _CONSTANTS[text.lower()] if text in ("True", "False", "None") else STRICT_JSON.decode(text)
+    return _CONSTANTS[text.lower()] if text in ("True", "False", "None") else decoder.decode(text)
 
 
 def _read_leniently(text: str) -> Any:
@@ -95,35 +104,10 @@ def _quoted_string(text: str) -> str:
         raise
 
 
-def _allowed_types(schema: Any, root: Any) -> set[str]:
-    """Return the JSON types that a schema names; the set is empty if it names none."""
-    types: set[str] = set()
-    nullable = False
-    for part in _subschemas(schema, root):
-        values = [part["const"]] if "const" in part else several(part.get("enum"))
-        declared = [name for name in several(part.get("type")) if isinstance(name, str)]
-        types.update(declared or (name for value in values for name in _SCHEMA_TYPES[type(value)]))
-        nullable |= part.get("nullable") is True
-    return types | {"null"} if types and nullable else types
-
-
-def _subschemas(schema: Any, root: Any) -> list[dict[str, Any]]:
-    """List a schema and all that it refers to or combines, each once, so that cycles end."""
-    seen: dict[int, dict[str, Any]] = {}
-    pending = [schema]
-    while pending:
-        part = pending.pop()
-        if isinstance(part, dict) and id(part) not in seen:
-            seen[id(part)] = part
-            pending.append(_follow(part.get("$ref"), root))
-            pending += [choice for key in ("anyOf", "oneOf", "allOf") for choice in several(part.get(key))]
-    return list(seen.values())
-
-
-def _follow(reference: Any, root: Any) -> Any:
-    """Return the target of a JSON pointer such as `#/$defs/Year`, or None. Remote references are never fetched."""
-    if not isinstance(reference, str) or not reference.startswith("#"):
-        return None
-    for key in reference.split("/")[1:]:
-        root = root.get(key.replace("~1", "/").replace("~0", "~")) if isinstance(root, dict) else None
-    return root
+def _allowed_types(schema: ToolSchema, parts: list[Any]) -> set[str]:
+    """Return the types that these parts of a schema allow, or none if it cannot be followed."""
+    try:
+        nullable = any(True in one.each("nullable") for one in schema.alternatives(*parts))
+        return schema.types(*parts) | ({"null"} if nullable else set())
+    except (ValueError, RecursionError):
+        return set()

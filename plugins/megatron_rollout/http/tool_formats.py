@@ -1,16 +1,4 @@
-"""One strict parser for each tool call format.
-
-    hermes       <tool_call>{"name": "add", "arguments": {"a": 1}}</tool_call>
-    qwen3_coder  <tool_call><function=add><parameter=a>1</parameter></function></tool_call>
-    glm          <tool_call>add<arg_key>a</arg_key><arg_value>1</arg_value></tool_call>
-    deepseekv3   <｜tool▁call▁begin｜>function<｜tool▁sep｜>add\\n```json\\n{"a": 1}\\n```<｜tool▁call▁end｜>
-    deepseekv31  <｜tool▁call▁begin｜>add<｜tool▁sep｜>{"a": 1}<｜tool▁call▁end｜>
-    kimi_k2      <|tool_call_begin|>functions.add:0<|tool_call_argument_begin|>{"a": 1}<|tool_call_end|>
-    llama3       {"name": "add", "parameters": {"a": 1}}, as the whole answer or after <|python_tag|>
-    minimax-m2   <minimax:tool_call><invoke name="add"><parameter name="a">1</parameter></invoke></minimax:tool_call>
-    gemma4       <|tool_call>call:add{a:1,unit:<|"|>cm<|"|>}<tool_call|>
-    olmo3        <function_calls>add(a=1, unit="cm")</function_calls>
-    mistral      [TOOL_CALLS]add[ARGS]{"a": 1}, or [TOOL_CALLS][{"name": "add", "arguments": {"a": 1}}]
+"""The strict parsers of tool calls, one for each format of `chat.layouts`.
 
 A parser accounts for every character of a call. Calls that are truncated, malformed, ambiguous or of an unknown tool stay
 text. transformers' response parser is not used because it ends a call at the first closing tag, even inside a value.
@@ -18,14 +6,19 @@ text. transformers' response parser is not used because it ends a call at the fi
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
 import re
 import uuid
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
+from megatron_rollout.http.chat.layouts import ALIASES, CALL_ID, HARMONY_FORMAT, LAYOUTS, PARTS, Layout, filled
 from megatron_rollout.http.tool_arguments import (
+    ENFORCED_JSON,
+    OTHER_KEYS,
     STRICT_JSON,
     _quoted_string,
     _read_leniently,
@@ -48,10 +41,17 @@ class ToolCall:
 
 
 class _Scanner:
-    """A position in a response. Methods raise ValueError where the text does not continue as required."""
+    """A position in a response. Methods raise ValueError where the text does not continue as required.
 
-    def __init__(self, text: str, position: int) -> None:
-        self.text, self.position = text, position
+    Attributes:
+        enforced: Whether the text matches the format's grammar, which leaves nothing ambiguous.
+    """
+
+    def __init__(self, text: str, position: int, enforced: bool = False) -> None:
+        self.text = text
+        self.start = self.position = position
+        self.enforced = enforced
+        self.decoder = ENFORCED_JSON if enforced else STRICT_JSON
 
     def accept(self, pattern: str) -> re.Match[str] | None:
         """Consume optional whitespace and `pattern` if they come next."""
@@ -83,161 +83,215 @@ class _Scanner:
         start, self.position = self.position, match.end()
         return self.text[start : match.start()]
 
-    def json_object(self) -> dict[str, Any]:
-        """Consume a JSON object and return it."""
-        self.expect(r"(?=\{)")
-        value, self.position = STRICT_JSON.raw_decode(self.text, self.position)
-        return value
+    def json_text(self) -> str:
+        """Consume a JSON value. Unless it needs repair, return it as written, so that the next prompt can repeat it."""
+        start = self.expect("").end()
+        value, self.position = self.decoder.raw_decode(self.text, start)
+        with contextlib.suppress(ValueError):
+            STRICT_JSON.decode(written := self.text[start : self.position])
+            return written
+        return json.dumps(value, ensure_ascii=False)
+
+    def mapping(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        """Return the members of an object as a dict."""
+        return self.decoder.object_pairs_hook(pairs)
 
 
-def _call(name: Any, arguments: Any, call_id: str | None = None) -> ToolCall:
-    if not isinstance(name, str) or not isinstance(arguments, dict):
+def _call(name: Any, arguments: str | None, call_id: str | None = None) -> ToolCall:
+    if not isinstance(name, str) or not (arguments or "").startswith("{"):
         raise ValueError("a call needs a name and an object of arguments")
-    return ToolCall(name, escape_surrogates(json.dumps(arguments, ensure_ascii=False)), call_id)
+    return ToolCall(name, escape_surrogates(arguments or ""), call_id)
 
 
-def _json_call(fields: dict[str, Any], default_arguments: dict[str, Any] | None) -> ToolCall:
-    key = "arguments" if "arguments" in fields else "parameters"
-    if fields.keys() - {"name", "type", key} or fields.get("type", "function") != "function":
-        raise ValueError("the object has other fields than a call")
-    return _call(fields.get("name"), fields.get(key, default_arguments))
+def json_call(name: str, arguments: str, *, enforced: bool = False) -> ToolCall:
+    """Return a call whose arguments are all of a text. Raises ValueError unless that is a JSON object."""
+    scanner = _Scanner(arguments, 0, enforced)
+    call = _call(name, scanner.json_text())
+    scanner.expect(r"\Z")
+    return call
 
 
-def _tagged_call(name: str, pairs: list[tuple[str, str]], tools: Tools) -> ToolCall:
-    schemas = tools.get(name, {})
-    return _call(name, unique_keys([(key, typed_value(text, schemas.get(key))) for key, text in pairs]))
-
-
-def _parse_hermes(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    return [_json_call(scanner.json_object(), {})]
-
-
-def _parse_llama(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    calls = [_json_call(scanner.json_object(), None)]
-    while scanner.accept(r";?\s*+(?=\{)"):
-        calls.append(_json_call(scanner.json_object(), None))
-    scanner.accept(";")
-    return calls
-
-
-def _parse_named(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    """Parse JSON arguments after a header with the name. Kimi's template needs the model's own id back."""
-    return [_call(header["name"], scanner.json_object(), header.groupdict().get("id"))]
-
-
-_PARAMETER = r"<parameter=([^<>]+)>"
-_PARAMETER_TAG = rf"(?:{_PARAMETER}|</parameter>)"
-#: A tag at the start or the end of a line is more likely a delimiter than a part of a value.
-_DELIMITING_TAG = rf"(?m)^[ \t]*{_PARAMETER_TAG}|{_PARAMETER_TAG}[ \t]*$"
-_GLM_KEY = r"<arg_key>([^<]*)</arg_key>\s*<arg_value>"
-
-
-def _runs_on(value: str, first: str, then: str) -> bool:
-    """Return whether `value` contains the tag `first` and later `then`, which suggests a missing closing tag."""
-    return first in value and then in value.partition(first)[2]
-
-
-def _parse_qwen3_coder(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    following = rf"{_PARAMETER}|</function>\s*(?:</tool_call>|<function=)"
-    # Some models close no parameter at all. A value then ends at the next line that starts with a tag.
-    closes = scanner.text.find("</parameter>", scanner.position) >= 0
-    value_end = rf"</parameter>(?=\s*(?:{following}))" if closes else rf"(?<=\n)(?={following})"
-    calls = []
-    while function := scanner.accept(r"<function=([^<>]+)>"):
-        pairs = []
-        while key := scanner.accept(_PARAMETER):
-            text = scanner.until(value_end)
-            own_lines = text.startswith("\n")
-            if re.search(_DELIMITING_TAG if own_lines else _PARAMETER_TAG, text):
-                raise ValueError("either the value holds a tag or another tag is missing")
-            if _runs_on(text, "</parameter>", "<parameter=") or _runs_on(
-                text, "<function=", "<parameter=" if closes else ""
-            ):
-                raise ValueError("the value runs into the next parameter or call")
-            pairs.append((key[1].strip(), text.removeprefix("\n").removesuffix("\n")))
-        scanner.expect("</function>")
-        calls.append(_tagged_call(function[1].strip(), pairs, tools))
-    return calls
-
-
-def _parse_glm(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    pairs = []
-    while key := scanner.accept(_GLM_KEY):
-        text = scanner.until(r"</arg_value>(?=\s*(?:<arg_key>|</tool_call>))")
-        if re.search(r"</arg_key>\s*<arg_value>", text) or any(
-            _runs_on(text, end, tag) for end in ("</arg_value>", "<tool_call>") for tag in ("<arg_key>", "<arg_value>")
-        ):
-            raise ValueError("either the value holds a tag or another tag is missing")
-        pairs.append((key[1].strip(), text))
-    return [_tagged_call(header["name"], pairs, tools)]
-
-
-def _parse_minimax(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    calls = []
-    while function := scanner.accept(r'<invoke name="([^<>"]+)">'):
-        pairs = []
-        while key := scanner.accept(r'<parameter name="([^<>"]+)">'):
-            text = scanner.until(r"</parameter>(?=\s*(?:<parameter name=|</invoke>))")
-            if "<parameter name=" in text or "</parameter>" in text:
-                raise ValueError("either the value holds a tag or another tag is missing")
-            pairs.append((key[1], text))
-        scanner.expect("</invoke>")
-        calls.append(_tagged_call(function[1], pairs, tools))
-    return calls
-
-
-def _parse_mistral(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    """Parse either of Mistral's formats. Its templates reject a call whose id is not nine letters or digits."""
-    if header["name"]:
-        written = [{"name": header["name"], "arguments": scanner.json_object(), "id": header["id"]}]
-    else:
-        written = scanner.items(_Scanner.json_object, r"\]")
-    calls = []
-    for fields in written:
-        if not re.fullmatch("[A-Za-z0-9]{9}", call_id := str(fields.pop("id", ""))):
-            call_id = uuid.uuid4().hex[:9]
-        calls.append(replace(_json_call(fields, None), id=call_id))
-    return calls
-
-
-_GEMMA_QUOTE = r'<\|"\|>'
 _STRING = r""""(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+'"""
+_TAG = r"<[^<>]*>|\[[A-Z_]+\]"
+_PLACEHOLDERS = {
+    "$NAME": r"(?P<name>[^<>{\s]{1,256}?)",
+    "$KEY": "(?P<key>[^<]+?)",
+    "$ID": r"(?P<id>\w*)",
+    "$INDEX": r"(?P<index>\d+)",
+    "$STRING": "(?P<string>true|false)",
+}
 
 
-def _literal(scanner: _Scanner) -> Any:
-    """Consume a value in JSON's, Python's or Gemma's notation. The last has its own quotes, and none around keys."""
-    if scanner.accept(_GEMMA_QUOTE):
-        return scanner.until(_GEMMA_QUOTE)
-    if string := scanner.accept(f"({_STRING})"):
-        return _quoted_string(string[1])
-    if scanner.accept(r"\["):
-        return scanner.items(_literal, r"\]")
-    if scanner.accept(r"\{"):
-        return unique_keys(scanner.items(_member, r"\}"))
-    return _read_leniently(scanner.expect(r"([\w.+-]+)")[1])
+@functools.cache
+def _pattern(text: str) -> str:
+    """Return the regex for a text of a layout, with any whitespace around its tags and in place of its own."""
+    pieces = []
+    for part in PARTS.split(text):
+        if part.startswith("«"):
+            pieces.append(f"(?:{_pattern(part[1:-1])})?" if part[1:-1].strip() else " ")
+        elif part == "$NAME" and re.search(r'\$NAME[">]', text):  # This name ends with its tag, so it may have spaces.
+            pieces.append('(?P<name>[^<>"]+)')
+        else:
+            words = re.split(r"\s+", re.sub(f"({_TAG})", r" \1 ", part))
+            pieces.append(_PLACEHOLDERS.get(part) or " ".join(map(re.escape, words)))
+    return r"\s*+".join("".join(pieces).split())
 
 
-def _member(scanner: _Scanner) -> tuple[str, Any]:
-    bare = scanner.accept(r"""([^:,{}\[\]<>"']+)(?=:)""")
-    if not isinstance(key := bare[1].rstrip() if bare else _literal(scanner), str):
-        raise ValueError("a key must be a string")
-    scanner.expect(":")
-    return key, _literal(scanner)
+def _unnamed(pattern: str) -> str:
+    return re.sub(r"\(\?P<\w+>", "(?:", pattern)
 
 
-def _parse_gemma(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    return [_call(header["name"], _literal(scanner))]
+def _first_tag(text: str) -> str:
+    """Return the fixed text with which a text of a layout begins, up to the end of its first tag."""
+    fixed = text.replace("«", "").partition("$")[0].strip()
+    return tag[0] if (tag := re.match(_TAG, fixed)) else fixed
 
 
-def _keyword_argument(scanner: _Scanner) -> tuple[str, Any]:
-    return scanner.expect(r"([\w.$-]+)\s*=")[1], _literal(scanner)
+class _Parser:
+    """Reads the calls of one notation. Its attributes are those of `ToolFormat`, or regexes for the layout's texts."""
 
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._head, self._tail = map(_pattern, layout.around_arguments)
+        self.openers = tuple(_first_tag(text) for text in (layout.section[0], layout.block[0]) if text)
+        self.bare = not filled(layout.block[0])
+        self.raw_value_end = None
+        # A block that ends with no tag is complete only where the message or the next block begins.
+        boundary = "|".join((r"\Z", *map(re.escape, (*self.openers, *layout.stops))))
+        closing = _pattern(layout.block[1])
+        self.footer = closing if layout.block[1].endswith(">") else rf"{closing}(?=\s*+(?:{boundary}))"
+        self.footer += rf"(?:\s*+{_pattern(layout.section[1])})?" * bool(layout.section[1])
+        start = r'\{\s*"(?:name|type|parameters|arguments|id)"' if layout.call.startswith("{") else self._head
+        if not layout.parameter:
+            start += r"\s*+\{" * (start is self._head)
+        elif not layout.quote:
+            self._key, self._value_end = map(_pattern, layout.around_value)
+            ends = rf"{self._tail}\s*+(?:{closing}{f'|{self._head}' * bool(self._tail)})"
+            self._following = _unnamed(f"{re.escape(_first_tag(layout.parameter))}|{ends}")
+            self.raw_value_end = rf"{self._value_end}\s*+{self._tail}\s*+{closing}"
+            start = re.escape(_first_tag(layout.call)) or rf"{start}(?=\s*+(?:{self._following}))"
+        elif layout.quote != '"':  # Numbers may follow the last string.
+            self.raw_value_end = rf"{(quote := re.escape(layout.quote))}(?s:(?!{quote}).)*?{self._tail}{closing}"
+        opening = rf"(?:\A|{re.escape(self.openers[0])})" if self.bare else _pattern(layout.block[0])
+        section = rf"(?:{_pattern(layout.section[0])}\s*+)?" * bool(layout.section[0])
+        self.header = rf"{section}{opening}(?=\s*+{_unnamed(start)})"
 
-def _parse_olmo(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
-    calls = []
-    while function := scanner.accept(r"([^<>(\s]+)\("):
-        calls.append(_call(function[1], unique_keys(scanner.items(_keyword_argument, r"\)"))))
-    return calls
+    def calls(self, scanner: _Scanner, tools: Tools) -> list[ToolCall]:
+        """Read the calls between header and footer."""
+        calls = []
+        while True:
+            calls.append(self._call(scanner, tools))
+            scanner.accept(_pattern(self._layout.separator))
+            if scanner.accept(f"(?={self.footer})"):
+                return calls
+
+    def _call(self, scanner: _Scanner, tools: Tools) -> ToolCall:
+        layout = self._layout
+        if layout.call.startswith("{"):
+            name, arguments, call_id = self._json_call(scanner)
+        else:
+            is_open = layout.call.startswith("$NAME«") and layout.parameter  # Only the next tag ends this name.
+            head = scanner.expect(self._head + (rf"(?=\s*+(?:{self._following}))" if is_open else ""))
+            name = head["name"].strip()
+            call_id = head.groupdict().get("id")
+            if "$INDEX" in layout.call:  # The template needs the model's own id back.
+                call_id = scanner.text[head.start() : head.end("index")].strip()
+            arguments = self._arguments(scanner, tools.get(name, {}))
+        if "$ID" in layout.call and not re.fullmatch(CALL_ID, str(call_id)):  # The template rejects any other id.
+            call_id = uuid.uuid4().hex[:9]
+        return _call(name, arguments, call_id and str(call_id))
+
+    def _json_call(self, scanner: _Scanner) -> tuple[Any, str | None, Any]:
+        """Read a call that is a JSON object, and return its name, arguments and id."""
+
+        def field(scanner: _Scanner) -> tuple[str, str]:
+            return _quoted_string(scanner.expect(rf"({_STRING})\s*:")[1]), scanner.json_text()
+
+        scanner.expect(r"\{")
+        fields = unique_keys(scanner.items(field, r"\}"))
+        arguments = fields.pop("arguments" if "arguments" in fields else "parameters", None if self.bare else "{}")
+        name = json.loads(fields.pop("name", "null"))
+        call_id = json.loads(fields.pop("id", "null")) if "$ID" in self._layout.call else None
+        if fields not in ({}, {"type": '"function"'}):
+            raise ValueError("the object has other fields than a call")
+        return name, arguments, call_id
+
+    def _arguments(self, scanner: _Scanner, schemas: Mapping[str, Any]) -> str:
+        """Read the arguments and the rest of the call, and return them as JSON."""
+        if self._layout.quote:
+            return json.dumps(self._members(scanner, self._tail, self._layout.around_value[0][-1]), ensure_ascii=False)
+        if not self._layout.parameter:
+            arguments = scanner.json_text()
+        else:
+            pairs = []
+            while key := scanner.accept(self._key):
+                schema = schemas.get(name := key["key"].strip(), schemas.get(OTHER_KEYS))
+                if marked := key.groupdict().get("string"):
+                    schema = {"type": "string"} if marked == "true" else None
+                pairs.append((name, self._unquoted_value(scanner, schema)))
+            arguments = json.dumps(scanner.mapping(pairs), ensure_ascii=False)
+        scanner.expect(self._tail)
+        return arguments
+
+    def _unquoted_value(self, scanner: _Scanner, schema: Any) -> Any:
+        """Read a value and its closing tag."""
+        start = scanner.position
+        with contextlib.suppress(ValueError, RecursionError):  # JSON's strings may hold any tag.
+            scanner.expect(r"(?=[\[{])")
+            value = typed_value(scanner.json_text(), schema, decoder=scanner.decoder)
+            if not isinstance(value, str) and scanner.accept(self._value_end):
+                return value
+        scanner.position = start
+        text = scanner.until(self._value_end) if scanner.enforced else self._unambiguous_text(scanner)
+        if self._layout.around_value[0].endswith("\n"):
+            text = text.removeprefix("\n").removesuffix("\n")
+        return typed_value(text, schema, decoder=scanner.decoder)
+
+    def _unambiguous_text(self, scanner: _Scanner) -> str:
+        """Read a value and its closing tag. Raises ValueError if either the value holds a tag or another tag is missing."""
+        before, after = self._layout.around_value
+        opening, closing, call = map(
+            _first_tag, (before, after, self._layout.call if self._tail else self._layout.block[0])
+        )
+        has_lines = before.endswith("\n")
+        # Some models close no parameter at all. A value then ends at the next line that starts with a tag.
+        closes = not has_lines or scanner.text.find(closing, scanner.start) >= 0
+        following = f"(?:{self._following})"
+        text = scanner.until(rf"{self._value_end}(?=\s*+{following})" if closes else rf"(?<=\n)(?={following})")
+        tag = _unnamed(f"(?:{self._key}|{self._value_end})")
+        if has_lines and text.startswith("\n"):  # Only a tag at the start or the end of a line looks like a delimiter.
+            tag = rf"(?m)^[ \t]*{tag}|{tag}[ \t]*$"
+        runs_on = any(opening in text.partition(first)[2] for first in (closing, call)) or (not closes and call in text)
+        if runs_on or re.search(tag, text):
+            raise ValueError("the value runs into the next parameter or call")
+        return text
+
+    def _members(self, scanner: _Scanner, closer: str, sign: str) -> dict[str, Any]:
+        """Read the members of an object, whose keys need no quotes, and the pattern `closer` after them."""
+
+        def member(scanner: _Scanner) -> tuple[str, Any]:
+            bare = scanner.accept(rf"((?:(?!{sign}){self._layout.key_character})+)(?={sign})")
+            if not isinstance(key := bare[1].rstrip() if bare else self._literal(scanner), str):
+                raise ValueError("a key must be a string")
+            scanner.expect(sign)
+            return key, self._literal(scanner)
+
+        return scanner.mapping(scanner.items(member, closer))
+
+    def _literal(self, scanner: _Scanner) -> Any:
+        """Read a value in JSON's, Python's or the format's own notation."""
+        if self._layout.quote != '"' and scanner.accept(quote := re.escape(self._layout.quote)):
+            return scanner.until(quote)
+        if string := scanner.accept(f"({_STRING})"):
+            return _quoted_string(string[1])
+        if scanner.accept(r"\["):
+            return scanner.items(self._literal, r"\]")
+        if scanner.accept(r"\{"):
+            return self._members(scanner, r"\}", ":")
+        word = scanner.expect(r"([\w.+-]+)")[1]
+        with contextlib.suppress(ValueError):
+            return scanner.decoder.decode(word)
+        return _read_leniently(word)
 
 
 @dataclass(frozen=True)
@@ -261,103 +315,46 @@ class ToolFormat:
     bare: bool = False
 
 
-_NAME = r"(?P<name>[^<>{\s]+)"
-_DEEPSEEK_OPENERS = ("<｜tool▁calls▁begin｜>", "<｜tool▁call▁begin｜>")
-_DEEPSEEK_BEGIN = r"(?:<｜tool▁calls▁begin｜>\s*)?<｜tool▁call▁begin｜>\s*"
-_DEEPSEEK_END = r"<｜tool▁call▁end｜>(?:\s*<｜tool▁calls▁end｜>)?"
-_HERMES = ToolFormat(("<tool_call>",), r"<tool_call>(?=\s*\{)", _parse_hermes, "</tool_call>")
-_GLM = ToolFormat(
-    ("<tool_call>",),
-    rf"<tool_call>\s*{_NAME}(?=\s*(?:<arg_key>|</tool_call>))",
-    _parse_glm,
-    "</tool_call>",
-    raw_value_end=r"</arg_value>\s*</tool_call>",
-)
-_KIMI = ToolFormat(
-    ("<|tool_calls_section_begin|>", "<|tool_call_begin|>"),
-    r"(?:<\|tool_calls_section_begin\|>\s*)?<\|tool_call_begin\|>\s*"
-    rf"(?P<id>(?:functions\.)?{_NAME}:\d+)\s*<\|tool_call_argument_begin\|>",
-    _parse_named,
-    r"<\|tool_call_end\|>(?:\s*<\|tool_calls_section_end\|>)?",
-)
+def _format(layouts: Sequence[Layout]) -> ToolFormat:
+    """Return the format that reads all of these notations."""
+    parsers = [_Parser(layout) for layout in layouts]
 
-#: The formats by SGLang's names for `--tool-call-parser`.
-FORMATS = {
-    "deepseekv3": ToolFormat(
-        _DEEPSEEK_OPENERS,
-        rf"{_DEEPSEEK_BEGIN}function<｜tool▁sep｜>{_NAME}\s+```json",
-        _parse_named,
-        rf"```\s*{_DEEPSEEK_END}",
-    ),
-    "deepseekv31": ToolFormat(
-        _DEEPSEEK_OPENERS, rf"{_DEEPSEEK_BEGIN}{_NAME}\s*<｜tool▁sep｜>(?=\s*\{{)", _parse_named, _DEEPSEEK_END
-    ),
-    "gemma4": ToolFormat(
-        ("<|tool_call>",),
-        rf"<\|tool_call>call:{_NAME}(?=\{{)",
-        _parse_gemma,
-        r"<tool_call\|>",
-        raw_value_end=rf"{_GEMMA_QUOTE}(?s:(?!{_GEMMA_QUOTE}).)*?\}}<tool_call\|>",  # Numbers may follow the last string.
-    ),
-    "glm": _GLM,
-    "glm45": _GLM,
-    "glm47": _GLM,
-    "hermes": _HERMES,
-    "kimi_k2": _KIMI,
-    "kimi_k2_raw_id": _KIMI,
-    "llama3": ToolFormat(
-        ("<|python_tag|>",),
-        r'(?:\A|<\|python_tag\|>)(?=\s*\{\s*"(?:name|type|parameters|arguments)")',
-        _parse_llama,
-        r"\Z",
-        bare=True,
-    ),
-    "minimax-m2": ToolFormat(
-        ("<minimax:tool_call>",),
-        r"<minimax:tool_call>(?=\s*<invoke )",
-        _parse_minimax,
-        "</minimax:tool_call>",
-        raw_value_end=r"</parameter>\s*</invoke>\s*</minimax:tool_call>",
-    ),
-    "mistral": ToolFormat(
-        ("[TOOL_CALLS]",),
-        r"\[TOOL_CALLS\]\s*(?:\[(?=\s*\{)|(?P<name>[^\[\s]+)(?:\[CALL_ID\](?P<id>\w*))?\[ARGS\])",
-        _parse_mistral,
-        r"(?=\[TOOL_CALLS\]|\Z|</s>)",
-    ),
-    "olmo3": ToolFormat(("<function_calls>",), r"<function_calls>(?=\s*[^<>(\s]+\()", _parse_olmo, "</function_calls>"),
-    "qwen": _HERMES,
-    "qwen25": _HERMES,
-    "qwen3_coder": ToolFormat(
-        ("<tool_call>",),
-        r"<tool_call>(?=\s*<function=)",
-        _parse_qwen3_coder,
-        "</tool_call>",
-        raw_value_end=r"</parameter>\s*</function>\s*</tool_call>",
-    ),
-}
+    def parse(scanner: _Scanner, header: re.Match[str], tools: Tools) -> list[ToolCall]:
+        parser = next(one for one in parsers if re.compile(one.header).match(scanner.text, header.start()))
+        return parser.calls(scanner, tools)
+
+    header = "|".join(parser.header for parser in parsers)
+    footer = "|".join(parser.footer for parser in reversed(parsers))
+    return ToolFormat(parsers[0].openers, header, parse, footer, parsers[0].raw_value_end, parsers[0].bare)
 
 
-def split_calls(text: str, formats: Sequence[ToolFormat], tools: Tools) -> list[str | ToolCall]:
-    """Split the rest of a finished response into text and calls, in order.
+#: The formats by SGLang's names for `--tool-call-parser`. gpt-oss's calls are messages, which `chat.harmony` reads.
+FORMATS = {name: _format(layouts) for name, layouts in LAYOUTS.items() if name != HARMONY_FORMAT}
+FORMATS |= {alias: FORMATS[name] for alias, name in ALIASES.items()}
+
+
+def split_calls(
+    text: str, formats: Sequence[ToolFormat], tools: Tools, *, enforced: bool = False
+) -> list[str | ToolCall]:
+    """Split the rest of a finished response into text and calls, in order. `enforced` says that a grammar has shaped them.
 
     Of several `formats`, the one whose header comes first applies to the whole response.
     """
     starts = {form: match.start() for form in formats if (match := re.search(form.header, text))}
     for form in sorted(starts, key=starts.__getitem__):
-        parts = _split(text, form, tools)
+        parts = _split(text, form, tools, enforced)
         if parts != [text] or not form.bare:  # Plain JSON may precede calls of another format.
             return parts
     return [text]
 
 
-def _split(text: str, form: ToolFormat, tools: Tools) -> list[str | ToolCall]:
+def _split(text: str, form: ToolFormat, tools: Tools, enforced: bool) -> list[str | ToolCall]:
     headers, footers = re.compile(form.header), re.compile(form.footer)
     parts: list[str | ToolCall] = []
     unparsed = []  # The text that follows each well-formed block.
     done = position = 0
     while header := headers.search(text, position):
-        scanner = _Scanner(text, header.end())
+        scanner = _Scanner(text, header.end(), enforced)
         try:
             calls = form.parse(scanner, header, tools)
             scanner.expect(form.footer)

@@ -2,7 +2,7 @@
 
 Reasoning and content stream as they arrive. From the first tag that can start a tool call, the text is held back and
 parsed when the response ends, because only the rest shows whether a closing tag was part of a value. The result
-therefore does not depend on how the response was chunked. The formats are in `tool_formats.py`.
+therefore does not depend on how the response was chunked. The formats are in `chat/layouts.py`.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ import uuid
 from collections.abc import Iterable
 from typing import Any
 
+from megatron_rollout.http.chat.layouts import HARMONY_FORMAT
 from megatron_rollout.http.tool_formats import FORMATS, ToolCall, Tools, split_calls
 from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
-_HARMONY_PARSER = "gpt-oss"
 #: This parser leaves reasoning in the content, and repeats the `<think>` with which the prompt ends.
 _INLINE_PARSER = "minimax-append-think"
 #: SGLang's values for `--tool-call-parser` and `--reasoning-parser`, and vLLM's for OLMo 3.
-TOOL_CALL_PARSERS = tuple(sorted((*FORMATS, _HARMONY_PARSER)))
+TOOL_CALL_PARSERS = tuple(sorted((*FORMATS, HARMONY_FORMAT)))
 REASONING_PARSERS = (
-    "deepseek-r1", "deepseek-v3", "gemma4", "glm45", _HARMONY_PARSER, "kimi_k2", "minimax", _INLINE_PARSER, "mistral",
+    "deepseek-r1", "deepseek-v3", "gemma4", "glm45", HARMONY_FORMAT, "kimi_k2", "minimax", _INLINE_PARSER, "mistral",
     "olmo3", "qwen3", "qwen3-thinking",
 )  # fmt: skip
 
@@ -36,6 +36,9 @@ class MessageReader:
         parallel: Whether the message may have several calls. Otherwise it has only the first.
         tags: What stands around reasoning.
         prefix: Text that is read before the response.
+        enforced: Whether a grammar has enforced the format of the calls.
+        gap: The whitespace that the chat template writes between content and a call. The content keeps any more than
+            that, so that the next prompt repeats it. With None it keeps none.
     """
 
     def __init__(
@@ -47,8 +50,13 @@ class MessageReader:
         parallel: bool = True,
         tags: ReasoningTags = THINK,
         prefix: str = "",
+        enforced: bool = False,
+        gap: str | None = None,
     ) -> None:
         self._parallel = parallel
+        self._enforced = enforced
+        self._gap = gap
+        self._has_content = False
         self._open, self._close = tags.opening, tags.close
         self.calls = 0
         self._tools = tools
@@ -97,6 +105,7 @@ class MessageReader:
             elif mark in (self._open, self._close):
                 self._add_text(self._take_held())  # A call inside reasoning is plain text.
                 self._thinking = mark == self._open
+                self._space = ""  # Whitespace before a thought is no part of the answer.
             else:
                 self._held.append(mark)
         decided = len(text) - (0 if end else partial_match_length(text[position:], marks))
@@ -109,7 +118,7 @@ class MessageReader:
 
     def _parse_held(self, truncated: bool) -> None:
         text = self._take_held()
-        parts = split_calls(text, self._formats, self._tools)
+        parts = split_calls(text, self._formats, self._tools, enforced=self._enforced)
         if self._thinking:
             # Some models go from reasoning straight to their calls. Nothing else counts as a call inside reasoning.
             first = next((i for i, part in enumerate(parts) if isinstance(part, ToolCall)), 0)
@@ -131,12 +140,15 @@ class MessageReader:
         elif words := text.rstrip():
             self._message["content"] += self._space + words
             self._space, self._leading_marks = text[len(words) :], []
+            self._has_content = True
         else:
             self._space += text
 
     def _add_call(self, call: ToolCall) -> None:
         if self.calls and not self._parallel:
             return
+        if self._has_content and self._gap is not None and not self.calls:
+            self._message["content"] += self._space.removesuffix(self._gap)
         call_id = call.id or f"call_{uuid.uuid4().hex[:24]}"
         function = {"name": call.name, "arguments": call.arguments}
         entry = {"index": self.calls, "id": call_id, "type": "function", "function": function}

@@ -17,6 +17,7 @@ from megatron_rollout.engine.attention_dp.engine import GroupedEngine
 from megatron_rollout.engine.cache.memory import WeightMemory
 from megatron_rollout.engine.engine import Engine
 from megatron_rollout.engine.speculation.support import without_unusable_drafts
+from megatron_rollout.http.chat.layouts import stop_token_ids
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.build import build_model, randomize, transformer_config
 from megatron_rollout.model.checkpoint import HFReader
@@ -69,10 +70,10 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         architecture = read_architecture(spec.hf_checkpoint).with_attention_dp(spec.attention_dp)
         self.architecture: Architecture = architecture.over(spec.attention_tp)
         tokenizer = _tokenizer(spec)
-        # A chat model's config may not list the tokenizer's EOS token.
-        if (eos := getattr(tokenizer, "eos_token_id", None)) is not None:
-            ends = tuple(dict.fromkeys((*self.architecture.eos_token_ids, eos)))
-            self.architecture = replace(self.architecture, eos_token_ids=ends)
+        if tokenizer is not None:  # A chat model's config may list neither its EOS token nor the end of a call.
+            stops = stop_token_ids(str(tokenizer.chat_template), tokenizer.get_added_vocab())
+            ends = dict.fromkeys((*self.architecture.eos_token_ids, tokenizer.eos_token_id, *stops))
+            self.architecture = replace(self.architecture, eos_token_ids=tuple(end for end in ends if end is not None))
         self.paused = False
         self.shares_model = model is not None
         if spec.engine.return_routed_experts and self.architecture.experts is None:

@@ -1,11 +1,13 @@
 """Grammars, biases and min-p: the distribution that is sampled, and results that do not depend on the schedule."""
 
 import json
+from unittest import mock
 
 import pytest
 import torch
 from chat_model import EOS, VOCAB, chat_tokenizer, make_chat_model
 from constraint_scenarios import constrained_lives
+from megatron_ranks import build_rank
 
 from megatron_rollout.engine.grammar import compiler
 from megatron_rollout.engine.sampler.sampler import RequestSampler
@@ -40,6 +42,26 @@ def test_responses_match_their_grammars_whatever_the_schedule(request, checkpoin
     assert all(other == seen for other in others)
     assert seen["matches"] > 3 and seen["preemptions"] and seen["resumed"], seen
     assert bool(seen["accepted"]) == ("speculative_algorithm" in options)
+
+
+def _ends(rank, world, checkpoint):
+    found = []
+    for tags, template in _ENDS:
+        tokenizer = chat_tokenizer(tags, template)
+        with mock.patch("megatron_rollout.rank.rollout_rank._tokenizer", return_value=tokenizer):
+            found.append(tokenizer.decode(build_rank(checkpoint).architecture.eos_token_ids))
+    return found
+
+
+_ENDS = [
+    (["<|channel|>", "<|end|>", "<|call|>"], None),
+    (["<|observation|>"], "<arg_key>"),
+    (["<|observation|>", "<|call|>"], "<tool_call>"),
+]
+
+
+def test_the_tokens_that_end_a_call_of_the_models_format_end_a_response(one_rank, checkpoint):
+    assert one_rank.run(_ends, checkpoint) == [["<|im_end|><|call|>", "<|im_end|><|observation|>", "<|im_end|>"]]
 
 
 def _sample(logits, kinds, masks=None):
@@ -93,7 +115,7 @@ CHAIN = {"$defs": {f"d{i}": {"$ref": f"#/$defs/d{i + 1}"} for i in range(5000)} 
         ({"regex": "(?=a)b"}, "regex: invalid regex .* look-around"),
         ({"regex": "a" * 300_000}, "regex: it has 300000 bytes, the limit is 262144"),
         ({"regex": "a?b*" * 60_000}, "regex: compiling it takes more than 1 s"),
-        ({"regex": "a", "reasoning_state": "open"}, "need a tokenizer with <think> and </think>"),
+        ({"grammar": "root ::= a"}, "grammar: it is neither Lark nor valid GBNF: Rule 'a' not found"),
     ],
     ids=range(9),
 )
@@ -113,6 +135,7 @@ def test_a_tiktoken_tokenizer_gives_masks():
     from tiktoken import Encoding
 
     class Kimi(list):
+        added_tokens_decoder = {}
         ranks = {bytes([byte]): byte for byte in range(256)} | {b"ab": 256}
         model = Encoding("tiny", pat_str=r"\w+|\W", mergeable_ranks=ranks, special_tokens={"[EOS]": 257})
 

@@ -5,16 +5,13 @@ import re
 
 import openai
 import pytest
-from chat_model import EOS, chat_tokenizer
+from chat_model import chat_tokenizer
 from frontend_support import FakeEngine, served
 from hypothesis import given
 from hypothesis import strategies as st
 from test_tool_formats import TOOLS, WRITERS, chunkings, combine, read, seeded
 
-from megatron_rollout.engine.grammar.compiler import Grammars
-from megatron_rollout.http.tool_grammars import tool_grammar
 from megatron_rollout.http.tools import MessageReader
-from megatron_rollout.types import SamplingParams
 
 HARMONY = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|constrain|>", "<|call|>", "<|return|>"]
 GEMMA = ["<|channel>", "<channel|>", "<|tool_call>", "<tool_call|>", '<|"|>']
@@ -109,18 +106,3 @@ def test_a_mistral_call_has_an_id_that_its_template_accepts():
     text = '[TOOL_CALLS][{"name": "save", "arguments": {}, "id": "a1B2c3D4e"}, {"name": "save", "arguments": {}}]'
     own, made = (call["id"] for call in MessageReader(TOOLS, thinking=None).read(text, end=True)["tool_calls"])
     assert own == "a1B2c3D4e" and re.fullmatch("[A-Za-z0-9]{9}", made)
-
-
-@pytest.mark.parametrize("tags", [GEMMA, MISTRAL])
-def test_grammars_and_thinking_budgets_know_the_tags(tags):
-    tokenizer = special_tokenizer(tags)
-    assert Grammars(tokenizer, len(tokenizer), [EOS]).reasoning_ids == tuple(tokenizer.convert_tokens_to_ids(tags[:2]))
-
-
-def test_a_json_schema_leaves_gpt_oss_its_reasoning():
-    tokenizer = special_tokenizer(HARMONY)
-    grammar = tool_grammar("gpt-oss", {}, tokenizer.get_added_vocab(), parallel=False, answer={"const": 7})
-    matcher = Grammars(tokenizer, len(tokenizer), [EOS]).check(SamplingParams(grammar=grammar))
-    for value, valid in ((7, True), (8, False)):
-        ids = [*tokenizer.encode(f"{THOUGHT}<|channel|>final<|message|>{value}"), EOS]
-        assert (matcher.validate_tokens(ids) == len(ids)) == valid

@@ -9,7 +9,7 @@ from frontend_support import FakeEngine, served
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from megatron_rollout.http.harmony import message_reader
+from megatron_rollout.http.chat.harmony import message_reader
 from megatron_rollout.http.tool_arguments import parameter_types
 from megatron_rollout.http.tools import TOOL_CALL_PARSERS, ends_in_reasoning
 from megatron_rollout.reasoning_tags import THINK
@@ -46,6 +46,16 @@ def minimax(name, arguments):
     return f'<minimax:tool_call>\n<invoke name="{name}">\n{body}</invoke>\n</minimax:tool_call>'
 
 
+def dsml(name, arguments):
+    body = "".join(
+        f'<｜DSML｜parameter name="{key}" string="{json.dumps(isinstance(value, str))}">{raw(value)}</｜DSML｜parameter>\n'
+        for key, value in arguments.items()
+    )
+    return (
+        f'<｜DSML｜function_calls>\n<｜DSML｜invoke name="{name}">\n{body}</｜DSML｜invoke>\n</｜DSML｜function_calls>'
+    )
+
+
 def gemma_value(value):
     if isinstance(value, dict):
         keys = {key: key if key.isalnum() else gemma_value(key) for key in sorted(value)}
@@ -74,6 +84,7 @@ WRITERS = {
     "glm": glm,
     "deepseekv3": named("<｜tool▁call▁begin｜>function<｜tool▁sep｜>{}\n```json\n{}\n```<｜tool▁call▁end｜>"),
     "deepseekv31": named("<｜tool▁call▁begin｜>{}<｜tool▁sep｜>{}<｜tool▁call▁end｜>"),
+    "deepseekv32": dsml,
     "kimi_k2": named("<|tool_call_begin|>functions.{}:0<|tool_call_argument_begin|>{}<|tool_call_end|>"),
     "llama3": named('{{"name": "{}", "parameters": {}}}'),
     "minimax-m2": minimax,
@@ -106,7 +117,7 @@ TAGS = [
     "<|tool_call_begin|>", "<|tool_call_end|>", "<|python_tag|>", "<think>", "</think>", "```", "\n", " ", "{", "}", '"',
     "\\", "save", "</arg_value></tool_call>", "\n</parameter>\n</function>\n</tool_call>", hermes("save", {}),
     "<minimax:tool_call>", "</invoke>", '<parameter name="n">', "</parameter></invoke></minimax:tool_call>", '<|"|>',
-    "<tool_call|>", "</function_calls>", "[TOOL_CALLS]", "[ARGS]", "(", ")", "'", ",",
+    "<tool_call|>", "</function_calls>", "[TOOL_CALLS]", "[ARGS]", "(", ")", "'", ",", "</｜DSML｜parameter>",
 ]  # fmt: skip
 texts = st.lists(st.sampled_from(TAGS) | st.text(max_size=3), max_size=5).map("".join)
 arguments = st.fixed_dictionaries(
@@ -126,6 +137,7 @@ chunkings = st.lists(st.integers(0, 300), max_size=8)
 #: A format that does not escape values is ambiguous where a value holds one of its own delimiters.
 DELIMITERS = {"qwen3_coder": ("<parameter=", "</parameter>"), "glm": ("<arg_key>", "<arg_value>", "</arg_value>")}
 DELIMITERS |= {"minimax-m2": ("<parameter name=", "</parameter>"), "gemma4": (r"<|\"|>",)}
+DELIMITERS |= {"deepseekv32": (json.dumps("</｜DSML｜parameter>")[1:-1],)}
 seeded = settings(max_examples=300)
 
 

@@ -39,8 +39,9 @@ BLOCK = 16
 def _check_text(tokenizer, params, output):
     """Check a response against its constraints, with other libraries than the engine's."""
     ids = list(output.output_ids)
-    if params.reasoning_state == "open" or (params.reasoning_state == "optional" and ids[0] == THINK):
-        thought = ids[params.reasoning_state == "optional" :]
+    begun = re.match(r"\s*<think>", tokenizer.decode(ids)) if params.reasoning_state == "optional" else None
+    if params.reasoning_state == "open" or begun:
+        thought = ids[next(n for n in range(len(ids) + 1) if not begun or begun[0] in tokenizer.decode(ids[:n])) :]
         end = thought.index(END_THINK) if END_THINK in thought else len(thought)
         assert params.thinking_token_budget is None or end <= params.thinking_token_budget + (thought[-1:] == [EOS])
         ids = thought[end + 1 :]

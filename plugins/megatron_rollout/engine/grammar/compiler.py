@@ -9,15 +9,15 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megatron_rollout.reasoning_tags import HARMONY, reasoning_tags
+from megatron_rollout.engine.grammar.vocabulary import MAX_SPACES, Vocabulary
 from megatron_rollout.types import SamplingParams
 
 if TYPE_CHECKING:
-    from llguidance import LLMatcher, LLTokenizer
+    from llguidance import LLMatcher
 
 MAX_BYTES = 256 << 10
 MAX_CPU_S = 3
@@ -27,6 +27,10 @@ _MAX_WAIT_S = 120
 _CACHED = 1024
 #: With unlimited whitespace, a model can spend its whole budget between two JSON tokens.
 _WHITESPACE = r"[ \t\n\r]{1,64}"
+#: Models write blank lines after their reasoning.
+PADDING = rf"/[ \n]{{1,{MAX_SPACES}}}/?"
+#: The first line of a grammar that describes all that follows reasoning, and nothing else.
+AFTER_REASONING = "// after reasoning\n"
 
 
 def json_rule(schema: Any) -> str:
@@ -37,15 +41,16 @@ def json_rule(schema: Any) -> str:
     return f"%json {json.dumps(fields, ensure_ascii=False, separators=(',', ':'))}"
 
 
-def _source(params: SamplingParams) -> tuple[str, str, str] | None:
-    """Return the name of the field that holds the grammar, and its kind and text for `llguidance.grammar_from`."""
-    if params.regex is not None:
-        return "regex", "regex", params.regex
-    if params.grammar is not None:
-        return "grammar", "grammar", params.grammar
-    if params.json_schema is not None:  # Models write a blank line after their reasoning.
-        return "json_schema", "json" if params.reasoning_state == "none" else "padded json", params.json_schema
-    return None
+def lark_string(text: str) -> str:
+    """Return the Lark literal for a text."""
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", r"\u007f")
+
+
+def lark_pieces(text: str, tags: Mapping[str, int]) -> list[str]:
+    """Return the Lark literals and tokens for a text, in which the added tokens `tags` must be written as such."""
+    present = sorted((tag for tag in tags if tag.startswith(("<", "[", "｜")) and tag in text), key=len, reverse=True)
+    parts = re.split(f"({'|'.join(map(re.escape, present))})", text) if present else [text]
+    return [f"<[{tags[part]}]>" if part in present else lark_string(part) for part in parts if part]
 
 
 class Grammars:
@@ -60,7 +65,7 @@ class Grammars:
         self.eos_token_ids = tuple(eos_token_ids)
         self._tokenizer = tokenizer
         self._loading = threading.Lock()
-        self._loaded: LLTokenizer | None = None
+        self._loaded: Vocabulary | None = None
         # A thread that waited for a grammar's lock finds it in the cache.
         self._lock_of = functools.lru_cache(_CACHED)(lambda source: threading.Lock())
         self._compiled = functools.lru_cache(_CACHED)(self._compile)
@@ -74,13 +79,10 @@ class Grammars:
         """The size of a mask with one bit per token, in whole words of 32 bits."""
         return -(-self._size // 32) * 4
 
-    @functools.cached_property
-    def reasoning_ids(self) -> tuple[int, int] | None:
-        """The ids of `<think>` and `</think>` or the model's equivalents, if each is one token that has no other use."""
-        added = {} if self._tokenizer is None else self._tokenizer.get_added_vocab()
-        tags = reasoning_tags(added)
-        usable = tags is not HARMONY and tags.open in added and tags.close in added
-        return (added[tags.open], added[tags.close]) if usable else None
+    def covers_thought(self, params: SamplingParams) -> bool:
+        """Return whether a request's grammar names the closing tag, and thus describes the reasoning too."""
+        text = params.regex or params.grammar or ""
+        return self.vocabulary().tags.close in text.replace("\\", "") and not text.startswith(AFTER_REASONING)
 
     def check(self, params: SamplingParams) -> LLMatcher | None:
         """Return the request's compiled grammar, if it has one. Copy it before use. A new one takes some time.
@@ -90,59 +92,50 @@ class Grammars:
         """
         if not params.constrained:
             return None
-        if (params.reasoning_state == "open" or params.thinking_token_budget is not None) and not self.reasoning_ids:
-            raise ValueError(
-                "thinking_token_budget, and a grammar after reasoning, need a tokenizer with <think> and </think> tokens"
-            )
-        if (source := _source(params)) is None:
+        vocabulary = self.vocabulary()
+        kind = next((kind for kind in ("regex", "grammar", "json_schema") if getattr(params, kind) is not None), None)
+        if kind is None:
             return None
-        field, kind, text = source
+        text = getattr(params, kind)
+        lead = ""
+        if params.reasoning_state != "none" and not (text.startswith(AFTER_REASONING) or self.covers_thought(params)):
+            header = lark_pieces(vocabulary.tags.answer, vocabulary.added) if vocabulary.tags.answer else []
+            lead = " ".join(header) or PADDING * (kind == "json_schema")
         try:
-            with self._lock_of(source):
-                return self._compiled(kind, text)
+            with self._lock_of((kind, text, lead)):
+                return self._compiled(kind, text, lead)
         except (ValueError, RecursionError) as error:
-            raise ValueError(f"{field}: {' '.join(str(error).split())[:500]}") from None
+            raise ValueError(f"{kind}: {' '.join(str(error).split())[:500]}") from None
 
-    def _compile(self, kind: str, text: str) -> LLMatcher:
+    def _compile(self, kind: str, text: str, lead: str) -> LLMatcher:
         from llguidance import LLMatcher, LLParserLimits
 
         if (size := len(text.encode())) > MAX_BYTES:
             raise ValueError(f"it has {size} bytes, the limit is {MAX_BYTES}")
-        tokenizer = self._vocabulary()
-        if kind.endswith("json"):
-            padding = "" if kind == "json" else r"/\n{1,2}/? "
-            text = f"start: {padding}value\nvalue: {json_rule(json.loads(text))}"
-            kind = "lark"
-        grammar = _compile_on_trial(kind, text, tokenizer.vocab_size)
+        tokenizer = self.vocabulary().converted
+        if kind == "json_schema":
+            text = f"start: {lead} value\nvalue: {json_rule(json.loads(text))}"
+            lead = ""
+        grammar = _compile_on_trial(kind, text, lead, tokenizer.vocab_size)
         matcher = LLMatcher(tokenizer, grammar, log_level=0, limits=LLParserLimits(verbose_errors=False))
         if matcher.is_error():
             raise ValueError(matcher.get_error())
         return matcher
 
-    def _vocabulary(self) -> LLTokenizer:
-        """Convert the tokenizer, once. This takes about a second for a large vocabulary."""
+    def vocabulary(self) -> Vocabulary:
+        """Convert the tokenizer, once. Raises ValueError if there is none."""
         if self._tokenizer is None or not self.eos_token_ids:
-            raise ValueError("structured output needs a tokenizer and an EOS token; see --tokenizer-path")
+            raise ValueError("grammars and thinking budgets need a tokenizer and an EOS token; see --tokenizer-path")
         with self._loading:
             if self._loaded is None:
-                self._loaded = _convert(self._tokenizer, self._size, list(self.eos_token_ids))
+                self._loaded = Vocabulary(self._tokenizer, self._size, self.eos_token_ids)
             return self._loaded
 
 
-def _convert(tokenizer: Any, size: int, eos_token_ids: list[int]) -> LLTokenizer:
-    from llguidance.hf import from_tokenizer
-    from llguidance.tiktoken import lltokenizer_from_encoding
-    from tiktoken import Encoding
-
-    if isinstance(encoding := getattr(tokenizer, "model", None), Encoding):  # Kimi's tokenizer comes as code.
-        return lltokenizer_from_encoding(encoding, n_vocab=size, eos_token=eos_token_ids)
-    return from_tokenizer(tokenizer, n_vocab=size, eos_token=eos_token_ids)
-
-
-def _compile_on_trial(kind: str, text: str, vocab_size: int) -> str:
+def _compile_on_trial(kind: str, text: str, lead: str, vocab_size: int) -> str:
     """Return the grammar in llguidance's format, after another process has compiled it. Raises ValueError."""
     command = [sys.executable, "-P", str(Path(__file__).with_name("check.py"))]
-    task = json.dumps([kind, text, vocab_size, MAX_CPU_S]).encode()
+    task = json.dumps([kind, text, lead, vocab_size, MAX_CPU_S]).encode()
     try:
         result = subprocess.run(command, input=task, capture_output=True, timeout=_MAX_WAIT_S, check=False)
     except subprocess.TimeoutExpired:
@@ -153,5 +146,4 @@ def _compile_on_trial(kind: str, text: str, vocab_size: int) -> str:
         raise ValueError(f"compiling it takes more than {MAX_CPU_S} s; simplify it")
     if result.returncode < 0:
         raise ValueError("it is nested too deeply or needs too much memory; simplify it")
-    # The excerpt of the generated Lark source would only confuse.
-    raise ValueError(re.sub(r"(?ms)\A(?:at \d+\(\d+\): )+|^ *\d+ \| .*", "", result.stderr.decode(errors="replace")))
+    raise ValueError(result.stderr.decode(errors="replace"))

@@ -6,10 +6,9 @@ queued the forward pass, so the device stays busy while the masks are computed. 
 
 from __future__ import annotations
 
-import enum
 import functools
 import os
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -19,94 +18,23 @@ from torch import Tensor
 
 from megatron_rollout.device import device, to_device, to_host
 from megatron_rollout.engine.grammar.compiler import Grammars
+from megatron_rollout.engine.grammar.response import ConstrainedResponse
 from megatron_rollout.engine.sample import Sample
 
 if TYPE_CHECKING:
-    from llguidance import LLExecutor, LLMatcher
+    from llguidance import LLExecutor
 
     from megatron_rollout.engine.runner import Launched
 
 
-class _Phase(enum.Enum):
-    MAY_THINK = enum.auto()
-    THINKING = enum.auto()
-    ANSWERING = enum.auto()
-    ENDED = enum.auto()
-
-
-_FIRST_PHASE = {"none": _Phase.ANSWERING, "optional": _Phase.MAY_THINK, "open": _Phase.THINKING}
-
-
-class _Position(NamedTuple):
-    """How far a response is: its phase, its tokens of reasoning, and the tokens that the matcher has consumed."""
-
-    phase: _Phase
-    thought: int = 0
-    matched: int = 0
-
-
-class _Constraint:
-    """The state of one running sample. Its masks are uint8 rows with one bit per token, lowest bit first."""
+class _Constraint(ConstrainedResponse):
+    """The response of a sample, which learns of a failure of its grammar."""
 
     def __init__(self, sample: Sample, grammars: Grammars) -> None:
+        super().__init__(sample.params, sample.stop_ids, grammars)
         self.sample = sample
-        self.matcher: LLMatcher | None = None
-        self._eos_token_ids = grammars.eos_token_ids
-        self._think, self._end_think = grammars.reasoning_ids or (-1, -1)
-        self.position = _Position(_FIRST_PHASE[sample.params.reasoning_state if grammars.reasoning_ids else "none"])
-        self._error = ""
-        try:
-            compiled = grammars.check(sample.params)
-            self.matcher = compiled and compiled.deep_copy()
-        except ValueError as error:  # It was evicted from the cache, and has failed the second time.
-            self._error = str(error)
         for token in sample.output_ids:
             self.advance(token)
-
-    @property
-    def matching(self) -> bool:
-        """Whether the next mask starts from the matcher's."""
-        return self.matcher is not None and self.position.phase in (_Phase.MAY_THINK, _Phase.ANSWERING)
-
-    def advance(self, token: int) -> None:
-        """Append a token to the response."""
-        phase, thought, matched = self.position
-        if token in self.sample.stop_ids:
-            phase = _Phase.ENDED
-        elif phase is _Phase.MAY_THINK and token == self._think:
-            phase = _Phase.THINKING
-        elif phase is _Phase.THINKING:
-            phase = _Phase.ANSWERING if token == self._end_think else phase
-            thought += 1
-        elif self.matcher and self.matching:
-            self.matcher.consume_token(token)
-            phase = _Phase.ANSWERING
-            matched += 1
-        self.position = _Position(phase, thought, matched)
-
-    def go_back(self, position: _Position) -> None:
-        """Take back the tokens since `position`."""
-        if self.matcher and self.position.matched > position.matched:
-            self.matcher.rollback(self.position.matched - position.matched)
-        self.position = position
-
-    def complete(self, mask: np.ndarray) -> None:
-        """Finish a mask that is the matcher's if `matching`, and full otherwise. After a failure it allows nothing."""
-        phase, thought, _ = self.position
-        budget = self.sample.params.thinking_token_budget
-        if self.matcher and self.matching and self.matcher.is_stopped() and not self.matcher.is_accepting():
-            self._error = " ".join(self.matcher.get_error().replace("<non-verbose/>", "").split()) or "dead end"
-        if self._error:
-            self.sample.grammar_error = self._error
-            mask[:] = 0
-        elif phase is _Phase.MAY_THINK:
-            mask[self._think >> 3] |= 1 << (self._think & 7)
-        elif phase is _Phase.THINKING and budget is not None and thought >= budget:
-            mask[:] = 0
-            mask[self._end_think >> 3] = 1 << (self._end_think & 7)
-        elif phase is _Phase.THINKING and self.matcher:  # The response must get to its answer.
-            for token in self._eos_token_ids:
-                mask[token >> 3] &= 0xFF ^ 1 << (token & 7)
 
 
 @functools.cache
@@ -196,11 +124,12 @@ class Constraints:
             row += width
         before = [(constraint, constraint.position) for constraint, _, _ in live]
         while live:
-            if matchers := [(one.matcher, row) for one, row, _ in live if one.matcher and one.matching]:
+            if matchers := [(one.matcher, row) for one, row, _ in live if one.matcher]:
                 fill_next_token_bitmask_par(_executor(), matchers, masks.view(np.int32))
             following = []
             for constraint, row, rest in live:
                 constraint.complete(masks[row])
+                constraint.sample.grammar_error = constraint.error
                 # The rows after a draft that the mask forbids are never used.
                 if rest and masks[row, rest[0] >> 3] >> (rest[0] & 7) & 1:
                     constraint.advance(rest[0])

@@ -4,39 +4,46 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import json
+import logging
 import uuid
-import warnings
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from jinja2.exceptions import TemplateError
-
+from megatron_rollout.http.chat.history import TEMPLATE_ERRORS, Messages, Traits, adapt_history, probe_template
+from megatron_rollout.http.chat.layouts import taught_layouts
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images, is_image_part
 from megatron_rollout.http.tokenization import LONG_TEXT
 from megatron_rollout.http.tool_arguments import escape_surrogates
+from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 if TYPE_CHECKING:
     from megatron_rollout.http.openai import ChatRequest
 
-_Messages = list[dict[str, Any]]
-_TEMPLATE_ERRORS = (TemplateError, ValueError, TypeError, KeyError)
+logger = logging.getLogger(__name__)
+
 #: A shorter text may occur in a prompt by chance.
 _DISTINCT = 32
 
 
-async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = None) -> str:
-    """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails."""
+async def render_chat(
+    tokenizer: Any, body: ChatRequest, template: str | None = None, *, tags: ReasoningTags = THINK, parser: str = "auto"
+) -> str:
+    """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails.
+
+    `tags` and `parser` say how the model writes reasoning and calls.
+    """
     if not body.messages:
         raise bad_field("messages", "is required")
     if tokenizer is None or not (template or getattr(tokenizer, "chat_template", None)):
         raise bad_field("messages", "this model's tokenizer has no chat template; use /v1/completions")
     source = str(template or tokenizer.chat_template)
-    # This is only a warning, because the messages themselves may describe the tools.
     if body.tools and "tools" not in source:
-        warnings.warn("the chat template does not show `tools` to the model; see --chat-template", stacklevel=1)
+        _warn_of_hidden_tools(source)
     # Only template variables may be set. The method's own arguments, such as padding, could exhaust the memory.
     own = {"messages", *inspect.signature(tokenizer.apply_chat_template).parameters} - {"documents"}
     if reserved := sorted(own & body.chat_template_kwargs.keys()):
@@ -48,33 +55,54 @@ async def render_chat(tokenizer: Any, body: ChatRequest, template: str | None = 
     if "developer" not in source:  # OpenAI's clients send this role in place of "system".
         plain = [message | {"role": "system"} if message["role"] == "developer" else message for message in plain]
 
-    def apply(messages: _Messages) -> str:
+    variables = _variables(body)
+    tools = None if body.tool_choice == "none" else body.tools
+
+    def apply(messages: Messages) -> str:
         return tokenizer.apply_chat_template(
             messages,
             chat_template=template,
-            tools=None if body.tool_choice == "none" else body.tools,
+            tools=tools,
             add_generation_prompt=body.add_generation_prompt and not body.continue_final_message,
             continue_final_message=body.continue_final_message,
             tokenize=False,
-            **_variables(body),
+            **variables,
         )
 
+    def adapted(**known: Any) -> Messages:
+        if not any(message["role"] == "assistant" for message in plain):
+            return plain
+        traits = replace(template_traits(tokenizer, body, template), **known)
+        done = len(plain) - body.continue_final_message
+        return adapt_history(plain[:done], traits, tags, taught_layouts(parser, source)[0]) + plain[done:]
+
     def render() -> str:
-        messages = plain
         try:
-            prompt = apply(messages)
-        except TypeError:  # DeepSeek's templates need the arguments as JSON text.
-            pairs = zip(body.messages, plain, strict=True)
-            messages = [made | {key: sent[key] for key in made.keys() & {"tool_calls"}} for sent, made in pairs]
-            prompt = apply(messages)
+            prompt = apply(messages := adapted())
+        except TypeError:  # The probe may have failed for another reason than the form of the arguments.
+            prompt = apply(messages := adapted(arguments="text"))
         _check_all_shown(messages, prompt, apply)
         return prompt
 
     try:
         long = sum(len(message["content"]) for message in plain) > LONG_TEXT
         return escape_surrogates(await asyncio.to_thread(render) if long else render())
-    except _TEMPLATE_ERRORS as error:
+    except TEMPLATE_ERRORS as error:
         raise bad_field("messages", f"the chat template rejected them: {error}") from error
+
+
+def template_traits(tokenizer: Any, body: ChatRequest, template: str | None) -> Traits:
+    """Return what `template`, or the tokenizer's own, does with the history of this chat."""
+    variables = _variables(body)
+    switches = tuple((name, bool(variables[name])) for name in ("enable_thinking", "thinking") if name in variables)
+    has_tools = bool(body.tools) and body.tool_choice != "none"
+    return probe_template(tokenizer, template, str(template or tokenizer.chat_template), has_tools, switches)
+
+
+@functools.cache
+def _warn_of_hidden_tools(template: str) -> None:
+    """Warn once. It is no error, because the messages themselves may describe the tools."""
+    logger.warning("the chat template does not show `tools` to the model; see --chat-template")
 
 
 def _variables(body: ChatRequest) -> dict[str, Any]:
@@ -90,7 +118,7 @@ def _variables(body: ChatRequest) -> dict[str, Any]:
     return variables | body.chat_template_kwargs
 
 
-def _check_all_shown(messages: _Messages, prompt: str, apply: Callable[[_Messages], str]) -> None:
+def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages], str]) -> None:
     """Raise RequestError 400 if the template skips a message, as most do with a role that they do not know.
 
     A template may also escape or trim a text. So doubtful messages are rendered again with markers as their content.
@@ -105,7 +133,7 @@ def _check_all_shown(messages: _Messages, prompt: str, apply: Callable[[_Message
             markers[position] = uuid.uuid4().hex
     if not markers:
         return
-    with contextlib.suppress(*_TEMPLATE_ERRORS):  # A template that reads a marker and fails has not skipped it.
+    with contextlib.suppress(*TEMPLATE_ERRORS):  # A template that reads a marker and fails has not skipped it.
         marked = apply([one | {"content": markers[i]} if i in markers else one for i, one in enumerate(messages)])
         for position, marker in markers.items():
             if marker not in marked:
@@ -144,6 +172,8 @@ def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
         plain.pop("tool_calls", None)
     elif isinstance(calls, list):
         plain["tool_calls"] = [_parsed_call(call, f"{where}.tool_calls.{i}") for i, call in enumerate(calls)]
+    else:
+        raise ValueError(f"{where}.tool_calls: must be a list, got {short_repr(calls)}")
     return plain
 
 
@@ -157,14 +187,17 @@ def _part_text(part: Any, where: str) -> str:
 
 
 def _parsed_call(call: Any, where: str) -> dict[str, Any]:
-    """Decode the arguments of a tool call, which clients send back as JSON text."""
+    """Decode the arguments of a tool call, which clients send back as JSON text. `written` keeps that text."""
     function = call.get("function") if isinstance(call, dict) else None
     if not isinstance(function, dict):
         raise ValueError(f"{where}.function: must be an object, got {short_repr(function)}")
     arguments = function.get("arguments")
-    if isinstance(arguments, str):
+    written = (arguments or "{}") if isinstance(arguments, str) else None
+    if written:
         try:
-            arguments = json.loads(arguments or "{}")
+            arguments = json.loads(written)
         except (ValueError, RecursionError) as error:
             raise ValueError(f"{where}.function.arguments: not valid JSON: {error}") from None
-    return {**call, "function": {**function, "arguments": {} if arguments is None else arguments}}
+    # Some templates print this object, so it has the model's order, and nothing that a client has added.
+    own = {"name": function.get("name"), "arguments": {} if arguments is None else arguments}
+    return {**call, "written": written, "function": own}

@@ -10,26 +10,26 @@ from __future__ import annotations
 
 import contextlib
 import re
+from typing import Any
 
-from megatron_rollout.http.tool_arguments import STRICT_JSON
-from megatron_rollout.http.tool_formats import Tools, _call
-from megatron_rollout.http.tools import _HARMONY_PARSER, MessageReader, partial_match_length
+from megatron_rollout.http.chat.layouts import HARMONY_FORMAT, LAYOUTS
+from megatron_rollout.http.tool_formats import Tools, json_call
+from megatron_rollout.http.tools import MessageReader, partial_match_length
 from megatron_rollout.reasoning_tags import HARMONY, ReasoningTags
 
 _MESSAGE = "<|message|>"
-_HEADER_STARTS = ("<|start|>", "<|channel|>", "<|constrain|>", " to=", _MESSAGE)
-_ENDS = ("<|end|>", "<|call|>", "<|return|>")
-_END = re.compile("|".join(map(re.escape, _ENDS)))
+_NEXT = ("<|start|>", HARMONY.open)
+_HEADER_STARTS = (*_NEXT, "<|constrain|>", "to=", _MESSAGE)
+_ENDS = (HARMONY.close, *LAYOUTS[HARMONY_FORMAT][0].stops)
+_END = "|".join(map(re.escape, _ENDS))
 _RECIPIENT = re.compile(r"\bto=([^\s<]+)")
 
 
-def message_reader(
-    tools: Tools, *, thinking: bool | None, parser: str, parallel: bool, tags: ReasoningTags, prefix: str = ""
-) -> MessageReader:
+def message_reader(tools: Tools, *, parser: str, tags: ReasoningTags, **options: Any) -> MessageReader:
     """Return the reader for a model with these reasoning tags. See `MessageReader` for the arguments."""
-    if tags is HARMONY or parser == _HARMONY_PARSER:
-        return _HarmonyReader(tools, thinking=thinking, parallel=parallel)
-    return MessageReader(tools, thinking=thinking, parser=parser, parallel=parallel, tags=tags, prefix=prefix)
+    if tags is HARMONY or parser == HARMONY_FORMAT:
+        return _HarmonyReader(tools, **options | {"prefix": ""})
+    return MessageReader(tools, parser=parser, tags=tags, **options)
 
 
 class _HarmonyReader(MessageReader):
@@ -46,8 +46,11 @@ class _HarmonyReader(MessageReader):
                 text = self._read_header(text, end)
             if not self._in_message:
                 break
-            found = _END.search(text)
-            decided = found.start() if found else len(text) - (0 if end else partial_match_length(text, _ENDS))
+            # Outside reasoning, a tag that no header follows may be part of a JSON string.
+            follow = ("",) if self._thinking else _NEXT
+            found = re.search(f"(?:{_END})(?={'|'.join(map(re.escape, follow))}{r'|\Z' * end})", text)
+            undecided = 0 if end else partial_match_length(text, [tag + start for tag in _ENDS for start in follow])
+            decided = found.start() if found else len(text) - undecided
             self._add_text(text[:decided])
             text = text[found.end() if found else decided :]
             if not found:
@@ -58,19 +61,25 @@ class _HarmonyReader(MessageReader):
 
     def _read_header(self, text: str, end: bool) -> str:
         """Begin a message if `text` holds all of its header, and return what is left of `text`."""
-        header, found, rest = text.partition(_MESSAGE)
-        if not text.startswith(_HEADER_STARTS):
-            self._in_message = (end and bool(text)) or not any(start.startswith(text) for start in _HEADER_STARTS)
-            return text
-        if not found:  # A response that ends within a header loses it, unless it may be plain text.
-            self._in_message = end and not text.startswith("<|")
-            return text
+        while True:
+            lead = text.lstrip()
+            if not lead.startswith(_HEADER_STARTS):
+                self._in_message = (end and bool(text)) or not any(start.startswith(lead) for start in _HEADER_STARTS)
+                return text
+            found = re.search(f"{re.escape(_MESSAGE)}|{_END}", text)
+            if not found:  # A response that ends within a header loses it, unless it may be plain text.
+                self._in_message = end and not lead.startswith("<|")
+                return text
+            header = text[: found.start()]
+            text = text[found.end() :]
+            if found[0] == _MESSAGE:  # Otherwise the header has no message.
+                break
         self._in_message, self._thinking = True, False
         if _RECIPIENT.search(header):
             self._held.append(header + _MESSAGE)
         else:
             self._thinking = f"{HARMONY.open}analysis" in header
-        return rest
+        return text
 
     def _parse_held(self, truncated: bool) -> None:
         text = self._take_held()
@@ -78,6 +87,6 @@ class _HarmonyReader(MessageReader):
         recipient = _RECIPIENT.search(header)
         if recipient and (name := recipient[1].removeprefix("functions.")) in self._tools:
             with contextlib.suppress(ValueError, RecursionError):
-                self._add_call(_call(name, STRICT_JSON.decode(body)))
+                self._add_call(json_call(name, body, enforced=self._enforced))
                 return
         self._add_text(text)

@@ -1,0 +1,327 @@
+"""Grammars that force tool calls, in llguidance's Lark syntax. `tool_formats` parses everything that they allow.
+
+llguidance checks each tool's schema and enforces all that a format writes as JSON. What is left for this module is the
+notation around it, and strings without escapes. The lexer does not backtrack, so text that may continue a terminal must
+belong to it.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+from collections.abc import Mapping, Sequence
+from itertools import groupby
+from typing import Any
+
+from megatron_rollout.engine.grammar.compiler import (
+    AFTER_REASONING,
+    MAX_BYTES,
+    PADDING,
+    json_rule,
+    lark_pieces,
+    lark_string,
+)
+from megatron_rollout.http.chat.layouts import CALL_ID, PARTS, Layout, filled
+from megatron_rollout.http.chat.schemas import TYPE_NAMES, Alternative, ToolSchema, schema_of
+from megatron_rollout.http.chat.unquoted import LOOKS_LIKE, STARTS, constants, string_regex, without
+from megatron_rollout.http.tool_arguments import OTHER_KEYS, parameter_types
+from megatron_rollout.reasoning_tags import reasoning_tags
+
+_NUMBERS = {"integer", "number"}
+_NUMBER_KEYWORDS = ("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf", "const", "enum")
+#: A part with only these keywords says nothing itself.
+_ANNOTATIONS = {"title", "description", "default", "examples", "$ref", "allOf", "anyOf"}
+
+
+def tool_grammar(
+    layouts: Sequence[Layout],
+    tools: Mapping[str, Mapping[str, Any]],
+    tags: Mapping[str, int],
+    *,
+    parallel: bool,
+    answer: Any = None,
+) -> str:
+    """Return a grammar of one or more calls.
+
+    Args:
+        layouts: The notations that the calls may have.
+        tools: The JSON schema of the parameters, by tool name.
+        tags: The tokenizer's added tokens. A tag among them must be written as that token.
+        parallel: Whether there may be several calls.
+        answer: A JSON schema. If it is given, the response may match it instead.
+
+    Raises:
+        ValueError: The format cannot write a name, or cannot enforce a keyword.
+    """
+    rules = _Rules(tags)
+    choices = []
+    for layout in layouts:
+        if answer is not None and not filled(layout.block[0]) and layout.call.startswith("{"):
+            choices += [_json_call(rules, layout, name, schema) for name, schema in tools.items()]
+            continue
+        before, after = layout.around_arguments
+        opening, closing = layout.around_calls
+        rests = {
+            name: f"{_arguments(rules, layout, name, schema)} {rules.text(after)}" for name, schema in tools.items()
+        }
+        first, later = (
+            " | ".join(f"{rules.text(start + before, NAME=lark_string(name))} {rest}" for name, rest in rests.items())
+            for start in (opening, layout.between_calls)
+        )
+        more = f"({later})*" if parallel and layout.parallel else ""
+        choices.append(f"({first}) {more} {rules.text(closing)}")
+    if answer is not None:
+        choices.append(f"{rules.text(reasoning_tags(tags).answer)} {rules.add(json_rule(answer))}")
+    return "\n".join([f"{AFTER_REASONING}start: {PADDING} ({' | '.join(choices)})", *rules.lines.values()])
+
+
+def _closed(schema: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a tool's schema with only the parameters that it names, unless it says otherwise or has further parts."""
+    own = Alternative({0: schema})
+    is_complete = not own.each("$ref", "allOf", "anyOf", "oneOf") and own.keys() == list(schema.get("properties", ()))
+    return {**({"additionalProperties": False} if is_complete else {}), **schema, "type": "object"}
+
+
+def _json_call(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> str:
+    """Return the rule for a call without tags as JSON, because the lexer could not tell its fixed text from an answer."""
+    keys = list(json.loads(filled(layout.call, ARGUMENTS="{}")))
+    members = dict(zip(keys, ({"const": name}, {"$id": "tool"} | _closed(schema)), strict=True))
+    return rules.add(json_rule(_closed({"properties": members, "required": keys})))
+
+
+def _arguments(rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> str:
+    """Return the rule for a tool's arguments."""
+    if not re.fullmatch(r'[^<>{"\\\s\x00-\x1f]{1,256}', name) or set(name) & set(layout.call) & set("(["):
+        raise ValueError(f"the name {name!r:.80} cannot be written in a call; use letters, digits, _ and -")
+    try:
+        if not layout.parameter:
+            return rules.add(json_rule(_closed(schema)))
+        rules.require(f"the tool {name}", json_rule(_closed(schema)))
+        return _Arguments(rules, layout, name, schema).expression()
+    except (TypeError, AttributeError, RecursionError):
+        raise ValueError(f"the schema of {name} is malformed, or refers to itself without end") from None
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"the tool {name}: {error}") from None
+
+
+class _Rules:
+    """Collects the rules of one grammar."""
+
+    def __init__(self, tags: Mapping[str, int]) -> None:
+        self.lines: dict[object, str] = {}
+        self._size = 0
+        self._fixed = functools.cache(lambda text: lark_pieces(text, tags))
+
+    def add(self, body: str, *, terminal: bool = False) -> str:
+        """Define a rule, or a terminal, which is matched as one piece. Return its name."""
+        if (body, terminal) not in self.lines:
+            self.define((body, terminal), f"{'TEXT' if terminal else 'rule'}{len(self.lines)}: {body or '""'}")
+        return self.lines[body, terminal].partition(":")[0]
+
+    def define(self, key: object, line: str) -> None:
+        """Add a line, or replace the one with this key."""
+        self.lines[key] = line
+        self._size += len(line)
+        if self._size > MAX_BYTES:
+            raise ValueError(f"the grammar has more than {MAX_BYTES} bytes; use fewer or simpler tools")
+
+    def require(self, label: str, body: str) -> None:
+        """Have the grammar rejected unless llguidance accepts `body` and some text matches it."""
+        self.define(body, f"// requires {json.dumps([label, body], ensure_ascii=False)}")
+
+    def text(self, text: str, **values: str) -> str:
+        """Return the expression for a text of a layout. `values` are the regexes of its placeholders."""
+        pieces = self._pieces(text, {"INDEX": "/[0-9]{1,4}/", "ID": f"/{CALL_ID}/"} | values)
+        runs = ((is_token, " ".join(piece for piece, _ in run)) for is_token, run in groupby(pieces, lambda x: x[1]))
+        return " ".join(run if is_token else self.add(run, terminal=True) for is_token, run in runs)
+
+    def _pieces(self, text: str, values: Mapping[str, str]) -> list[tuple[str, bool]]:
+        """Return expressions, and for each whether it has a token, which no terminal may."""
+        pieces = []
+        for part in PARTS.split(text):
+            if part.startswith("«"):
+                inner = self._pieces(part[1:-1], values)
+                pieces.append((f"({' '.join(piece for piece, _ in inner)})?", any(token for _, token in inner)))
+            elif part.startswith("$"):
+                pieces.append((f"({values[part[1:]]})", False))
+            else:
+                pieces += [(piece, piece.startswith("<")) for piece in self._fixed(part)]
+        return pieces
+
+
+class _Arguments:
+    """The arguments of one tool, in a format that has its own notation for them."""
+
+    def __init__(self, rules: _Rules, layout: Layout, name: str, schema: Mapping[str, Any]) -> None:
+        self._rules = rules
+        self._layout = layout
+        self._name = name
+        self._schema = ToolSchema(schema)
+        self._read_as = parameter_types(schema)
+        self._values: dict[frozenset[int], str] = {}
+
+    def expression(self) -> str:
+        """Return the expression for all arguments."""
+        objects = self._alternatives([self._schema.root], "object")
+        return self._rules.add(" | ".join(self._members(one, top=True) for one in objects))
+
+    def _alternatives(self, schemas: Sequence[Any], kind: str) -> list[Alternative]:
+        """Return the alternatives for arrays or objects, with each constant as one of its own."""
+        found = []
+        for one in self._schema.alternatives(*schemas):
+            values = [value for value in (one.values or {}).values() if TYPE_NAMES[type(value)] == kind]
+            parts = [part for value in values for part in self._schema.alternatives(schema_of(value))]
+            found += [one._replace(values=None).both(part) for part in parts]
+            found += [one] if one.values is None and kind in one.types else []
+        if kind == "array":
+            return found
+        return [one for one in found if all(self._schema.types(*one.member(key)) for key in one.required())]
+
+    def _members(self, one: Alternative, *, top: bool) -> str:
+        """Return a rule for the members of an object. A call has unnamed ones only where its schema asks for them."""
+        if one.each("patternProperties"):
+            raise ValueError("this model's format cannot enforce patternProperties")
+        required = set(one.required())
+        keys = sorted(one.keys(), key=str.lower) if self._layout.sorted_keys else one.keys()
+        least = max((0, *one.each("minProperties"))) - len(required)
+        most = min(one.each("maxProperties"), default=None)
+        members = []
+        for key in keys:
+            if not re.fullmatch(f"{self._layout.key_character}+", key) or key != key.strip():
+                raise ValueError(f"the parameter name {key!r:.80} cannot be written in this model's format")
+            if self._schema.types(*one.member(key)):
+                members.append((self._member(lark_string(key), key, one.member(key)), "" if key in required else "?"))
+        others = []
+        if self._schema.types(*one.member(None)) and (not top or least > 0 or one.each("additionalProperties")):
+            taken = " | ".join(
+                [r"/\s.*|.*\s/", *map(lark_string, dict.fromkeys((*keys, *(self._read_as if top else ()))))]
+            )
+            others = [
+                (self._member(f"/{self._layout.key_character}+/ & ~({taken})", OTHER_KEYS, one.member(None)), "*")
+            ]
+        if least > int(bool(others) or len(members) > len(required)):
+            raise ValueError("this model's format cannot enforce minProperties here")
+        if most is not None and (others or most < len(members)):
+            raise ValueError("this model's format cannot enforce maxProperties here")
+        if least == 1:
+            choices = [
+                self._sequence([*members[:i], (rule, ""), *members[i + 1 :], *others])
+                for i, (rule, count) in enumerate([*members, *others])
+                if count
+            ]
+            return self._rules.add(" | ".join(choices))
+        if self._layout.sorted_keys:
+            members = [entry for member in members for entry in (*others, member)]
+        return self._sequence(members + others)
+
+    def _sequence(self, members: list[tuple[str, str]]) -> str:
+        """Return a rule for members in this order, with joiners. Each is a rule, and "", "?" or "*" for how many."""
+        joiner = self._rules.text(self._layout.joiner)
+        first = later = self._rules.add("")
+        for rule, count in reversed(members):
+            following = self._rules.add(f"({joiner} {rule}){count} {later}")
+            first = self._rules.add(f"{rule} {following if count == '*' else later}" + f" | {first}" * bool(count))
+            later = following
+        return first
+
+    def _member(self, key_regex: str, key: str, schemas: Sequence[Any]) -> str:
+        """Return a rule for a key and its value."""
+        before, after = self._layout.around_value
+        text = self._rules.text
+        if self._layout.quote:
+            return self._rules.add(f"{text(before, KEY=key_regex)} {self._quoted_value(key, schemas)}")
+        alternatives = self._schema.alternatives(*schemas)
+        is_marked = "$STRING" in before
+        read_as = set() if is_marked else set(self._read_as.get(key, {}).get("type", TYPE_NAMES.values()))
+        strings, words, as_json = self._unquoted_value(key, alternatives, filled(after).strip(), read_as)
+        choices = []
+        for is_string, body in (("true", strings), ("false", words)):
+            value = [text("$VALUE" + after, VALUE=body)] if body else []
+            if as_json and is_string == "false":
+                value.append(f"{self._json(alternatives, as_json)} {text(after)}")
+            choices += [f"{text(before, KEY=key_regex, STRING=lark_string(is_string))} {one}" for one in value]
+        return self._rules.add(" | ".join(choices))
+
+    def _unquoted_value(
+        self, key: str, alternatives: list[Alternative], closing: str, read_as: set[str]
+    ) -> tuple[str, str, set[str]]:
+        """Return the regexes for a value's strings and other words, and the types that are left to llguidance.
+
+        The parser reads text as one of the types `read_as` if it can, so no string may look like them.
+        """
+        types = {name for one in alternatives for name in one.types}
+        words = constants(alternatives)
+        as_json = types & {*_NUMBERS, "array", "object"}
+        if "string" not in types:
+            return "", " | ".join(words), as_json
+        if read_as and any(all(part.keys() <= _ANNOTATIONS for part in one.parts.values()) for one in alternatives):
+            return without("/(?s:.*)/", closing), "", set()
+        if read_as and not any(one.each(*_NUMBER_KEYWORDS) for one in alternatives if one.types & _NUMBERS):
+            words += [f"/{LOOKS_LIKE[name]}/" for name in sorted(as_json & _NUMBERS)]
+            as_json -= _NUMBERS
+        # The lexer would take the start of JSON for the start of a string.
+        starts = [f"{STARTS[name]}.*" for name in sorted(as_json) if read_as]
+        others = [LOOKS_LIKE[name] for name in sorted(read_as & LOOKS_LIKE.keys())]
+        strings = without(string_regex(alternatives, starts, others), closing)
+        if not (read_as and (words or as_json)):
+            self._require_string(key, alternatives, strings)
+        return strings, " | ".join(words), as_json
+
+    def _require_string(self, key: str, alternatives: list[Alternative], strings: str) -> None:
+        """Reject a parameter after whose key the mask would allow nothing."""
+        if any(one.each("pattern", "minLength", "format") or one.values for one in alternatives):
+            label = f"the pattern, enum or lengths of {key or 'a parameter'} of {self._name}, in this model's format"
+            self._rules.require(label, f"TEXT\nTEXT: {strings}")
+
+    def _json(self, alternatives: list[Alternative], types: set[str]) -> str:
+        return self._rules.add(json_rule(self._schema.standalone(alternatives, types)))
+
+    def _quoted_value(self, key: str, schemas: Sequence[Any]) -> str:
+        """Return a rule for a value in a format with quotes."""
+        alternatives = self._schema.alternatives(*schemas)
+        types = {name for one in alternatives for name in one.types}
+        quote = self._layout.quote
+        if quote == '"':
+            return self._json(alternatives, types)
+        identity = frozenset(id(schema) for schema in schemas if schema is not True)
+        if identity in self._values:
+            return self._values[identity]
+        self._values[identity] = name = f"value{len(self._rules.lines)}"
+        self._rules.define(name, "")
+        choices = constants(alternatives)
+        if types & _NUMBERS:
+            choices.append(self._json(alternatives, _NUMBERS))
+        if "string" in types:
+            strings = without(string_regex(alternatives), quote)
+            self._require_string(key, alternatives, strings)
+            choices.append(f"{self._rules.text(quote)} {self._rules.text('$VALUE' + quote, VALUE=strings)}")
+        choices += [f'"[" {self._items(key, one)} "]"' for one in self._alternatives(schemas, "array")]
+        choices += [f'"{{" {self._members(one, top=False)} "}}"' for one in self._alternatives(schemas, "object")]
+        if not choices:
+            raise ValueError(f"no value of {key or 'a parameter'} matches its schema")
+        self._rules.define(name, f"{name}: {' | '.join(choices)}")
+        return name
+
+    def _items(self, key: str, one: Alternative) -> str:
+        """Return a rule for the items of an array."""
+        tables = []
+        for part in one.parts.values():
+            items = part.get("items", True)
+            is_tuple = isinstance(items, list)
+            tables.append(
+                [*items, part.get("additionalItems", True)] if is_tuple else [*part.get("prefixItems", ()), items]
+            )
+        least = max((0, *one.each("minItems")))
+        most = min(one.each("maxItems"), default=None)
+        last = max((2, *map(len, tables))) - 1
+        rule = ""
+        for i in reversed(range(last + 1)):
+            schemas = [table[min(i, len(table) - 1)] for table in tables]
+            if i >= least and (not self._schema.types(*schemas) or (most is not None and i >= most)):
+                rule = ""
+                continue
+            item = f"{'","' * bool(i)} {self._quoted_value(key, schemas)}"
+            repeats = f"{{{max(least - i, 0)},{'' if most is None else most - i}}}"
+            rule = self._rules.add(f"({item}){repeats}" if i == last else f"({item} {rule}){'?' * (i >= least)}")
+        return rule

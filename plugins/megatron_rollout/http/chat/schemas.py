@@ -1,0 +1,167 @@
+"""The alternatives that a tool's JSON schema allows, for the formats whose arguments are not JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from megatron_rollout.types import several
+
+#: A number with a fraction is a "number" here, and one without an "integer".
+TYPE_NAMES = {
+    type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array", dict: "object",
+}  # fmt: skip
+_COMBINING = ("$ref", "allOf", "anyOf", "oneOf")
+#: A part that is taken out of its schema leaves these behind.
+_LEFT_BEHIND = {*_COMBINING, "$defs", "definitions", "$id", "id", "$schema", "x-guidance"}
+#: The most parts that are combined for one tool, which takes a fraction of a second.
+_MAX_WORK = 200_000
+
+
+class Alternative(NamedTuple):
+    """Schemas that apply together. What they combine or refer to is among them.
+
+    Attributes:
+        parts: The schemas, by their identity.
+        types: The types that all of them allow.
+        values: The constants that all of them allow, by their JSON text, or None if none lists any.
+    """
+
+    parts: dict[int, Mapping[str, Any]]
+    types: frozenset[str] = frozenset(TYPE_NAMES.values())
+    values: dict[str, Any] | None = None
+
+    def each(self, *keywords: str) -> list[Any]:
+        """Return all that the parts say with these keywords."""
+        return [part[keyword] for part in self.parts.values() for keyword in keywords if keyword in part]
+
+    def both(self, other: Alternative) -> Alternative:
+        """Return the alternative that allows what this and the other allow."""
+        values = other.values if self.values is None else self.values
+        types = self.types & other.types
+        if values is not None:
+            shared = values if other.values is None else other.values
+            values = {text: one for text, one in values.items() if text in shared and TYPE_NAMES[type(one)] in types}
+            types = frozenset(TYPE_NAMES[type(value)] for value in values.values())
+        return Alternative(self.parts | other.parts, types, values)
+
+    def keys(self) -> list[str]:
+        """Return the keys that an object's schemas name."""
+        named = [key for table in self.each("properties") if isinstance(table, dict) for key in table]
+        return list(dict.fromkeys((*named, *self.required())))
+
+    def required(self) -> list[str]:
+        """Return the keys that an object must have."""
+        return [key for keys in self.each("required") for key in several(keys) if isinstance(key, str)]
+
+    def member(self, key: str | None) -> list[Any]:
+        """Return the schemas of an object's value for `key`, or for the keys without a name."""
+        found = []
+        for part in self.parts.values():
+            named = part["properties"] if isinstance(part.get("properties"), dict) else {}
+            found.append(named.get(key, part.get("additionalProperties", True)))
+        return found
+
+
+class ToolSchema:
+    """The schema of one tool. Its methods raise ValueError or RecursionError for what they cannot follow.
+
+    They raise OverflowError once they have done too much work.
+    It takes `oneOf` for `anyOf`, and ignores unknown keywords. llguidance rejects a schema where that matters.
+    """
+
+    def __init__(self, root: Any) -> None:
+        self.root = root
+        self._work = 0
+        self._known: dict[int, tuple[Any, list[Alternative]]] = {}
+
+    def alternatives(self, *schemas: Any) -> list[Alternative]:
+        """Return the ways to satisfy all of these parts of the schema."""
+        found = [Alternative({})]
+        for schema in schemas:
+            if id(schema) not in self._known:
+                self._known[id(schema)] = (schema, self._expand(schema))
+            found = self._product(found, self._known[id(schema)][1])
+        return found
+
+    def types(self, *schemas: Any) -> set[str]:
+        """Return the types that these parts allow together."""
+        return {name for alternative in self.alternatives(*schemas) for name in alternative.types}
+
+    def _expand(self, schema: Any) -> list[Alternative]:
+        if not isinstance(schema, dict):
+            return [] if schema is False else [Alternative({})]
+        own = Alternative({id(schema): schema})
+        if declared := {name for name in several(schema.get("type")) if isinstance(name, str)}:
+            own = own._replace(types=frozenset(declared | ({"integer"} if "number" in declared else set())))
+        for values in (*([value] for value in own.each("const")), *own.each("enum")):
+            own = own.both(Alternative({}, values={json.dumps(one, sort_keys=True): one for one in several(values)}))
+        found = self._product(
+            [own], self.alternatives(*map(self._target, own.each("$ref")), *several(schema.get("allOf")))
+        )
+        for choices in own.each("anyOf", "oneOf"):
+            found = self._product(found, [one for choice in several(choices) for one in self.alternatives(choice)])
+        return found
+
+    def _product(self, first: list[Alternative], second: list[Alternative]) -> list[Alternative]:
+        self._work += len(second) * sum(1 + len(one.parts) for one in first) + 1
+        if self._work > _MAX_WORK:
+            raise OverflowError("its anyOf, oneOf and allOf combine in too many ways; simplify the schema")
+        return [both for one in first for other in second if (both := one.both(other)).types]
+
+    def _target(self, reference: Any) -> Any:
+        """Return the part that a JSON pointer such as `#/$defs/Year` names. Nothing is ever fetched."""
+        start, *keys = unquote(str(reference)).split("/")
+        target = self.root if start == "#" else None
+        for key in keys:
+            table = {str(i): item for i, item in enumerate(target)} if isinstance(target, list) else target
+            target = table.get(key.replace("~1", "/").replace("~0", "~")) if isinstance(table, dict) else None
+        if target is None:
+            raise ValueError(
+                f"the $ref {reference!r:.80} must be a pointer into the tool's schema, such as #/$defs/Name"
+            )
+        return target
+
+    def standalone(self, alternatives: list[Alternative], types: set[str]) -> dict[str, Any]:
+        """Return a schema, complete in itself, for the values of these types in these alternatives."""
+        names: dict[str, str] = {}
+        definitions: dict[str, Any] = {}
+
+        def copy(value: Any) -> Any:
+            if isinstance(value, list):
+                return [copy(item) for item in value]
+            if not isinstance(value, dict):
+                return value
+            made = {
+                key: copy(item) for key, item in value.items() if not (key in ("$id", "$schema") and type(item) is str)
+            }
+            if isinstance(reference := value.get("$ref"), str):
+                if reference not in names:
+                    names[reference] = str(len(names))
+                    definitions[names[reference]] = copy(self._target(reference))
+                made["$ref"] = f"#/$defs/{names[reference]}"
+            return made
+
+        choices = []
+        for alternative in alternatives:
+            if allowed := sorted(alternative.types & types):
+                parts = [
+                    {k: v for k, v in part.items() if k not in _LEFT_BEHIND} for part in alternative.parts.values()
+                ]
+                choices.append({"type": allowed, "allOf": [True, *copy(parts)]})
+        return {"anyOf": choices, "$defs": definitions}
+
+
+def schema_of(value: Any) -> dict[str, Any]:
+    """Return a schema without `const` for an array or an object that equals `value`."""
+    if isinstance(value, list):
+        return {
+            "type": "array",
+            "prefixItems": [{"const": item} for item in value],
+            "minItems": len(value),
+            "items": False,
+        }
+    members = {key: {"const": item} for key, item in value.items()}
+    return {"type": "object", "properties": members, "required": list(value), "additionalProperties": False}

@@ -1,0 +1,103 @@
+"""Regexes in Lark syntax for the values that some formats write without JSON's quotes and escapes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from megatron_rollout.engine.grammar.compiler import lark_string
+from megatron_rollout.http.chat.schemas import TYPE_NAMES, Alternative
+
+_ANYTHING = "/(?s:.*)/"
+_SPACE = r"[\s\x1c-\x1f]*"
+_INTEGER = "-?(0|[1-9][0-9]*)"
+#: The texts that a parser may read as each type, and how they begin. Templates write Python's constants or JSON's.
+LOOKS_LIKE = {
+    "null": "null|None",
+    "boolean": "[Tt]rue|[Ff]alse",
+    "integer": _INTEGER,
+    "number": rf"{_INTEGER}(\.[0-9]+)?([eE][+-]?[0-9]+)?",
+    "array": r"\[.*\]",
+    "object": r"\{.*\}",
+}
+STARTS = {"integer": "[-0-9]", "number": "[-0-9]", "array": r"\[", "object": r"\{"}
+_DATE = "[0-9]{4}-((0[1-9]|1[0-2])-(0[1-9]|[12][0-9])|(0[13-9]|1[0-2])-30|(0[13578]|1[02])-31)"
+_TIME = r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(\.[0-9]+)?(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
+_LABEL = "[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+_BYTE = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_URI_PART = r"([A-Za-z0-9._~!$&'()*+,;=:@\/?-]|%[0-9A-Fa-f]{2})*"
+_STRING_FORMATS = {
+    "date": _DATE,
+    "time": _TIME,
+    "date-time": f"{_DATE}T{_TIME}",
+    "hostname": rf"{_LABEL}(\.{_LABEL})*",
+    "email": rf"[A-Za-z0-9_%+'-]+(\.[A-Za-z0-9_%+'-]+)*@{_LABEL}(\.{_LABEL})*",
+    "ipv4": rf"{_BYTE}(\.{_BYTE}){{3}}",
+    "uuid": "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}",
+    "uri": f"[A-Za-z][A-Za-z0-9+.-]*:{_URI_PART}(#{_URI_PART})?",
+}
+
+
+def constants(alternatives: Sequence[Alternative]) -> list[str]:
+    """Return the literals of the booleans and the null that some alternative allows."""
+    return [
+        lark_string(word)
+        for value, text in ((True, "true"), (False, "false"), (None, "null"))
+        if any(TYPE_NAMES[type(value)] in one.types and text in (one.values or [text]) for one in alternatives)
+        for word in (text, str(value))
+    ]
+
+
+def without(regex: str, tag: str) -> str:
+    """Return a regex for the matches of another that do not contain a tag."""
+    return f"({regex}) & ~({_ANYTHING} {lark_string(tag)} {_ANYTHING})"
+
+
+def string_regex(alternatives: Sequence[Alternative], not_free: Sequence[str] = (), never: Sequence[str] = ()) -> str:
+    """Return a regex for the strings that some alternative allows. Raises ValueError for what it cannot enforce.
+
+    No string matches one of `never`, whatever whitespace surrounds it. Only constants may match one of `not_free`.
+    """
+    choices = []
+    for one in alternatives:
+        if "string" not in one.types:
+            continue
+        lengths = f"{max((0, *one.each('minLength')))},{min(one.each('maxLength'), default='')}"
+        if not re.fullmatch(r"\d+,\d*", lengths):
+            raise ValueError("minLength and maxLength must be integers >= 0")
+        conditions = [f"/(?s:.{{{lengths}}})/", *map(_search, one.each("pattern"))]
+        for name in one.each("format"):
+            if name not in _STRING_FORMATS:
+                raise ValueError(f"this model's format cannot enforce the format {name!r:.80} of a string")
+            conditions.append(f"/{_STRING_FORMATS[name]}/")
+        if one.values is not None:
+            conditions.append(f"({' | '.join(lark_string(text) for text in one.values.values() if type(text) is str)})")
+        excluded = [*never, *(not_free if one.values is None else ())]
+        conditions += [f"~/(?s:{_SPACE}({'|'.join(excluded)}){_SPACE})/"] * bool(excluded)
+        choices.append(" & ".join(conditions))
+    return " | ".join(dict.fromkeys(choices))
+
+
+def _search(pattern: str) -> str:
+    """Return a regex for the texts in which a schema's `pattern` is found."""
+    from llguidance import regex_to_lark
+
+    branches: list[list[str]] = [[]]
+    depth = 0
+    for token in re.findall(r"(?s)\\.|\[\^?]?(?:\\.|[^]\\])*+]|.", pattern):
+        depth += (token == "(") - (token == ")")
+        if token == "|" and not depth:
+            branches.append([])
+        else:
+            branches[-1].append(token)
+    choices = []
+    for tokens in branches:
+        start = tokens[:1] == ["^"]
+        end = tokens[-1:] == ["$"]
+        inner = tokens[start : len(tokens) - end]
+        if {"^", "$"} & set(inner):
+            raise ValueError(
+                f"this model's format cannot enforce the pattern {pattern!r:.80}; put ^ and $ outside groups"
+            )
+        choices.append(f"{'(?s:.*)' * (not start)}({regex_to_lark(''.join(inner), 'dw')}){'(?s:.*)' * (not end)}")
+    return f"/{'|'.join(choices)}/"
