@@ -220,9 +220,11 @@ def test_a_response_with_a_schema_may_be_one_call_instead(family):
         assert parts(client.ask(calls.get(family, CALLING) * 2, **body)) == ("", "", [{}])
 
 
-def test_T1_T2_gpt_oss_takes_its_own_messages_back():
+@pytest.mark.parametrize("arguments", ["{{ f.arguments | tojson }}", "{}"])
+def test_T1_T2_gpt_oss_takes_its_own_messages_back(arguments):
     tools = [tool({}), tool({}, "g")]
-    with chats("gpt-oss") as client:
+    template = FAMILIES["gpt-oss"].template.replace("{{ f.arguments | tojson }}", arguments)
+    with chats(FAMILIES["gpt-oss"]._replace(template=template)) as client:
         message = client.ask(f"{ANALYSIS}<|channel|>commentary<|message|>One moment.{THEN}{CALLING}", tools=tools)
         assert parts(message) == ("Hm.", "One moment.", [{}])
         client.ask("", [USER, message, {"role": "tool", "content": "rain"}], tools=tools)

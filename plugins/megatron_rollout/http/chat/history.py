@@ -73,7 +73,8 @@ def probe_template(
         return text if system else text.partition(_QUESTION)[2]
 
     def turn(*values: str, write: Callable[[Any], Any] = dict, **fields: Any) -> Messages:
-        functions = [{"name": "f", "arguments": write({"a": value})} for value in values]
+        # A template may show only a call's name, or an id in its place.
+        functions = [{"name": value, "arguments": write({"a": value})} for value in values]
         calls = [{"id": f"call0000{i}", "type": "function", "function": one} for i, one in enumerate(functions)]
         results = [{"role": "tool", "tool_call_id": call["id"], "content": _RESULT} for call in calls]
         return [{"role": "assistant", "content": "", "tool_calls": calls} | fields, *results]
