@@ -134,7 +134,7 @@ def _is_comparable(trial: Trial, framework: str) -> bool:
         (
             by_micro_batch and trial["batching"] != "single",
             not moe and (trial["router loss"] != "none" or trial["layout"] == "ep"),
-            trial["layout"] == "ep" and trial["batching"] == "pairs",  # Two ranks cannot share three pairs.
+            trial["layout"].startswith(("dp", "ep")) and trial["batching"] == "pairs",  # Three pairs for two ranks.
             needs_tokens and trial["samples"] == "some masked",
             _PRECISION_AWARE in trial.options and trial["dtype"] == "float32",
             _PRECISION_AWARE in trial.options and trial["save"] in unreadable,
