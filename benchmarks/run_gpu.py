@@ -79,6 +79,8 @@ STEPS = (
         _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
         420,
     ),
+    # The target is the verdict PASSED within a few minutes.
+    Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --mem-fraction-static 0.7", 420, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
     Step(
         "drafts",

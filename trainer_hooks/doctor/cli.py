@@ -1,6 +1,9 @@
 """Check the trainer's and the servers' environments, NCCL, the driver and a model, and say what to change.
 
 Run it with the Python of the training job. It exits with 1 if it finds an error.
+
+With --gpu, it instead starts a server for --hf-checkpoint and compares its logprobs with those of the plain forward pass.
+Add the server flags of your run, with or without their prefix --sglang-.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ import argparse
 import importlib.util
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -20,13 +24,19 @@ _FRAMEWORKS = ("slime", "miles")
 _TIMEOUT_S = 600.0
 
 
-def run_probe(python: str | None, *arguments: str) -> checks.Facts:
-    """Run a probe in this environment or, as the launcher starts a server, in that of `python`."""
-    if python and os.path.isdir(python):
-        return {"error": f"--rollout-python {python} is a directory; give its interpreter, {python}/bin/python"}
+def _command(python: str | None, module: str, *arguments: str) -> tuple[list[str], dict[str, str]]:
+    """Return the command and the variables that run a module here or, as the launcher starts a server, in `python`."""
     environment = {k: v for k, v in os.environ.items() if not (python and k in ("PYTHONPATH", "PYTHONHOME"))}
     # -P keeps a checkout in the working directory from hiding what the other environment has installed.
-    command = [*([python, "-P"] if python else [sys.executable]), "-m", "trainer_hooks.doctor.probe", *arguments]
+    interpreter = [python, "-P"] if python else [sys.executable]
+    return [*interpreter, "-m", f"trainer_hooks.doctor.{module}", *arguments], environment
+
+
+def run_probe(python: str | None, *arguments: str) -> checks.Facts:
+    """Run a probe in this environment or in that of `python`."""
+    if python and os.path.isdir(python):
+        return {"error": f"--rollout-python {python} is a directory; give its interpreter, {python}/bin/python"}
+    command, environment = _command(python, "probe", *arguments)
     try:
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_TIMEOUT_S)
     except (OSError, subprocess.TimeoutExpired) as error:
@@ -51,15 +61,40 @@ def examine(args: argparse.Namespace) -> Iterator[checks.Finding]:
     yield from checks.check_pair(trainer, server, args.rollout_python or sys.executable)
 
 
+def server_flags(args: argparse.Namespace, given: Sequence[str]) -> list[str]:
+    """Return the run's server flags for a private server that loads its own weights."""
+    unwanted = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for flag in ("host", "port", "api-key", "admin-api-key", "load-format", "gated-launch-port", "rollout-backend"):
+        unwanted.add_argument(f"--{flag}")
+    unwanted.add_argument("--await-weights", action="store_true")
+    _, rest = unwanted.parse_known_args([re.sub("^--sglang-", "--", word) for word in given])
+    sleep = ["--enable-memory-saver", "--discard-weights-on-sleep"] * args.colocate
+    return ["--model-path", args.hf_checkpoint, "--tp-size", str(args.rollout_num_gpus_per_engine), *sleep, *rest]
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="megatron-rollout doctor", description=__doc__)
     parser.add_argument("--framework", choices=_FRAMEWORKS, help="RL framework to check (default: the installed one)")
     parser.add_argument("--rollout-python", help="interpreter of the servers' environment (default: this one)")
     parser.add_argument("--hf-checkpoint", default="", help="checkpoint to check; a Hub name is downloaded")
     parser.add_argument("--rollout-num-gpus-per-engine", type=int, default=1, help="GPUs per server (default: 1)")
-    args = parser.parse_args(argv)
+    parser.add_argument("--gpu", action="store_true", help="check the server's results on this node's GPUs")
+    parser.add_argument(
+        "--colocate", action="store_true", help="with --gpu, free the weights too when the server sleeps"
+    )
+    args, rest = parser.parse_known_args(argv)
+    if rest and not args.gpu:
+        parser.error(f"unrecognized arguments: {' '.join(rest)}; server flags need --gpu")
+    if args.gpu and not args.hf_checkpoint:
+        parser.error("--gpu needs --hf-checkpoint")
     if args.rollout_num_gpus_per_engine < 1:
         parser.error(f"--rollout-num-gpus-per-engine must be at least 1, got {args.rollout_num_gpus_per_engine}")
+    if args.gpu:
+        command, environment = _command(args.rollout_python, "gpu", *server_flags(args, rest))
+        try:
+            os.execvpe(command[0], command, environment)
+        except OSError as error:
+            parser.error(f"--rollout-python {command[0]}: {error.strerror}; give the servers' interpreter")
     failed = False
     for finding in examine(args):
         print(f"{finding.level:8}{finding.subject:14}{finding.text}", flush=True)

@@ -1,0 +1,165 @@
+"""`doctor --gpu` on the simulated GPU: it passes sound servers, rejects planted faults, and finds the flag that helps."""
+
+import argparse
+import functools
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import on_simulated_gpu
+import pytest
+from tiny_models import make_model
+
+import megatron_rollout
+from trainer_hooks.doctor import cli
+from trainer_hooks.doctor.comparison import judge
+from trainer_hooks.doctor.server import NotChecked
+
+SMALL = "--context-length 256 --max-running-requests 4 --chunked-prefill-size 64 --rollout-kv-cache-gb 0.01"
+#: A file, a piece of it and its replacement, further flags, a check that has to fail, and the end of the verdict.
+FAULTS = {
+    "the offloaded cache is not copied back": (
+        ("engine/cache/kv_cache.py", "        self._copy_back()\n", ""),
+        "--colocate",
+        "sleep",
+        "No check fails with --rollout-kv-mode recompute.",
+    ),
+    "the prefix cache outlives an update": (
+        ("refit/order.py", "if not self._keep_prefix_cache:", "if False:"),
+        "",
+        "weight update",
+        "No check fails with --disable-radix-cache.",
+    ),
+    "positions overflow in a kernel": (
+        ("kernels/kv_append.py", "tl.load(POSITIONS + token) * HALF", "tl.load(POSITIONS + token) % 128 * HALF"),
+        "",
+        "prefix hit",
+        "No check fails with --rollout-attention-backend torch.",
+    ),
+    "a Python value is baked into a graph": (
+        ("engine/speculation/runner.py", "self._lagging.fill_(lagging)", "self._lagging = int(lagging)"),
+        "--rollout-drafts",
+        "drafts",
+        "No check fails with --speculative-num-draft-tokens 1.",
+    ),
+    "a kernel does not compile": (
+        ("kernels/kv_append.py", "tl.load(POSITIONS + token)", "tl.lode(POSITIONS + token)"),
+        "",
+        "start",
+        "No check fails with --rollout-attention-backend torch.",
+    ),
+}
+
+
+def doctor(checkpoint, flags, tmp_path, fault=None):
+    """Return the exit status, the level of each check and the verdict."""
+    environment = os.environ | on_simulated_gpu.environment() | {"TMPDIR": str(tmp_path)}
+    if fault:
+        file, old, new = fault
+        copy = shutil.copytree(Path(megatron_rollout.__file__).parent, tmp_path / "planted/megatron_rollout")
+        text = (copy / file).read_text()
+        assert old in text
+        (copy / file).write_text(text.replace(old, new))
+        environment["PYTHONPATH"] = os.pathsep.join([str(copy.parent), environment["PYTHONPATH"]])
+    command = [sys.executable, "-m", "trainer_hooks", "doctor", "--gpu", "--hf-checkpoint", str(checkpoint)]
+    done = subprocess.run(
+        [*command, *SMALL.split(), *flags.split()], env=environment, stdout=subprocess.PIPE, text=True, timeout=900
+    )
+    print(done.stdout)
+    levels = {name: level for level, name in re.findall(r"^(ok|warning|error) +(.+?)  ", done.stdout, re.MULTILINE)}
+    return done.returncode, levels, done.stdout.splitlines()[-2]
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow if i else pytest.mark.e2e) for i, name in enumerate(FAULTS)]
+)
+def test_a_planted_fault_is_rejected_and_the_flag_that_avoids_it_is_found(tmp_path, name):
+    fault, flags, failing, remedy = FAULTS[name]
+    status, levels, verdict = doctor(make_model("qwen3", tmp_path / "model"), flags, tmp_path, fault)
+    assert (status, levels[failing]) == (1, "error")
+    assert verdict.startswith("FAILED") and remedy in verdict
+    if failing in ("sleep", "weight update"):
+        assert {name for name, level in levels.items() if level != "ok"} == {failing}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "flags"),
+    [
+        ("qwen3_5_moe_text", "--colocate --rollout-drafts --enable-return-top-p-token-ids"),
+        ("qwen3_moe", "--rollout-num-gpus-per-engine 2"),
+        ("fp8", "--sglang-kv-cache-dtype fp8_e4m3"),
+    ],
+)
+def test_a_sound_server_passes(tmp_path, family, flags):
+    if family == "fp8":
+        from fp8_support import make_checkpoints
+
+        checkpoint = make_checkpoints("qwen3", tmp_path) / "fp8"
+    else:
+        checkpoint = make_model(family, tmp_path / "model")
+    status, levels, verdict = doctor(checkpoint, flags, tmp_path)
+    assert (status, len(levels), set(levels.values())) == (0, 8 + ("drafts" in flags), {"ok"})
+    assert re.fullmatch(r"PASSED. Tokens per second by batch size: 1: \d+, 4: \d+.", verdict)
+
+
+def heavy_tailed(rng):
+    return 0.03 * rng.standard_t(2.5, 512)
+
+
+def with_rare_flips(rng):
+    """In a shallow MoE model, only a few tokens of a check get other experts, and then differ by far more."""
+    return rng.normal(0, 0.01, 512) + 2 * (rng.random(512) < 3 / 512)
+
+
+@pytest.mark.parametrize("errors", [heavy_tailed, with_rare_flips])
+def test_equal_rounding_errors_raise_no_alarm(errors):
+    draw = functools.partial(errors, np.random.default_rng(0))
+    assert all(judge(draw(), np.zeros(512), draw)[0] for _ in range(2000))
+
+
+@pytest.mark.parametrize(("tokens", "error"), [(slice(None), 0.2), (slice(0, 512, 128), 10), (slice(9), np.nan)])
+def test_a_small_error_in_all_tokens_or_one_wrong_token_per_response_is_rejected(tokens, error):
+    draw = functools.partial(heavy_tailed, np.random.default_rng(0))
+    engine = draw()
+    engine[tokens] += error
+    assert not judge(engine, np.zeros(512), draw)[0]
+
+
+def test_no_check_passes_for_lack_of_a_tolerance():
+    assert judge([0] * 9, [0] * 9, lambda: [0] * 9) == (False, "a weight update has changed no logprob")
+    with pytest.raises(NotChecked, match=r"rounding alone changes this model's logprobs by 0\.50"):
+        judge([1] * 9, [0] * 9, lambda: [0.5] * 9)
+
+
+def test_the_server_gets_the_runs_flags_but_not_its_address_or_secrets():
+    args = argparse.Namespace(hf_checkpoint="m", rollout_num_gpus_per_engine=2, colocate=False)
+    given = "--sglang-api-key secret --sglang-mem-fraction-static 0.7 --host=0.0.0.0 --await-weights --deterministic"
+    found = " ".join(cli.server_flags(args, given.split()))
+    assert found == "--model-path m --tp-size 2 --mem-fraction-static 0.7 --deterministic"
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("--gpu", "--gpu needs --hf-checkpoint"),
+        ("--deterministic", "server flags need --gpu"),
+        ("--gpu --hf-checkpoint m --rollout-python /absent/python", "No such file or directory; give the servers'"),
+    ],
+)
+def test_a_wrong_command_line_gets_one_error(words, text, capsys):
+    with pytest.raises(SystemExit):
+        cli.main(words.split())
+    assert text in capsys.readouterr().err
+
+
+def test_without_a_gpu_it_does_not_check_the_cpu_instead(monkeypatch, capsys):
+    from trainer_hooks.doctor import gpu
+
+    monkeypatch.setattr(gpu.device, "on_gpu", lambda: False)
+    assert gpu.main(["--model-path", "m"]) == 1
+    assert "no GPU is usable" in capsys.readouterr().err

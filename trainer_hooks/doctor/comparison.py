@@ -1,0 +1,201 @@
+"""Compares a server's logprobs with those of the plain forward pass, in each of the engine's ways to generate.
+
+The reference is the server's own scoring of prompts. That is the forward pass of training, on the weights that the server
+holds, so it needs no second copy of them and works in every parallel layout.
+
+The tolerance is measured on the same tokens. The norms' weights are moved by as much as rounding would move them, and the
+tokens are scored again. Every later rounding then falls differently, as it does in other kernels, and so does every close
+choice of an expert or a key.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import random
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.checkpoint import HFReader
+from megatron_rollout.model.weights import hf_shapes
+from megatron_rollout.types import RolloutSpec
+from trainer_hooks.doctor.server import NotChecked, Response, Server
+
+#: The engine may differ from the reference by so many times the effect of rounding, both on average and at most.
+_FACTOR = 3
+#: So many of the largest differences are left out, because a single flip of an expert can be far larger than all others.
+_OUTLIERS = 3
+#: Rounding is measured up to so many times before a check fails. If flips are rare, one measurement may have none.
+_ROUNDINGS = 8
+#: Above this mean tolerance, wrong tokens could pass.
+_MOST_TOLERANCE = 1.0
+#: The most responses of one check that are scored.
+_SCORED = 24
+#: An engine that has found drafts too slow tries them again within so many steps.
+_DRAFTING_STEPS = 5000
+
+#: Whether a check has passed, and its figures.
+Outcome = tuple[bool, str]
+
+
+def judge(engine: Sequence[float], reference: Sequence[float], round_again: Callable[[], Sequence[float]]) -> Outcome:
+    """Judge the `engine`'s logprobs. `round_again` returns those of the `reference` with new rounding errors."""
+    differences = np.sort(np.abs(np.subtract(engine, reference)))[:-_OUTLIERS]
+    rounded = []
+    for _ in range(_ROUNDINGS if differences.mean() < _MOST_TOLERANCE else 1):
+        rounded.append(round_again())
+        tolerances = _FACTOR * np.abs(np.subtract(rounded, reference))
+        if passed := bool(differences.mean() <= tolerances.mean() and differences.max() <= tolerances.max()):
+            break
+    if not tolerances.any():
+        return False, "a weight update has changed no logprob"
+    if passed and tolerances.mean() > _MOST_TOLERANCE:
+        raise NotChecked(
+            f"rounding alone changes this model's logprobs by {tolerances.mean() / _FACTOR:.2f} on average"
+        )
+    mean = f"{differences.mean():.4f} on average (limit {tolerances.mean():.4f})"
+    return passed, f"logprobs differ by {mean} and {differences.max():.3f} at most (limit {tolerances.max():.3f})"
+
+
+class Comparison:
+    """The checks of one running server.
+
+    Attributes:
+        checks: By name, in the order in which they must run.
+        precision: The coarsest type that the engine rounds to.
+        tokens_per_s: The speed of each batch size that has run.
+    """
+
+    def __init__(self, server: Server, spec: RolloutSpec, architecture: Architecture) -> None:
+        self._server = server
+        self._spec = spec
+        self._architecture = architecture
+        self._random = random.Random(0)
+        self._generator = torch.Generator().manual_seed(0)
+        reader = HFReader(spec.hf_checkpoint)
+        names = [name for name in hf_shapes(architecture) if name.endswith("norm.weight")]
+        self._norms = {name: reader.whole(name).to(torch.bfloat16, copy=True) for name in names}
+        self._image_token = json.loads(Path(spec.hf_checkpoint, "config.json").read_text()).get("image_token_id")
+        engine = spec.engine
+        cache = server.call("/server_info")["max_total_num_tokens"] // spec.attention_dp - engine.lookahead
+        self._longest = min(engine.max_sequence_length, cache, 16384)
+        self._tokens = min(128, max(1, self._longest // 12))
+        fp8 = architecture.fp8 or engine.kv_cache_dtype == "fp8_e4m3"
+        self.precision = torch.float8_e4m3fn if fp8 else torch.bfloat16
+        self.tokens_per_s: dict[int, float] = {}
+        most = min(1024, engine.max_requests * spec.attention_dp)
+        sizes = sorted({min(size, most) for size in (1, 5, 37, most)})  # The odd ones leave padding in their graphs.
+        self.checks: dict[str, Callable[[], Outcome]] = {
+            **({"drafts": self._drafts} if engine.draft_tokens else {}),
+            **{f"batch of {size}": functools.partial(self._decode, size) for size in sizes},
+            "chunked prefill": self._chunked_prefill,
+            **({"prefix hit": self._prefix_hit} if engine.prefix_caching else {}),
+            "preemption": functools.partial(self._interrupted, "retract", lambda: None),
+            "weight update": self._weight_update,
+            "sleep": functools.partial(self._interrupted, "in_place", self._sleep),
+        }
+
+    def _prompts(self, count: int, longest: int = 0) -> list[list[int]]:
+        """Return random prompts. Every second one ends as it begins, so that a trained model reads its first tokens."""
+        longest = longest or 7 * self._tokens
+        vocab = self._architecture.vocab_size
+        prompts = []
+        for number in range(count):
+            length = self._random.randint(1 + longest * 3 // 4, longest)
+            ids = self._random.choices(range(vocab // 8, vocab // 2), k=length)  # Special tokens are at both ends.
+            repeated = min(16, length // 4) * (number % 2)
+            prompts.append(ids[: length - repeated] + ids[:repeated])
+        return prompts
+
+    def _moved(self, norms: Mapping[str, torch.Tensor], share: float) -> dict[str, torch.Tensor]:
+        """Return the norms' weights, with each gain changed at random by up to this share."""
+        offset = self._architecture.delta is not None  # Those models store the gain minus one.
+        noise = (torch.empty(one.shape).uniform_(-share, share, generator=self._generator) for one in norms.values())
+        return {name: (w + (w.float() + offset) * next(noise)).bfloat16() for name, w in norms.items()}
+
+    def _compare(self, responses: list[Response], norms: Mapping[str, torch.Tensor] | None = None) -> Outcome:
+        """Judge responses that were generated with these `norms`, and leave the server with the checkpoint's."""
+        scored = []
+        for one in self._random.sample(responses[:-1], min(_SCORED, len(responses)) - 1) + responses[-1:]:
+            end = [*one.ids, self._image_token].index(self._image_token)  # In a prompt, it would need an image.
+            scored += [one._replace(ids=one.ids[:end], logprobs=one.logprobs[:end])] * bool(end)
+        used = norms or self._norms
+
+        def score(share: float = torch.finfo(self.precision).eps / 2) -> list[float]:
+            self._server.update(self._moved(used, share))
+            return self._server.score(scored)
+
+        try:
+            return judge([logprob for one in scored for logprob in one.logprobs], score(0.0), score)
+        finally:
+            self._server.update(self._norms)
+
+    def _decode(self, size: int) -> Outcome:
+        responses: list[Response] = []
+        while len(responses) < 4:
+            prompts = self._prompts(size, self._tokens)
+            began = time.monotonic()
+            responses += self._server.generate(prompts, self._tokens)
+            self.tokens_per_s[size] = size * self._tokens / (time.monotonic() - began)
+        return self._compare(responses)
+
+    def _drafts(self) -> Outcome:
+        """Repeat the same samples, which n-grams then predict, until the engine tries drafts again."""
+        prompts = self._prompts(4)
+        for _ in range(_DRAFTING_STEPS // self._tokens):
+            responses = self._server.generate(prompts, self._tokens)
+            if sum(one.accepted for one in responses) >= len(responses):
+                return self._compare(responses)
+        raise NotChecked("too few drafts were accepted")
+
+    def _chunked_prefill(self) -> Outcome:
+        chunk = self._spec.engine.max_tokens or 0
+        length = min(chunk * 3 // 2, self._longest - self._tokens)
+        count = max(
+            4, min(1024, 2 * self._spec.attention_dp * chunk // length)
+        )  # Short ones are cut where a step is full.
+        return self._compare(self._server.generate(self._prompts(count, length), self._tokens))
+
+    def _prefix_hit(self) -> Outcome:
+        (first,) = self._server.generate(self._prompts(1), self._tokens)
+        responses = self._server.generate(
+            [first.prompt + rest for rest in self._prompts(8, self._tokens)], self._tokens
+        )
+        if not any(one.cached for one in responses):
+            raise NotChecked("no request hit the prefix cache")
+        return self._compare(responses)
+
+    def _weight_update(self) -> Outcome:
+        """Nothing that was computed with the old weights may outlive an update."""
+        prompts = self._prompts(8)
+        self._server.generate(prompts, 1)
+        changed = self._moved(self._norms, 0.25)
+        self._server.update(changed)
+        return self._compare(self._server.generate(prompts, self._tokens), changed)
+
+    def _interrupted(self, mode: str, action: Callable[[], None]) -> Outcome:
+        """Pause running requests in this mode, for the time of `action`."""
+        unfinished = []
+
+        def interrupt() -> None:
+            self._server.call("/pause_generation", dict(mode=mode))
+            unfinished.append(self._server.call("/get_load")[0]["num_reqs"])
+            action()
+            self._server.call("/continue_generation", {})
+
+        responses = self._server.generate(self._prompts(8), 2 * self._tokens, interrupt)
+        if not any(unfinished):
+            raise NotChecked("the requests had finished before the pause")
+        return self._compare(responses)
+
+    def _sleep(self) -> None:
+        self._server.call("/release_memory_occupation", {})
+        self._server.call("/resume_memory_occupation", dict(tags=["weights"]))
+        self._server.call("/weights_checker", dict(action="reset_tensors"))  # The update has to write every weight.
+        self._server.call("/update_weights_from_disk", dict(model_path=self._spec.hf_checkpoint))
+        self._server.call("/resume_memory_occupation", dict(tags=["kv_cache", "cuda_graph"]))

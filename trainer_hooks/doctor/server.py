@@ -1,0 +1,141 @@
+"""The server that `doctor --gpu` starts, and the calls that it makes to it."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+import pickle
+import re
+import secrets
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import httpx
+from torch import Tensor
+
+from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.serve.rank_process import START_S
+
+#: This is longer than the server's own limit for a command, whose error says more.
+_CALL_S = 660.0
+
+
+class ServerFailed(Exception):
+    """The server did not start, or answered a call with an error."""
+
+
+class NotChecked(Exception):
+    """A check could not be made, for a reason that is no fault of the server."""
+
+
+class Response(NamedTuple):
+    """A generated response, with the number of its prompt's tokens from the prefix cache, and of its accepted drafts."""
+
+    prompt: list[int]
+    ids: list[int]
+    logprobs: list[float]
+    cached: int
+    accepted: int
+
+
+@contextlib.contextmanager
+def start(flags: Sequence[str], log: Path) -> Iterator[Server]:
+    """Run a server on a free local port, with its output in `log`. Raises ServerFailed if it does not start."""
+    token = secrets.token_hex()
+    command = [sys.executable, "-m", "megatron_rollout.serve", "--end-with-parent", *flags]
+    with log.open("w") as file:
+        process = subprocess.Popen(command, stdout=file, stderr=file, env=os.environ | {TOKEN_VARIABLE: token})
+    try:
+        deadline = time.monotonic() + 2 * START_S
+        while not (url := re.search(r"^http://\S+(?=\n)", log.read_text(errors="replace"), re.MULTILINE)):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise ServerFailed(log.read_text(errors="replace").strip().rpartition("\n")[2] or "it did not start")
+            time.sleep(0.2)
+        headers = {"Authorization": f"Bearer {token}"}
+        with httpx.Client(base_url=url[0], headers=headers, timeout=_CALL_S, trust_env=False) as client:
+            yield Server(client)
+    finally:
+        process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(60)
+        process.kill()
+
+
+class Server:
+    """Calls to a server. They raise ServerFailed, NotChecked or httpx's errors."""
+
+    def __init__(self, client: httpx.Client) -> None:
+        self._client = client
+
+    def call(self, route: str, body: Mapping[str, object] | None = None) -> Any:
+        """Post `body`, or get `route` if there is none, and return the JSON answer."""
+        answer = self._client.request("GET" if body is None else "POST", route, json=body)
+        _check_status(route, answer)
+        return answer.json()
+
+    def generate(
+        self, prompts: list[list[int]], tokens: int, halfway: Callable[[], None] | None = None
+    ) -> list[Response]:
+        """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them."""
+        shared = dict(max_new_tokens=tokens, ignore_eos=True, stream_interval=max(1, tokens // 4))
+        plain = dict(
+            custom_params=dict(return_top_p_token_ids=False)
+        )  # Otherwise logprobs may be those of the nucleus.
+        params = [shared | plain | dict(sampling_seed=i, top_p=(1, 0.95)[i % 2]) for i in range(len(prompts))]
+        body = dict(input_ids=prompts, sampling_params=params, return_logprob=True)
+        body |= dict(return_routed_experts=False, return_indexer_topk=False)
+        replies = self.call("/generate", body) if halfway is None else self._streamed(body, halfway)
+        responses = []
+        for prompt, reply in zip(prompts, replies, strict=True):
+            meta = reply["meta_info"]
+            if len(reply["output_ids"]) != tokens:
+                raise ServerFailed(
+                    f"a response has {len(reply['output_ids'])} of {tokens} tokens: {meta['finish_reason']}"
+                )
+            logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
+            accepted = meta.get("spec_accepted_drafts", 0)
+            responses.append(Response(prompt, reply["output_ids"], logprobs, meta["cached_tokens"], accepted))
+        return responses
+
+    def _streamed(self, body: Mapping[str, object], halfway: Callable[[], None]) -> list[Any]:
+        latest: dict[int, Any] = {}
+        with self._client.stream("POST", "/generate", json={**body, "stream": True}) as answer:
+            _check_status("/generate", answer)
+            for event in (json.loads(line[6:]) for line in answer.iter_lines() if line.startswith("data: {")):
+                if "error" in event:
+                    raise ServerFailed(f"/generate: {event['error']}")
+                if not latest:
+                    halfway()
+                latest[event["index"]] = event
+        return [event for _, event in sorted(latest.items())]
+
+    def score(self, responses: Sequence[Response]) -> list[float]:
+        """Return the logprobs of all their tokens from the model's plain forward pass, which uses no cache or graph."""
+        body = dict(
+            input_ids=[one.prompt + one.ids for one in responses],
+            logprob_start_len=[len(one.prompt) - 1 for one in responses],
+            sampling_params=dict(max_new_tokens=0),
+            return_logprob=True,
+        )
+        return [
+            entry[0] for one in self.call("/generate", body) for entry in one["meta_info"]["input_token_logprobs"][1:]
+        ]
+
+    def update(self, tensors: Mapping[str, Tensor]) -> None:
+        """Replace some weights, by their Hugging Face names."""
+        payload = base64.b64encode(pickle.dumps(list(tensors.items()))).decode()
+        self.call("/update_weights_from_tensor", dict(serialized_named_tensors=[payload]))
+
+
+def _check_status(route: str, answer: httpx.Response) -> None:
+    if answer.is_error:
+        answer.read()
+        slow_disk = (route, answer.status_code) == ("/update_weights_from_disk", 504)
+        kind = NotChecked if slow_disk or "too little free memory to score" in answer.text else ServerFailed
+        raise kind(f"{route}: {answer.text:.400}")
