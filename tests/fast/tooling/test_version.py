@@ -54,7 +54,7 @@ def repository(tmp_path):
     for name in ("plugins/megatron_rollout", "trainer_hooks"):
         (tree / name).mkdir(parents=True)
         (tree / name / "__init__.py").touch()
-    for name in (".gitattributes", "pyproject.toml", "README.md", MODULE):
+    for name in (".gitattributes", ".gitignore", "pyproject.toml", "README.md", MODULE):
         shutil.copy(ROOT / name, tree / name)
     run("git", "init", "-q", cwd=tree)
     commit(tree, "2026-01-01")
