@@ -12,7 +12,7 @@ CHUNK = 8
 
 
 def _with_chunked_attention(rank, world, checkpoint):
-    """Add a variant as docs/contributing.md describes. In it, a token sees only the keys of its own chunk."""
+    """Add a variant as docs/design/contributing.md describes. In it, a token sees only the keys of its own chunk."""
     from unittest import mock
 
     import torch
