@@ -190,6 +190,7 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
         problems = [f"{framework.name} has no trainer cells yet"]
     raise_if(problems, "--num-trainer-cells")
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
+    args.dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")  # Ray's actors may start elsewhere.
     _cell_runs.append(copy.copy(args))
     resumes = prepare_resume(args)
     _keep_wandb_run(args, resumes)

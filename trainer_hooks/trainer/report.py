@@ -17,13 +17,12 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from megatron_rollout.tracing import span
+from trainer_hooks.stored_samples import store_samples
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.data import Sample
 
 _CRITIC_METRICS = ("train/critic-value_loss", "rollout/explained_variance")
-#: The number of recent rollouts kept in samples/, and the character budget of each. Long texts lose their middle.
-_KEPT, _CHARACTERS = 10, 8_000_000
 _PHASES = ("generate", "convert", "freeze", "train", "refit")
 
 
@@ -91,31 +90,23 @@ class Report:
 
     def samples(self, rollout_id: int, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
         """Write samples/ROLLOUT.jsonl for the dashboard. `data` is the training batch, including advantages."""
-        directory = self.directory / "samples"
-        directory.mkdir(exist_ok=True)
         rows = {index: row for row, index in enumerate(data["sample_indices"])}
-        longest = _CHARACTERS // (2 * max(1, len(samples)))
-        file = directory / f"{rollout_id}.part"
-        with open(file, "w") as out:
-            for sample in samples:
-                row = rows[sample.index]
-                line = {
-                    "index": sample.index,
-                    "prompt": _shortened(str(sample.prompt), longest),
-                    "response": _shortened(sample.response, longest),
-                    "label": sample.label,
-                    "reward": data["raw_reward"][row],
-                    "advantage": _mean(data["advantages"][row]),
-                    "length": sample.response_length,
-                    "versions": list(dict.fromkeys(version for _, version in sample.weight_versions)),
-                    "cell": sample.cell if sample.cell >= 0 else None,
-                    "status": sample.status.value,
-                }
-                out.write(json.dumps(line, default=str) + "\n")
-        file.replace(file.with_suffix(".jsonl"))
-        for other in directory.glob("*.jsonl"):  # Remove old rollouts, and those discarded by a rollback.
-            if not rollout_id - _KEPT < int(other.stem) <= rollout_id:
-                other.unlink()
+        lines = [
+            {
+                "index": sample.index,
+                "prompt": sample.prompt,
+                "response": sample.response,
+                "label": sample.label,
+                "reward": data["raw_reward"][rows[sample.index]],
+                "advantage": _mean(data["advantages"][rows[sample.index]]),
+                "length": sample.response_length,
+                "versions": list(dict.fromkeys(version for _, version in sample.weight_versions)),
+                "cell": sample.cell if sample.cell >= 0 else None,
+                "status": sample.status.value,
+            }
+            for sample in samples
+        ]
+        store_samples(self.directory / "samples", rollout_id, lines)
 
     def end(self, *, tokens: int, version: int) -> float:
         """Write the row, and return the generation throughput in tokens/s, given the `tokens` generated."""
@@ -203,10 +194,6 @@ class Report:
         path = self.directory / "run.png"
         figure.savefig(path, dpi=110)
         return path
-
-
-def _shortened(text: str, longest: int) -> str:
-    return text if len(text) <= longest else f"{text[: longest // 2]}\n … \n{text[-(longest // 2) :]}"
 
 
 def _mean(values: Sequence[float]) -> float | None:

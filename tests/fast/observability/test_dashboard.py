@@ -153,7 +153,7 @@ def test_the_last_rollouts_samples_are_kept(tmp_path: Path) -> None:
 
 
 def test_long_responses_are_shortened_in_the_middle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(report, "_CHARACTERS", 80)
+    monkeypatch.setattr("trainer_hooks.stored_samples._CHARACTERS", 80)
     samples, data = _samples(range(1), random.Random(1))
     samples[0].response = "begin" + 1000 * "." + "end"
     report.Report(str(tmp_path), 1).samples(0, samples, data)

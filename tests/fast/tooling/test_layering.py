@@ -28,7 +28,7 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats log run_health log_summary arguments",
+        "formats log run_health log_summary stored_samples arguments",
         "cells faults",
         "audit view control",
         "trainer frameworks",

@@ -9,6 +9,7 @@ from typing import Any
 
 from megatron_rollout.process import CellProcess
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+from trainer_hooks.frameworks.episodes import record_episodes
 from trainer_hooks.frameworks.servers.actors import GroupLayout
 from trainer_hooks.frameworks.servers.link import Link
 from trainer_hooks.frameworks.servers.router import recording_routers
@@ -94,6 +95,7 @@ class BlockingManager(SupervisingManager):
         found: Sequence[Any] = super()._get_rollout_data(rollout_id)  # type: ignore[misc]
         if first_version is not None:
             self._service.check_samples(rollout_id, found[0], first_version)
+        record_episodes(self.args, rollout_id, found[0])
         return found
 
 
@@ -130,4 +132,5 @@ class AsyncManager(SupervisingManager):
         found: Sequence[Any] = await super()._get_rollout_data(rollout_id)  # type: ignore[misc]
         if first_version is not None:
             self._service.check_samples(rollout_id, found[0], first_version)
+        record_episodes(self.args, rollout_id, found[0])
         return found

@@ -64,7 +64,7 @@ class VersionCheck:
             last: Their version when it ended.
             has_restarted: Whether a server has been restarted. Before that, none of ours can have its initial weights.
         """
-        flat = list(_flattened(samples))
+        flat = list(flattened(samples))
         versions = [set(map(str, self._versions_of(sample))) for sample in flat]
         seen = set().union(*versions)
         # Servers that do not label their replies with our versions cannot be judged by them.
@@ -84,9 +84,10 @@ class VersionCheck:
         return fields
 
 
-def _flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
+def flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:
+    """Yield the samples of nested groups."""
     for sample in samples:
         if isinstance(sample, list):
-            yield from _flattened(sample)
+            yield from flattened(sample)
         elif hasattr(sample, "weight_versions"):
             yield sample  # type: ignore[misc]

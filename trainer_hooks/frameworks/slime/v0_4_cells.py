@@ -29,7 +29,7 @@ from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
 #: because they may legitimately change.
 _WITHHELD = (
     "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
-    "max_run_restarts", "cell_save_timeout",
+    "max_run_restarts", "cell_save_timeout", "dashboard_samples_dir",
 )  # fmt: skip
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 

@@ -8,6 +8,7 @@ from miles.ray.rollout import rollout_executor
 from miles.utils.data import RolloutDataPack
 
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
+from trainer_hooks.frameworks.episodes import record_episodes
 from trainer_hooks.frameworks.miles.store import store_samples_separately
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 
@@ -44,4 +45,5 @@ class RolloutExecutor(with_early_position(rollout_executor.RolloutExecutor)):  #
             # Miles does not say when it restarts a server, so any rollout but the first may follow a restart.
             self._checked[rollout_id] = self._versions.check(found[0], first, last, has_restarted=self._has_generated)
         self._has_generated = True
+        record_episodes(self.args, rollout_id, found[0])
         return found

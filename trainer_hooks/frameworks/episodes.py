@@ -1,0 +1,47 @@
+"""Store some samples of each rollout of slime or Miles for the dashboard. This runs where the rollout function does."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from argparse import Namespace
+from collections.abc import Iterable
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.frameworks.servers.staleness import flattened
+from trainer_hooks.stored_samples import store_samples
+
+logger = logging.getLogger(__name__)
+
+#: Episodes are long, so only the first ones of a rollout share its character budget.
+_SHOWN = 256
+
+
+def record_episodes(args: Namespace, rollout_id: int, samples: Iterable[object]) -> None:
+    """Write the first samples of a rollout below --output-dir. A failure is only logged."""
+    if not (directory := getattr(args, "dashboard_samples_dir", None)):
+        return
+    try:
+        lines = [_line(args, sample) for sample in itertools.islice(flattened(samples), _SHOWN)]
+        store_samples(Path(directory), rollout_id, lines)
+    except Exception as error:  # The user's code may put anything into a sample, and this node may lack the directory.
+        logger.warning("the dashboard gets no samples of rollout %d: %r", rollout_id, error)
+
+
+def _line(args: Namespace, sample: Any) -> dict[str, object]:
+    reward = sample.reward and sample.get_reward_value(args)
+    spans = getattr(sample, "all_weight_version_spans", None)  # Only the newer versions of Miles have these.
+    versions = sample.weight_versions if spans is None else [span.version for span in spans]
+    return {
+        "index": sample.index,
+        "prompt": sample.prompt,
+        "response": sample.response,
+        "label": None if sample.label is None else str(sample.label),
+        "reward": float(reward) if isinstance(reward, Real) and math.isfinite(reward) else None,
+        "length": sample.response_length,
+        "versions": list(dict.fromkeys(versions)),
+        "status": sample.status.value,
+    }
