@@ -12,7 +12,7 @@ from typing import Any
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.distributed.ports import is_loopback
-from megatron_rollout.flags import Flag, Number, count, flags_of, option, positive
+from megatron_rollout.flags import Flag, Number, count, flags_of, natural, option, positive
 from megatron_rollout.types import RolloutSpec
 
 KV_MODES = ("persist", "offload", "recompute")
@@ -263,6 +263,19 @@ class EngineConfig:
         only=("server", "trainer"),
         server_kind=("auto", "bfloat16", "bf16", "fp8_e4m3"),
     )
+    max_hold_steps: int = option(
+        65536,
+        natural,
+        "--rollout-max-hold-steps",
+        "Most steps for which a request waits so that conversations stay cached; 0 turns that off.",
+    )
+    prefix_cache_versions: int = option(
+        0,
+        natural,
+        "--rollout-prefix-cache-versions",
+        "Keep the prefix cache through in_place updates, until it is more than N versions old.",
+        only=("server", "launcher"),
+    )
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())
@@ -335,6 +348,8 @@ class EngineConfig:
             yield f"true_on_policy needs the trainer's exact keys; set kv_cache_dtype to auto, not {self.kv_cache_dtype}"
         if self.true_on_policy and block % INVARIANT_TILE:
             yield f"true_on_policy needs a block_size_tokens divisible by {INVARIANT_TILE}, got {block}"
+        if self.true_on_policy and (versions := self.prefix_cache_versions):
+            yield f"true_on_policy needs a cache of the current weights; set prefix_cache_versions to 0, not {versions}"
         if self.one_shot_all_reduce and (self.deterministic or self.true_on_policy):
             yield "deterministic and true_on_policy exclude one_shot_all_reduce, whose use depends on timings"
         if self.deterministic and self.enable_prefix_caching:

@@ -298,6 +298,24 @@ class DraftCounts:
         return 1 + self.accepted / max(1, self.steps)
 
 
+@dataclass(frozen=True)
+class PrefillCounts:
+    """The counts that show whether the prefix cache thrashes. They can be added.
+
+    Attributes:
+        tokens: The tokens that were prefilled, without those from the prefix cache.
+        repeated_tokens: Those of them that were computed before, for a previous turn or before a preemption.
+        held_requests: The requests that wait now, so that conversations keep their contexts.
+    """
+
+    tokens: int = 0
+    repeated_tokens: int = 0
+    held_requests: int = 0
+
+    def __add__(self, other: PrefillCounts) -> PrefillCounts:
+        return PrefillCounts(*(own + vars(other)[name] for name, own in vars(self).items()))
+
+
 @old_arguments(order=_old.OUTPUT_ORDER)
 @old_members("types:_OutputMembers", "truncated")
 @dataclass(frozen=True)
@@ -321,6 +339,7 @@ class GenerationOutput:
             positions.
         images: The images of the prompt, in outputs that were captured with `capture_media`.
         drafts: What speculative decoding did in this call. All counts are zero without it.
+        cache_version: With `prefix_cache_versions`, the oldest weight version of the KV cache that this call used.
     """
 
     request_id: str
@@ -346,6 +365,7 @@ class GenerationOutput:
     nucleus_distributions: tuple[bytes, ...] = ()
     packed_top_logprobs: tuple[bytes, ...] = ()
     indexer_topk: bytes | None = None
+    cache_version: int | None = None
 
 
 class EngineFailed(RuntimeError):

@@ -12,6 +12,7 @@ from megatron_rollout.seeds import skip_draws
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 if TYPE_CHECKING:
+    from megatron_rollout.engine.conversations import Continuation
     from megatron_rollout.engine.sampler.draws import Draws
 
 
@@ -26,7 +27,11 @@ class Sample:
         scores: The fields of the output that come from scoring the prompt.
         id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
         arrival: The number of requests that the engine got before it.
-        due: The sort key of the waiting queue.
+        due: The step of its arrival, plus a delay that grows with its budget.
+        place: The sort key of the waiting queue.
+        continuation: What it shares with the previous turn of its conversation, if this engine served that.
+        known_blocks: The leading blocks that this engine has computed before, for that turn or before a preemption.
+        cache_version: The oldest weight version of the KV blocks that it has had.
         hashes: The prefix cache's hashes of the first blocks of `tokens`.
         stale: Whether its KV blocks predate a weight update.
         blocks: The KV blocks that it had when it last left the batch.
@@ -59,6 +64,10 @@ class Sample:
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = False
         self.id = self.arrival = self.due = -1
+        self.place = 0, 0
+        self.continuation: Continuation | None = None
+        self.known_blocks = 0
+        self.cache_version: int | None = None
         self.hashes: list[int] = []
         self.blocks: list[int] = []
         self.routing: np.ndarray | None = None
@@ -77,6 +86,11 @@ class Sample:
     def started(self) -> bool:
         """Whether this engine has given it a token."""
         return self.generated > len(self.request.output_ids)
+
+    @property
+    def seniority(self) -> int:
+        """When the first turn of its conversation was due."""
+        return self.continuation.seniority if self.continuation else self.due
 
     def append(self, token: int, logprob: float, version: int) -> None:
         """Add a token that the weights of `version` produced."""

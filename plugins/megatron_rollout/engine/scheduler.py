@@ -3,12 +3,16 @@
 megatron-core moves requests from the queue into the batch, and splits long prompts into chunks. This subclass adds an
 admission watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix
 caching of generated tokens. It hands each step to the caller instead of running it.
+
+The next turn of a conversation goes first while its context is cached (it is warm). All other requests are cold. They
+start in the order in which their conversations began, and only if they fit beside the contexts that will come back.
 """
 
 from __future__ import annotations
 
 import bisect
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 
@@ -23,9 +27,11 @@ from megatron.core.inference.text_generation_controllers.text_generation_control
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.context import PagedContext
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
+from megatron_rollout.engine.conversations import Conversations
 from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
+from megatron_rollout.types import PrefillCounts
 
 check_names()
 
@@ -34,6 +40,8 @@ check_names()
 _RESERVED_SHARE, _HORIZON = 0.25, 4096
 #: The most steps by which a short request may jump the queue.
 _HEAD_START = 256
+#: The parts of the waiting queue, from its head.
+_OVERDUE, _WARM, _COLD = range(3)
 
 
 class _NoEventLoop:
@@ -56,16 +64,25 @@ class Scheduler(DynamicInferenceEngine):
         model: The model of this rank.
         context: The record of KV blocks.
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
+        max_hold_steps: The most steps for which a request gives way to conversations. With 0, they get no priority.
 
     Attributes:
         samples: The waiting and running samples, by their ids in megatron-core.
         preemptions: How many samples were preempted for lack of memory.
         free_blocks: The KV blocks that no request holds, as a plain number that other threads may read.
+        prefill_counts: The prefilled tokens so far, and the requests that the latest step held back.
     """
 
     context: PagedContext
 
-    def __init__(self, model: torch.nn.Module, context: PagedContext, on_preempt: Callable[[Sample], None]) -> None:
+    def __init__(
+        self,
+        model: torch.nn.Module,
+        context: PagedContext,
+        on_preempt: Callable[[Sample], None],
+        *,
+        max_hold_steps: int = 0,
+    ) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self._loop = _NoEventLoop()
         self.samples: dict[int, Sample] = {}
@@ -74,6 +91,14 @@ class Scheduler(DynamicInferenceEngine):
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
+        self.prefill_counts = PrefillCounts()
+        self._conversations = Conversations(context.block_size_tokens)
+        self._max_hold_steps = max_hold_steps
+        #: The step at which each waiting request is overdue, earliest first.
+        self._deadlines: OrderedDict[int, int] = OrderedDict()
+        #: What stopped admission in this step: a warm sample that has lost its context, or the leases.
+        self._evicted: Sample | None = None
+        self._holding = False
         check_allocator(context)
         check_admission(self)
 
@@ -81,7 +106,29 @@ class Scheduler(DynamicInferenceEngine):
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
         sample.due = self.context.step_count + min(sample.remaining, _HEAD_START)
         self._had_images |= bool(sample.request.images)
+        if self.context.enable_prefix_caching:
+            self._hash_blocks(sample)
+            prompt = sample.request.prompt_ids
+            sample.continuation = self._conversations.resume(prompt, sample.hashes, self.context.step_count)
+        if sample.continuation:
+            sample.known_blocks = sample.continuation.blocks
+            if self.context.windows is not None:
+                self.context.windows.prefers_branches = self._conversations.are_rewritten
         self._enqueue(sample)
+
+    def end_turn(self, sample: Sample) -> None:
+        """Note that a sample has reached its end, so that its conversation may come back."""
+        context = self.context
+        if not context.enable_prefix_caching:
+            return
+        prompt = sample.request.prompt_ids
+        hashes = sample.hashes[: (len(sample.tokens) - 1) // context.block_size_tokens]
+        continued = sample.continuation is not None
+        self._conversations.end(
+            prompt, hashes, step=context.step_count, seniority=sample.seniority, continued=continued
+        )
+        if context.snapshots is not None and self._conversations.are_rewritten:
+            context.snapshots.retire(hashes[len(prompt) // context.block_size_tokens :])
 
     def _enqueue(self, sample: Sample) -> None:
         sample.id = next(self._ids) % 2**31
@@ -96,8 +143,38 @@ class Scheduler(DynamicInferenceEngine):
             precomputed_block_hashes=list(sample.hashes),
         )
         self._add_request(request)
-        waiting, chunked = self.waiting_request_ids, self.context.chunked_prefill_request_id != -1
-        bisect.insort(waiting, waiting.pop(), lo=chunked, key=lambda request_id: self.samples[request_id].due)
+        self.waiting_request_ids.pop()
+        self._deadlines[sample.id] = self.context.step_count + self._max_hold_steps
+        self._insert(sample, _WARM if self._goes_first(sample) else _COLD)
+
+    def _insert(self, sample: Sample, part: int) -> None:
+        sample.place = part, sample.seniority if part == _COLD and self._max_hold_steps else sample.due
+        chunked = self.context.chunked_prefill_request_id != -1
+        bisect.insort(self.waiting_request_ids, sample.id, lo=chunked, key=lambda one: self.samples[one].place)
+
+    def _move(self, sample: Sample, part: int) -> None:
+        self.waiting_request_ids.remove(sample.id)
+        self._insert(sample, part)
+
+    @property
+    def _holds_back(self) -> bool:
+        return bool(self._max_hold_steps) and self._conversations.compete
+
+    def _goes_first(self, sample: Sample) -> bool:
+        """Return whether a sample is a warm or preempted turn of a conversation, or as small as a health check."""
+        if sample.continuation and self._max_hold_steps:
+            cached = self.context.cached_blocks(self.get_request(sample.id))
+            return self._conversations.is_warm(sample.continuation, cached) or sample.started
+        return self._holds_back and len(sample.tokens) + sample.remaining <= self.context.block_size_tokens
+
+    def _promote_overdue(self) -> None:
+        while self._max_hold_steps and self._conversations.return_lately and self._deadlines:
+            request_id, deadline = next(iter(self._deadlines.items()))
+            if request_id not in self.context.slots:
+                if deadline > self.context.step_count:
+                    return
+                self._move(self.samples[request_id], _OVERDUE)
+            del self._deadlines[request_id]
 
     def _hash_blocks(self, sample: Sample) -> None:
         extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
@@ -111,6 +188,8 @@ class Scheduler(DynamicInferenceEngine):
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()
+        self._promote_overdue()
+        self._holding = False
         self.schedule_waiting_requests()
         context.step_count += 1
         self._count_free_blocks()
@@ -118,14 +197,28 @@ class Scheduler(DynamicInferenceEngine):
             return None
         batch = context.take_batch()
         samples = [self.samples[request_id] for request_id in context.running]
-        for sample in samples[batch.decoding :]:
-            if not sample.started:
-                sample.cached_tokens = self.get_request(sample.id).num_cached_tokens
+        repeated = sum(map(self._note_prefill, samples[batch.decoding :]))
+        self.prefill_counts = PrefillCounts(
+            tokens=self.prefill_counts.tokens + int(batch.counts[batch.decoding :].sum()),
+            repeated_tokens=self.prefill_counts.repeated_tokens + repeated,
+            held_requests=len(self.waiting_request_ids) if self._holding else 0,
+        )
         if self._had_images:
             chunked = [self.samples[context.chunked_prefill_request_id]] if batch.sampling < len(batch.slots) else []
             batch.position_offsets = [sample.position_offset for sample in samples[: batch.decoding]]
             batch.images = [sample.request.images for sample in samples[batch.decoding :] + chunked]
         return batch, samples
+
+    def _note_prefill(self, sample: Sample) -> int:
+        """Note that this step completes a sample's prefill. Return how many of its tokens were computed before."""
+        cached = self.get_request(sample.id).num_cached_tokens
+        block = self.context.block_size_tokens
+        if not sample.started:
+            sample.cached_tokens = cached
+        if sample.continuation and self.context.snapshots is not None:
+            *earlier, newest = sample.hashes[sample.continuation.prompt_blocks - 1 : (len(sample.tokens) - 1) // block]
+            self.context.snapshots.retire([key for key in (sample.continuation.last, *earlier) if key != newest])
+        return max(0, sample.known_blocks * block - cached)
 
     def schedule_waiting_requests(self) -> None:
         """Admit requests, including those whose prefix this same step computes.
@@ -135,8 +228,11 @@ class Scheduler(DynamicInferenceEngine):
         """
         while before := len(self.waiting_request_ids):
             self._prefix_coordination_waits = 0
+            self._evicted = None
             self.schedule_chunked_prefill()
-            if len(self.waiting_request_ids) == before or self.context.snapshots is not None:
+            if self._evicted:
+                self._move(self._evicted, _COLD)
+            if (len(self.waiting_request_ids) == before and not self._evicted) or self.context.snapshots is not None:
                 break
 
     def _tokens_left(self) -> np.ndarray:
@@ -152,11 +248,26 @@ class Scheduler(DynamicInferenceEngine):
         if context.total_request_count and not req.finished_chunk_token_count:
             if context.total_request_count == context.max_requests:  # Matching the prefix would take long.
                 return False
+            sample = self.samples[req.request_id]
+            if sample.place[0] == _WARM and sample.continuation and not self._goes_first(sample):
+                self._evicted = sample
+                return False
             growth = np.append(self._tokens_left(), req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
-            reserved = int(_RESERVED_SHARE * growth / context.block_size_tokens)
-            if not context.kv_block_allocator.is_memory_available(context.blocks_to_admit(req) + reserved):
+            needed = context.blocks_to_admit(req) + int(_RESERVED_SHARE * growth / context.block_size_tokens)
+            if sample.place[0] == _COLD and self._holds_back and not sample.started:
+                self._holding = not self._fits_beside_leases(needed)
+            if self._holding or not context.kv_block_allocator.is_memory_available(needed):
                 return False
         return bool(super()._can_schedule_chunked_prefill(req)) and context.has_pages_for(req, self._tokens_left())
+
+    def _fits_beside_leases(self, blocks: int) -> bool:
+        context = self.context
+        allocator = context.kv_block_allocator
+        since = context.step_count + 1 - self._conversations.lease(context.running_tokens)
+        free = allocator.get_allocatable_count()
+        kept = self._conversations.blocks_to_keep(allocator.pool_size - free, allocator.released_since(since))
+        ends = self._conversations.ends_to_keep(context.total_request_count + 1, since)
+        return blocks + kept <= free and ends <= context.max_ends
 
     @property
     def resident(self) -> list[Sample]:
@@ -174,6 +285,8 @@ class Scheduler(DynamicInferenceEngine):
         self.remove(samples)
         for sample in samples:
             self._on_preempt(sample)
+            if sample.started:
+                sample.known_blocks = (len(sample.tokens) - 1) // self.context.block_size_tokens
             self._enqueue(sample)
 
     def remove(self, samples: list[Sample]) -> None:
@@ -183,12 +296,14 @@ class Scheduler(DynamicInferenceEngine):
             if self.samples.pop(sample.id, None) is None:
                 continue
             del self.requests[sample.id]
+            self._deadlines.pop(sample.id, None)
             if sample.id in context.slots:
                 resident.append(sample.id)
             if sample.id not in context.slots or sample.id == context.chunked_prefill_request_id:
                 self.waiting_request_ids.remove(sample.id)
             else:
                 sample.blocks = context.blocks_of(sample.id)
+                sample.cache_version = context.kv_block_allocator.oldest_version(sample.blocks, sample.cache_version)
                 if context.enable_prefix_caching and not sample.stale:
                     self._hash_blocks(sample)
                     context.cache_response(sample.id, sample.hashes)

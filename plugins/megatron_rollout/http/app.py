@@ -146,11 +146,13 @@ class _Metrics(Collector):
         """Yield the engine's current gauges and counters."""
         frontend, status = self._frontend, self._frontend.client.status()
         version = -1 if status.weight_version is None else status.weight_version
+        held = min(status.prefill.held_requests, status.waiting_requests)  # An abort may have ended them since.
         for name, text, value in (
             ("serving", "1 if the cell takes requests", not status.reason),
             ("weight_version", "Version of the weights, -1 before any", version),
             ("running_requests", "Samples in the engine's batch", status.running_requests),
             ("waiting_requests", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
+            ("held_requests", "Queued samples that wait so that conversations stay cached", held),
             ("outstanding_tokens", "Tokens that samples in flight may still need", status.outstanding_tokens),
             ("kv_usage_ratio", "Share of the KV cache in use", status.kv_usage),
             ("http_samples_in_flight", "Samples of HTTP calls in flight", frontend.samples_in_flight),
@@ -159,6 +161,8 @@ class _Metrics(Collector):
         for name, text, value in (
             ("generated_tokens", "Tokens sampled", status.generated_tokens),
             ("prompt_tokens", "Tokens of prompts processed", status.prompt_tokens),
+            ("prefill_tokens", "Tokens prefilled, without those from the prefix cache", status.prefill.tokens),
+            ("repeated_prefill_tokens", "Prefilled tokens that were computed before", status.prefill.repeated_tokens),
             ("sample_tokens", "Tokens of finished samples", frontend.finished_tokens),
             ("http_disconnects", "Calls aborted because their client disconnected", frontend.disconnects),
         ):

@@ -178,7 +178,7 @@ class InitGroup(RequestModel):
 
 
 class Update(RequestModel):
-    """The common fields of weight updates. `flush_cache` is ignored because the prefix cache is always dropped."""
+    """The common fields of weight updates. `flush_cache` is ignored: the server decides when to drop its cache."""
 
     load_format: str | None = None
     abort_all_requests: bool = False

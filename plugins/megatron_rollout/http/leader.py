@@ -12,7 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.fault_injection import fault_point
-from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
+from megatron_rollout.types import (
+    DraftCounts,
+    GenerationOutput,
+    GenerationRequest,
+    PrefillCounts,
+    SamplingParams,
+    TokenDelta,
+)
 
 if TYPE_CHECKING:
     from megatron_rollout.rank.step_loop import StepLoop
@@ -48,6 +55,7 @@ class EngineStatus:
     adapter: str = ""
     drafts: DraftCounts = DraftCounts()
     stepped_at: float = -math.inf
+    prefill: PrefillCounts = PrefillCounts()
 
     @property
     def kv_usage(self) -> float:
@@ -156,6 +164,7 @@ class LeaderClient:
             adapter=self._rollout.adapter.name,
             drafts=engine.draft_counts,
             stepped_at=self._loop.stepped_at,
+            prefill=engine.prefill_counts,
         )
 
     def _state(self) -> tuple[str, str]:

@@ -434,4 +434,6 @@ def _usage(samples: list[Sample], n: int) -> dict[str, Any]:
 def _versions(frontend: Frontend, sample: Sample) -> dict[str, Any]:
     """Return the weight version of the last token and the spans of all versions."""
     spans = () if sample.output is None else sample.output.weight_versions
-    return {"weight_version": frontend.version_of(sample), "weight_versions": spans}
+    versions = {"weight_version": frontend.version_of(sample), "weight_versions": spans}
+    oldest = None if sample.output is None else sample.output.cache_version
+    return versions if oldest is None else versions | {"cache_weight_version": oldest}

@@ -269,6 +269,8 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
         meta["weight_versions"] = [
             {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
         ]
+    if output is not None and output.cache_version is not None:
+        meta["cache_weight_version"] = version_name(output.cache_version)
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:
         row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))

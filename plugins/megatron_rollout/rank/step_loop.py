@@ -28,6 +28,7 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.device import device, enter_thread
+from megatron_rollout.rank.prefill_log import PrefillLog
 from megatron_rollout.threads import take_all
 from megatron_rollout.tracing import add_span, span
 from megatron_rollout.types import (
@@ -90,6 +91,7 @@ class StepLoop(threading.Thread):
         #: On the leader, the future and the streaming callback of each pending request.
         self._samples: dict[str, tuple[Future[GenerationOutput], Callable[[TokenDelta], None] | None]] = {}
         self._lock = threading.Lock()
+        self._prefill_log = PrefillLog(time.monotonic())
 
     # -- called from any thread of the leader's process ---------------------------------------------------------
 
@@ -211,6 +213,8 @@ class StepLoop(threading.Thread):
         self.steps += 1
         self.stepped_at = time.monotonic()
         self._busy = begin, time.time(), steps + 1
+        if self.is_leader and self._prefill_log.is_due(self.stepped_at):
+            self._prefill_log.note(self.rank.engine.prefill_counts, self.stepped_at)
         for delta in result.deltas:
             _, on_delta = self._samples.get(delta.request_id, (None, None))
             if on_delta is not None:

@@ -87,6 +87,9 @@ class WeightUpdates:
         self._memory = memory
         self._adapter = adapter
         self._keep_prefix_cache = keep_prefix_cache
+        #: The updates in a row that have kept the prefix cache, and the adapter after the latest update.
+        self._cache_age = 0
+        self._cached_adapter = adapter.name
         #: The released parts of the memory. The engine resumes only when there are none.
         self.released: set[str] = set()
         #: Whether running requests keep their KV cache through an update, whatever the KV cache mode.
@@ -203,14 +206,22 @@ class WeightUpdates:
         # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
         refresh_module_caches(self._model)
-        if not self._keep_prefix_cache:
-            self._engine.drop_prefix_cache()
+        self._age_prefix_cache()
         fault_point("refit_stamp")
         self._engine.set_version(self._engine.version if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False
         self._invalid = False
         fault_point("refit_resume")
         self._resume()
+
+    def _age_prefix_cache(self) -> None:
+        """Drop the prefix cache, unless `prefix_cache_versions` lets it outlive this update."""
+        self._cache_age += 1
+        may_stay = self.in_place and self._adapter.name == self._cached_adapter
+        self._cached_adapter = self._adapter.name
+        if not (self._keep_prefix_cache or (may_stay and self._cache_age <= self._engine.config.prefix_cache_versions)):
+            self._engine.drop_prefix_cache()
+            self._cache_age = 0
 
     def resume_when_complete(self) -> None:
         """Resume the engine now, or as soon as its weights are complete."""

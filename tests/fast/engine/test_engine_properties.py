@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import conversation_scenarios
 import pytest
 from engine_scenarios import BLOCK, fill_a_step, gpu_like_engine, live
 
@@ -68,6 +69,27 @@ def test_two_tensor_parallel_ranks_stay_in_lockstep(two_ranks, checkpoints):
 def test_two_ranks_stay_in_lockstep(two_ranks, checkpoints, family, options, layout):
     first, second = two_ranks.run(_lives, str(checkpoints[family]), [0], options | layout)
     assert first == second and first["prefix hit"]
+
+
+def _conversations(rank, world, checkpoint, options):
+    layout = {name: options[name] for name in ("tp",) if name in options}
+    reference = gpu_like_engine(checkpoint, 16, async_scheduling=False, **layout)
+    engine = gpu_like_engine(checkpoint, 14, max_hold_steps=30, **options)
+    for model in (engine.model, reference.model):
+        model.output_layer.weight.data /= 8
+    return conversation_scenarios.converse(engine, conversation_scenarios.scripts(reference, seed=0), seed=0)
+
+
+@pytest.mark.parametrize(("family", "options"), [CASES[0], pytest.param(*CASES[3], marks=pytest.mark.e2e)])
+def test_returning_conversations_do_not_affect_each_other(one_rank, checkpoints, family, options):
+    (seen,) = one_rank.run(_conversations, str(checkpoints[family]), options | dict(max_tokens=4 * BLOCK))
+    assert set(seen) >= conversation_scenarios.EVENTS
+
+
+@pytest.mark.e2e
+def test_two_tensor_parallel_ranks_hold_the_same_requests(two_ranks, checkpoints):
+    first, second = two_ranks.run(_conversations, str(checkpoints["qwen3"]), dict(tp=2, max_tokens=4 * BLOCK))
+    assert first == second and set(first) >= conversation_scenarios.EVENTS
 
 
 def _full_steps(rank, world, checkpoint):

@@ -59,3 +59,14 @@ def test_old_prompts_are_forgotten():
         placement.place("one", _text(rng, BLOCK), 20)
         placement.remove("one")
     assert max(len(group.prompts) for group in placement._groups) == 8
+
+
+def test_a_conversation_stays_in_its_group_although_only_another_has_room():
+    rng, placement = random.Random(0), _placement(groups=2, blocks=64)
+    prompt = ()
+    for _ in range(2):
+        prompt += _text(rng, 2 * BLOCK)
+        assert placement.place("agent", prompt, 500) == 0
+        placement.remove("agent")
+    assert placement.place("large", _text(rng, BLOCK), 1000) == 0
+    assert placement.place("agent", prompt + _text(rng, BLOCK), 500) == 0

@@ -28,7 +28,7 @@ from megatron_rollout.engine.runner import Launched, _StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP
-from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, TokenDelta
+from megatron_rollout.types import GenerationOutput, GenerationRequest, PrefillCounts, SamplingParams, TokenDelta
 
 #: What a group scores while another one scores a prompt.
 _NO_PROMPT = GenerationRequest("", (0,), SamplingParams(max_new_tokens=0, prompt_logprobs=True))
@@ -77,6 +77,7 @@ class GroupedEngine(Engine):
         """Return the result of all groups, and note their states."""
         ended = tuple(output.request_id for output in own.finished)
         report = Report(ended, self._pending is not None, super().occupancy[:2], super().lockstep_state)
+        report = replace(report, prefill=super().prefill_counts)
         self._reports, results = exchange(report, own, self._peers, with_leader=self.groups.tp.rank() == 0)
         others = {output.request_id: output for result in results for output in result.finished}
         for output in others.values():
@@ -117,6 +118,10 @@ class GroupedEngine(Engine):
         running += sum(requests for requests, _ in others)
         used += sum(tokens for _, tokens in others)
         return running, used, capacity * self._peers.size()
+
+    @property
+    def prefill_counts(self) -> PrefillCounts:
+        return sum((report.prefill for report in self._reports), PrefillCounts())
 
     @property
     def lockstep_state(self) -> dict[str, int]:

@@ -51,6 +51,7 @@ class Placement:
         hashes = self._hashes(prompt) if self._affinity else []
         candidates = [number for number, group in enumerate(self._groups) if self._has_room(group, tokens)]
         candidates = candidates or list(range(len(self._groups)))
+        candidates += [number for number, group in enumerate(self._groups) if self._continues(group, hashes)]
         fewest = min(self._groups[number].requests for number in candidates)
         most = fewest * (1 + _SLACK_SHARE) + _SLACK_REQUESTS
 
@@ -77,6 +78,10 @@ class Placement:
     def _has_room(self, group: _Group, tokens: int) -> bool:
         """Return whether the request would be certain to run at once and to its end."""
         return group.requests < self._max_requests and group.tokens + tokens <= self._blocks * self._block_size
+
+    def _continues(self, group: _Group, hashes: list[int]) -> bool:
+        """Return whether a prompt extends two earlier turns of a group. It goes first there, so it needs no room."""
+        return len(group.prompts.keys() & hashes[:-1]) > 1
 
     def _hashes(self, prompt: Sequence[int]) -> list[int]:
         """Hash each prefix of full blocks. Python's hash of integers is the same in all processes."""

@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from megatron_rollout.engine.engine import StepResult
 from megatron_rollout.engine.routed_experts import _Int32Bytes
+from megatron_rollout.types import PrefillCounts
 
 
 @dataclass(frozen=True)
@@ -26,6 +27,7 @@ class Report:
         occupancy: The running requests, and the tokens in their KV blocks.
         lockstep: The group's `Engine.lockstep_state`.
         result_bytes: The size of the result that it sends to the leader.
+        prefill: The group's `Engine.prefill_counts`.
     """
 
     finished: tuple[str, ...]
@@ -33,6 +35,7 @@ class Report:
     occupancy: tuple[int, int]
     lockstep: dict[str, int]
     result_bytes: int = 0
+    prefill: PrefillCounts = PrefillCounts()
 
 
 def exchange(

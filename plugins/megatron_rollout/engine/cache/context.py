@@ -30,6 +30,7 @@ class PagedContext(ContextWithoutCache):
     Attributes:
         slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
         windows: The pages of the layers with a sliding window, if they have their own.
+        max_ends: How many sequences can keep the last window or recurrent state that a prefix hit needs.
     """
 
     total_request_count: int
@@ -75,6 +76,10 @@ class PagedContext(ContextWithoutCache):
         spare = config.max_requests  # Warm-up steps use this slot.
         self.snapshots = StateSnapshots(range(spare + 1, spare + 1 + size.snapshots)) if recurrent else None
         self.windows = WindowPages(size, config) if size.window_pages else None
+        self.max_ends = size.snapshots if recurrent and size.snapshots else size.blocks
+        if size.window_pages:
+            pages = size.window_pages - tokens // config.block_size_tokens  # A prefill takes these for one step.
+            self.max_ends = min(self.max_ends, pages // (size.window // config.block_size_tokens + 2))
         self._lookahead = config.lookahead
         self.slots: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
@@ -87,6 +92,15 @@ class PagedContext(ContextWithoutCache):
     def running(self) -> list[int]:
         """The request id of each row."""
         return self.request_ids.numpy()[: self.total_request_count].tolist()
+
+    @property
+    def running_tokens(self) -> int:
+        """The total length of the rows."""
+        return int(self._computed().sum())
+
+    def cached_blocks(self, req: DynamicInferenceRequest) -> int:
+        """Return how many blocks a new request would get from the prefix cache."""
+        return len(self._find_kv_match_count(req, 0, len(req.prompt_tokens))[0])
 
     def _find_kv_match_count(
         self, req: DynamicInferenceRequest, start_block: int, end_block: int

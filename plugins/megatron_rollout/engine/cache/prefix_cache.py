@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 from array import array
 from collections import OrderedDict
@@ -26,9 +27,40 @@ class BlockAllocator(KVBlockAllocator):
 
     The tree takes a Python pass over the whole cache per eviction, and it cannot hold two blocks with one hash, which
     arise when two samples generate the same tokens. Here a sequence's later blocks are simply evicted first.
+
+    Attributes:
+        version: The weight version that computes the blocks that are allocated from now on.
+        cached_since: The version of the first block that was allocated since the cache was last emptied.
     """
 
     _clock = 0
+    version = 0
+    cached_since: int | None = None
+
+    @functools.cached_property
+    def _versions(self) -> np.ndarray:
+        return np.zeros(self.pool_size, np.int64)
+
+    @functools.cached_property
+    def _release_steps(self) -> np.ndarray:
+        return np.zeros(self.pool_size, np.int64)
+
+    def allocate_memory_blocks(self, num_blocks: int) -> Any:
+        """Return a tensor of new blocks, or None if there are too few, and note their version."""
+        blocks = super().allocate_memory_blocks(num_blocks)
+        if blocks is not None:
+            self._versions[blocks.numpy()] = self.version
+            if self.cached_since is None:
+                self.cached_since = self.version
+        return blocks
+
+    def oldest_version(self, blocks: list[int], so_far: int | None) -> int:
+        """Return the oldest weight version among these blocks and `so_far`."""
+        return int(self._versions[blocks].min(initial=self.version if so_far is None else so_far))
+
+    def released_since(self, step: int) -> int:
+        """Return how many cached blocks have been idle since `step` at the earliest."""
+        return int(np.count_nonzero(self._idle_mask() & (self._release_steps >= step)))
 
     def match(self, hashes: Sequence[int]) -> list[int]:
         """Return the blocks of the longest cached prefix."""
@@ -65,6 +97,7 @@ class BlockAllocator(KVBlockAllocator):
         if self.enable_prefix_caching:
             self._clock += len(blocks)
             self.block_timestamps[blocks] = self._clock - torch.arange(len(blocks))
+            self._release_steps[blocks.numpy()] = self.context.step_count
         super().release_memory_blocks(blocks)
 
     def evict_lru_blocks(self, num_blocks_needed: int) -> bool:
@@ -81,6 +114,7 @@ class BlockAllocator(KVBlockAllocator):
 
     def forget(self) -> None:
         """Empty the prefix cache. Running requests keep their blocks."""
+        self.cached_since = None
         if self.enable_prefix_caching:
             self._deregister_blocks(self._idle())
             self.block_hashes.fill_(-1)
@@ -134,6 +168,11 @@ class StateSnapshots:
         """Free a snapshot that a later one of the same response replaces."""
         if key in self._saved and key not in self._reading:
             self._free.append(self._saved.pop(key))
+
+    def retire(self, keys: Sequence[int]) -> None:
+        """Evict these snapshots first, because their conversation will not need them. Call it between two steps."""
+        for key in filter(self._saved.__contains__, keys):
+            self._saved.move_to_end(key, last=False)
 
     def rename(self, key: int, new: int) -> None:
         """Give a snapshot of generated tokens its hash, which was not known when it was taken."""

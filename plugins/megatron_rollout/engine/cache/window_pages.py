@@ -29,6 +29,7 @@ class WindowPages:
 
     Attributes:
         page_of: [blocks + 1], each block's page, or the spare page if it has none.
+        prefers_branches: Whether branches get the larger share, because templates rewrite the responses.
     """
 
     def __init__(self, size: CacheSize, config: EngineConfig) -> None:
@@ -36,6 +37,7 @@ class WindowPages:
         #: The blocks that a request holds before that of its next token.
         self._behind = -(-size.window // self._block_size)
         self._spare = size.window_pages
+        self.prefers_branches = False
         self.page_of = np.full(size.blocks + 1, self._spare, np.int32)
         self._block_of = np.full(size.window_pages, size.blocks)
         self._holders = np.zeros(size.window_pages, np.int32)
@@ -143,7 +145,8 @@ class WindowPages:
 
     def _least_needed(self) -> int:
         unneeded, prompts, branches, last = self._idle
-        return next(iter(unneeded or prompts or (last if len(last) > _LAST_PER_BRANCH * len(branches) else branches)))
+        ratio = 1 / _LAST_PER_BRANCH if self.prefers_branches else _LAST_PER_BRANCH
+        return next(iter(unneeded or prompts or (last if len(last) > ratio * len(branches) else branches)))
 
     def _hold(self, slot: int, page: int) -> None:
         for idle in self._idle:
