@@ -1,5 +1,6 @@
 """The generation kernels and CUDA graphs under random arrivals, aborts, preemptions and pauses, and at real lengths."""
 
+import conversation_scenarios
 import numpy as np
 import pytest
 import torch
@@ -18,6 +19,15 @@ def test_requests_equal_the_torch_path_run_alone(world, tmp_path, family):
     engine = gpu_like_engine(checkpoint, 9, max_tokens=100, kv_cache_management_mode="offload")
     seen = live(engine, reference, seed=0, tolerance=2e-4)
     assert seen["prefix hit"] and seen["abort"] and seen["sleep"]
+
+
+def test_returning_conversations_equal_the_torch_path_run_alone(world, tmp_path):
+    checkpoint = str(make_model("qwen3", tmp_path))
+    reference = gpu_like_engine(checkpoint, 16, attention_backend="torch", async_scheduling=False)
+    engine = gpu_like_engine(checkpoint, 14, max_tokens=256, max_hold_steps=30, num_cuda_graphs=2)
+    conversations = conversation_scenarios.scripts(reference, seed=0)
+    seen = conversation_scenarios.converse(engine, conversations, seed=0, tolerance=2e-4)
+    assert set(seen) >= conversation_scenarios.EVENTS
 
 
 @pytest.mark.parametrize("model", ["0.5b", "mixture", "latent", "delta"])
