@@ -45,6 +45,8 @@ WORKLOADS = {
     "tail3": Workload(3, 1, 16000, 512, 512),
     "document": Workload(8, 8, 4096, 256, 256),
     "agent": Workload(8, 8, 2000, 100, 256, turns=6, tool_tokens=300),
+    # These conversations reach 1.1 million tokens, which is over three times the cache of Qwen3-4B.
+    "agent_overflow": Workload(8, 8, 3000, 200, 1024, turns=10, tool_tokens=1300),
     "math": Workload(4, 8, 200, 3500, 8192),
     "overflow": Workload(32, 8, 200, 2800, 4096),
     "medium": Workload(32, 8, 200, 800, 1536),

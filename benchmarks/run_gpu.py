@@ -135,6 +135,8 @@ STEPS = (
         480,
         "benchmarks/bench_rollouts.py --quick --workloads short --fp8-cache",
     ),
+    # These agents exceed the cache. The target for the ratio is 2.
+    Step("sglang-agents", _beside_sglang("qwen3-4b", "--workloads agent_overflow --skip-logprobs"), 600, ""),
     Step("sglang-4b", _beside_sglang("qwen3-4b"), 540, ""),
     Step(
         "generation",
