@@ -32,7 +32,7 @@ MODULES = moved_modules(
     compat.sharding.adapters -> compat.frozen.adapters
     cross_world -> distributed.cross_world
     dispatch -> driver.dispatch
-    engine._attention_kind -> engine.attention.kinds
+    engine._attention_kind -> engine.attention.fused
     engine._block_table -> engine.cache.block_table
     engine._constraints -> engine.grammar.constraints
     engine._cpu_attention -> engine.attention.cpu

@@ -6,6 +6,7 @@ import bisect
 import contextlib
 import functools
 import logging
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -113,20 +114,18 @@ class ModelRunner:
         sampler: RequestSampler,
         vision: VisionEncoder | None = None,
     ) -> None:
-        self.model, self.architecture, self.config, self.groups, self.sampler = (
-            model,
-            architecture,
-            config,
-            groups,
-            sampler,
-        )
+        self.model = model
+        self.architecture = architecture
+        self.config = config
+        self.groups = groups
+        self.sampler = sampler
         self._vision = vision
         self.constraints = Constraints(groups)
-        self._dtype, self._spare_block = model.config.params_dtype, size.blocks
+        self._dtype = model.config.params_dtype
+        self._spare_block = size.blocks
         self._shards = groups.tp.size() if model.config.sequence_parallel else 1
-        self._multiple = self._shards * (
-            16 if on_gpu() else 1
-        )  # Triton compiles a second variant for sizes that 16 does not divide.
+        # Triton compiles a second variant for sizes that 16 does not divide.
+        self._multiple = self._shards * (16 if on_gpu() else 1)
         self._sizes: dict[bool, list[int]] = {False: [], True: []}
         self._max_tokens = self._padded_size(config.max_tokens or 0, prefill=True)
         layers = [layer.layer_number - 1 for layer in model.decoder.layers]
@@ -203,7 +202,7 @@ class ModelRunner:
     def _padded_size(self, tokens: int, *, prefill: bool) -> int:
         sizes = self._sizes[prefill]
         index = bisect.bisect_left(sizes, tokens)
-        return sizes[index] if index < len(sizes) else -(-tokens // self._multiple) * self._multiple
+        return sizes[index] if index < len(sizes) else math.ceil(tokens / self._multiple) * self._multiple
 
     @_generating()
     def launch(self, batch: Batch, samples: list[Sample], version: int, shape: _StepShape | None = None) -> Launched:

@@ -26,7 +26,7 @@ IMPLEMENTATIONS = {
     },
     "gated_delta": {
         "torch": "gated_delta:GatedDeltaAttention",
-        "triton": "gated_delta_fused:FusedGatedDeltaAttention",
+        "triton": "gated_delta:FusedGatedDeltaAttention",
     },
 }
 

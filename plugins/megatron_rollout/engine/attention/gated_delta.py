@@ -1,15 +1,20 @@
-"""Gated DeltaNet in plain torch. In place of a KV cache, each request has a recurrent state."""
+"""Gated DeltaNet, in plain torch and with kernels. In place of a KV cache, each request has a recurrent state."""
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from megatron_rollout.device import on_gpu
 from megatron_rollout.engine.attention.base import Attention, Context, Rope
+from megatron_rollout.engine.attention.plan import plan_chunked
 from megatron_rollout.engine.batch import Batch
+from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH
 from megatron_rollout.engine.step_inputs import padded
 
 
@@ -84,3 +89,40 @@ class GatedDeltaAttention(Attention):
         """Store states that have the module's layout, which is the transpose of the cache's."""
         self.history[slots] = history
         self.states[slots] = states.mT
+
+
+class FusedGatedDeltaAttention(GatedDeltaAttention):
+    """Triton kernels. Steps too large for a CUDA graph may use flash-linear-attention, which reads lengths on the host."""
+
+    @functools.cached_property
+    def _has_chunked_kernels(self) -> bool:
+        from megatron_rollout.kernels.gated_delta import has_chunked_kernels
+
+        config = self.context.config
+        wanted = on_gpu() and config.dtype == "bfloat16" and config.attention_backend == "flash"
+        return wanted and not config.deterministic and has_chunked_kernels()  # The library times its tiles to choose.
+
+    @property
+    def _chunked(self) -> list[Sequence[int]]:
+        """The step's work for the chunked kernels."""
+        return self.context.shared(plan_chunked, list)
+
+    def capacities(self, tokens: int) -> dict[str, int]:
+        sizes = super().capacities(tokens)
+        return sizes | {"after_chunks": sizes["state_requests"]} if self._has_chunked_kernels else sizes
+
+    def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
+        arrays = super().arrays(batch, size)
+        self._chunked.clear()
+        if size > MAX_PREFILL_GRAPH and batch.has_prefill and self._has_chunked_kernels:
+            self._chunked[:], arrays["after_chunks"] = plan_chunked(arrays["state_requests"])
+        return arrays
+
+    def mix(self, x: Tensor) -> Tensor:
+        return self.advance(x, self._chunked)
+
+    def advance(self, x: Tensor, chunked: Sequence[Sequence[int]] = ()) -> Tensor:
+        from megatron_rollout.kernels.gated_delta import gated_delta
+
+        requests = min(len(x), self.context.config.max_requests)
+        return gated_delta(self.module, x, self.history, self.states, self.context.inputs, requests, chunked)
