@@ -3,9 +3,6 @@
 from megatron_rollout.compat.tables import moved_modules, moved_names
 
 _PACKAGE = "trainer_hooks"
-#: The modules that a5018e4 had directly in `compat`.
-_FROZEN = """arguments cell_states miles sample host_engine host_engine.clients host_engine.engine
-    host_engine.frameworks host_engine.options host_engine.versions"""
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
 _UNDERSCORED = """audit._staleness chaos._schedules chaos.testbed._fork_servers chaos.testbed._forks
     chaos.testbed._random_trial chaos.testbed._server_imports frameworks._critic_values frameworks._nccl
@@ -20,53 +17,35 @@ _UNDERSCORED = """audit._staleness chaos._schedules chaos.testbed._fork_servers 
 MODULES = moved_modules(
     _PACKAGE,
     """
+    cells -> cells.ranks: checksums collectives early_stop link rank relay snapshot state state_transfer
+    cells -> cells.supervision: calls fleet hardware health restarts rollout_fleet spares
     cells._background -> cells.supervision.idle_imports
     cells._exclusions -> cells.supervision.exclusions
     cells._ray_threads -> cells.supervision.ray_threads
     cells._remote_exits -> cells.supervision.remote_exits
     cells._writes -> cells.supervision.writes
-    cells.calls -> cells.supervision.calls
-    cells.checksums -> cells.ranks.checksums
-    cells.collectives -> cells.ranks.collectives
-    cells.early_stop -> cells.ranks.early_stop
-    cells.fleet -> cells.supervision.fleet
     cells.group -> cells.ranks.collectives
-    cells.hardware -> cells.supervision.hardware
-    cells.health -> cells.supervision.health
-    cells.link -> cells.ranks.link
-    cells.rank -> cells.ranks.rank
-    cells.relay -> cells.ranks.relay
-    cells.restarts -> cells.supervision.restarts
-    cells.rollout_fleet -> cells.supervision.rollout_fleet
-    cells.snapshot -> cells.ranks.snapshot
-    cells.spares -> cells.supervision.spares
-    cells.state -> cells.ranks.state
-    cells.state_transfer -> cells.ranks.state_transfer
     cells.sync -> cells.refit
     chaos._random -> chaos.random_trials
+    compat -> compat.frozen: arguments cell_states miles sample host_engine host_engine.clients host_engine.engine
+    compat -> compat.frozen: host_engine.frameworks host_engine.options host_engine.versions
     compat.cell_group -> megatron_rollout.compat.frozen.adapters
     compat.host_cells -> megatron_rollout.compat.frozen.adapters
+    frameworks -> frameworks.checkpoints: data_position resize restart resume
     frameworks._checkpoints -> frameworks.checkpoints.directories
     frameworks._saves -> frameworks.checkpoints.saves
-    frameworks.data_position -> frameworks.checkpoints.data_position
-    frameworks.resize -> frameworks.checkpoints.resize
-    frameworks.restart -> frameworks.checkpoints.restart
-    frameworks.resume -> frameworks.checkpoints.resume
-    hosts.actor_start -> frameworks.actor_start
-    hosts.args -> frameworks.args
-    hosts.auth -> frameworks.auth
+    hosts -> compat.frozen: miles_engine_pool slime_engine_restarts slime_engine_start slime_engine_watch
+    hosts -> frameworks.checkpoints: data_position resize restart resume
+    hosts -> frameworks.servers: partial_response port_claims
+    hosts -> frameworks: actor_start args auth hooks launch run schedule stored_batch tracking
     hosts.chaos -> chaos.slime
-    hosts.data_position -> frameworks.checkpoints.data_position
     hosts.group -> frameworks.cell_group
-    hosts.hooks -> frameworks.hooks
-    hosts.launch -> frameworks.launch
     hosts.miles_actor -> frameworks.miles.worker_manager.actor
     hosts.miles_auth -> frameworks.miles.worker_manager.auth
     hosts.miles_batches -> frameworks.miles.batches
     hosts.miles_cells -> frameworks.miles.rollout_manager.pypi
     hosts.miles_controller -> frameworks.miles.worker_manager.controller
     hosts.miles_engine -> frameworks.miles.v0_2
-    hosts.miles_engine_pool -> compat.frozen.miles_engine_pool
     hosts.miles_executor -> frameworks.miles.worker_manager.executor
     hosts.miles_group -> frameworks.miles.rollout_manager.cells
     hosts.miles_manager -> frameworks.miles.rollout_manager.manager
@@ -81,42 +60,22 @@ MODULES = moved_modules(
     hosts.miles_version -> frameworks.miles.version
     hosts.miles_weights -> frameworks.miles.worker_manager.weights
     hosts.miles_workers -> frameworks.miles.worker_manager.workers
-    hosts.partial_response -> frameworks.servers.partial_response
-    hosts.port_claims -> frameworks.servers.port_claims
     hosts.rank -> frameworks.train_actor
-    hosts.resize -> frameworks.checkpoints.resize
-    hosts.restart -> frameworks.checkpoints.restart
-    hosts.resume -> frameworks.checkpoints.resume
-    hosts.run -> frameworks.run
-    hosts.schedule -> frameworks.schedule
     hosts.server -> frameworks.servers.process
     hosts.slime_actor -> frameworks.slime.actor
     hosts.slime_cells -> frameworks.slime.cells
     hosts.slime_engine -> frameworks.slime.server
     hosts.slime_engine_pool -> frameworks.servers.pool
-    hosts.slime_engine_restarts -> compat.frozen.slime_engine_restarts
     hosts.slime_engine_retry -> frameworks.slime.update_retry
-    hosts.slime_engine_start -> compat.frozen.slime_engine_start
-    hosts.slime_engine_watch -> compat.frozen.slime_engine_watch
     hosts.slime_manager -> frameworks.slime.manager
     hosts.slime_request_migration -> frameworks.slime.request_migration
     hosts.slime_weights -> frameworks.slime.weights
-    hosts.stored_batch -> frameworks.stored_batch
-    hosts.tracking -> frameworks.tracking
-    training.advantages -> trainer.step.advantages
-    training.forward -> trainer.step.forward
+    training -> trainer.step: advantages forward logprobs losses microbatches objectives routing_replay worker
     training.group -> trainer.step.driver
-    training.logprobs -> trainer.step.logprobs
-    training.losses -> trainer.step.losses
-    training.microbatches -> trainer.step.microbatches
-    training.objectives -> trainer.step.objectives
     training.rank -> trainer.step.training_rank
-    training.routing_replay -> trainer.step.routing_replay
-    training.worker -> trainer.step.worker
     trials -> chaos.trials
     """,
 )
-MODULES |= {f"{_PACKAGE}.compat.{name}": f"{_PACKAGE}.compat.frozen.{name}" for name in _FROZEN.split()}
 MODULES |= {f"{_PACKAGE}.{name}": f"{_PACKAGE}.{name}".replace("._", ".") for name in _UNDERSCORED.split()}
 
 #: Current path of the module that had the names -> the module that has them now.

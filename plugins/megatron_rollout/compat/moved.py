@@ -3,11 +3,6 @@
 from megatron_rollout.compat.tables import moved_modules, moved_names
 
 _PACKAGE = "megatron_rollout"
-#: The modules that a5018e4 had directly in `compat`.
-_FROZEN = """config construction dynamic_engine generation handlers layout lifecycle lifecycle_states local_cell
-    megatron_cfg membership placement refit_member restarts sharding sharding.batches sharding.checks
-    sharding.costs sharding.micro_batches sharding.partitions sharding.schedule sharding.schema
-    sharding.shard sharding.split sharding.steps status transports types"""
 #: The modules whose paths had an underscore in 31bfec3, and are otherwise the same.
 _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot driver._routers engine._attention_dp
     engine._attention_dp.engine engine._attention_dp.placement engine._attention_dp.reports engine._megatron_checks
@@ -27,11 +22,18 @@ MODULES = moved_modules(
     """
     batches -> driver.batches
     cell -> driver.cell
+    compat -> compat.frozen: config construction dynamic_engine generation handlers layout lifecycle lifecycle_states
+    compat -> compat.frozen: local_cell megatron_cfg membership placement refit_member restarts sharding
+    compat -> compat.frozen: sharding.batches sharding.checks sharding.costs sharding.micro_batches sharding.partitions
+    compat -> compat.frozen: sharding.schedule sharding.schema sharding.shard sharding.split sharding.steps status
+    compat -> compat.frozen: transports types
     compat.old_options -> compat.frozen.adapters
     compat.renamed_fields -> compat.frozen.adapters
     compat.sharding.adapters -> compat.frozen.adapters
     cross_world -> distributed.cross_world
     dispatch -> driver.dispatch
+    engine -> engine.cache: cache_size context kv_cache memory prefix_cache
+    engine -> model: architecture checkpoint weights
     engine._attention_kind -> engine.attention.fused
     engine._block_table -> engine.cache.block_table
     engine._constraints -> engine.grammar.constraints
@@ -46,26 +48,18 @@ MODULES = moved_modules(
     engine._sparse_forward_fused -> engine.attention.sparse_fused
     engine._window_pages -> engine.cache.window_pages
     engine._window_table -> engine.cache.window_table
-    engine.architecture -> model.architecture
     engine.attention_plan -> engine.attention.plan
-    engine.cache_size -> engine.cache.cache_size
-    engine.checkpoint -> model.checkpoint
-    engine.context -> engine.cache.context
     engine.dynamic_engine -> compat.frozen.dynamic_engine
     engine.gated_delta -> model.layers.gated_delta
-    engine.kv_cache -> engine.cache.kv_cache
-    engine.memory -> engine.cache.memory
     engine.model -> model.build
     engine.paged_attention -> engine.attention.reference
     engine.parallel -> distributed.parallel
     engine.penalties -> engine.sampler.penalties
-    engine.prefix_cache -> engine.cache.prefix_cache
     engine.sampling -> engine.sampler.sampler
     engine.speculation.draft_length -> compat.frozen.draft_length
     engine.triton_attention -> kernels.attention
     engine.triton_experts -> kernels.moe
     engine.triton_rows -> kernels.sampling
-    engine.weights -> model.weights
     external -> driver.external
     http._chat_template -> http.chat.template
     http._harmony -> http.chat.harmony
@@ -79,7 +73,6 @@ MODULES = moved_modules(
     worker -> rank.worker
     """,
 )
-MODULES |= {f"{_PACKAGE}.compat.{name}": f"{_PACKAGE}.compat.frozen.{name}" for name in _FROZEN.split()}
 MODULES |= {f"{_PACKAGE}.{name}": f"{_PACKAGE}.{name}".replace("._", ".") for name in _UNDERSCORED.split()}
 
 #: Current path of the module that had the names -> the module that has them now.

@@ -16,8 +16,11 @@ def _rows(package: str, text: str) -> Iterator[tuple[str, list[str], list[str]]]
 
 
 def moved_modules(package: str, text: str) -> dict[str, str]:
-    """Return the table `MODULES` of `aliases.install`."""
-    return {module: successor for module, (successor,), _ in _rows(package, text)}
+    """Return the table `MODULES` of `aliases.install`. A row with names lists the modules that have left a package."""
+    table = {}
+    for module, (successor,), names in _rows(package, text):
+        table |= {f"{module}.{name}": f"{successor}.{name}" for name in names} or {module: successor}
+    return table
 
 
 def split_modules(package: str, text: str) -> dict[str, list[str]]:
