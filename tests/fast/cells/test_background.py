@@ -22,7 +22,7 @@ os.sched_getscheduler = lambda thread: int(_file(thread).read_text()) if _file(t
 """
 WORKER = """
 import json, os, subprocess, sys, threading, time
-from trainer_hooks.cells import idle_imports
+from trainer_hooks.cells.supervision import idle_imports
 
 def idle(ids): return [os.sched_getscheduler(one) == os.SCHED_IDLE for one in ids]
 def sleeper(**options): return subprocess.Popen(["sleep", "60"], stdout=subprocess.DEVNULL, **options)

@@ -1,5 +1,6 @@
 """A package has one pinned version, because the environments of the frameworks are resolved under the project's pins."""
 
+import ast
 import re
 import runpy
 import tomllib
@@ -17,7 +18,9 @@ def test_the_frameworks_environments_repeat_no_pin_of_the_project():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["uv"]["constraint-dependencies"]
     frameworks = (ROOT / "tests/hosts/requirements.txt").read_text().splitlines()
     assert pinned(project) and pinned(frameworks)
-    assert pinned(project) & pinned(frameworks) == set()
+    # make_env.sh leaves out the project's pins of the packages for which the frameworks need their own.
+    own = ast.literal_eval(re.search(r"(?m)^own = (.*)", (ROOT / "tests/hosts/make_env.sh").read_text())[1])
+    assert (pinned(project) - pinned(own)) & pinned(frameworks) == set()
 
 
 def test_the_installer_and_the_gpu_extra_select_the_same_torch_and_megatron_core():
