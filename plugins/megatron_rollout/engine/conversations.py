@@ -92,7 +92,7 @@ class Conversations:
         """Hash the tokens after the last full block. Python's hash of integers is the same in all processes."""
         return hash(tuple(prompt[length - length % self._block_size : length]))
 
-    def resume(self, prompt: Sequence[int], hashes: Sequence[int], step: int) -> Continuation | None:
+    def recognize(self, prompt: Sequence[int], hashes: Sequence[int], step: int) -> Continuation | None:
         """Return how a new request continues an ended turn, or None. Another sample of the same prompt does not."""
         for key in filter(self._ended.__contains__, reversed(hashes)):
             turns = self._ended[key]

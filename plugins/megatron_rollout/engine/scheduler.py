@@ -109,7 +109,7 @@ class Scheduler(DynamicInferenceEngine):
         if self.context.enable_prefix_caching:
             self._hash_blocks(sample)
             prompt = sample.request.prompt_ids
-            sample.continuation = self._conversations.resume(prompt, sample.hashes, self.context.step_count)
+            sample.continuation = self._conversations.recognize(prompt, sample.hashes, self.context.step_count)
         if sample.continuation:
             sample.known_blocks = sample.continuation.blocks
             if self.context.windows is not None:

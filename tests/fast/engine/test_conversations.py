@@ -36,7 +36,7 @@ def test_only_a_later_turn_continues_a_conversation(length):
     prompt, response, tool = _text(rng, length), _text(rng, 40), _text(rng, 20)
 
     def resume(tokens):
-        return conversations.resume(tokens, _hashes(tokens), 9)
+        return conversations.recognize(tokens, _hashes(tokens), 9)
 
     for seniority in (1, 2):
         conversations.end(prompt, _hashes(prompt + response), step=5, seniority=seniority, continued=False)
@@ -55,7 +55,7 @@ def test_the_lease_follows_the_gaps_unless_prefilling_again_is_cheaper(gap):
         prompt = _text(rng, 30)
         conversations.end(prompt, _hashes(prompt), step=step, seniority=0, continued=True)
         step += 10**6 if number < 600 or number % 50 == 0 else gap  # Earlier gaps and rare long ones do not count.
-        conversations.resume(prompt + prompt, _hashes(prompt + prompt), step)
+        conversations.recognize(prompt + prompt, _hashes(prompt + prompt), step)
     assert conversations.lease(10**7) == gap + 1
     assert conversations.lease(25_000) == min(gap + 1, 97)
     assert conversations.lease(0) == 0

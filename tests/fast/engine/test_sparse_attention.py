@@ -75,7 +75,9 @@ def _before_and_after_refit(rank, world, first, second, options):
 
     from megatron_rollout.model.layers import sparse_mla
 
-    ours = build_rank(str(first[0]), return_indexer_topk=True, max_tokens=37, max_requests=4, **options)
+    # After the refit, the longer prompt would otherwise count as the next turn of the shorter one, and go first.
+    sizes = dict(max_tokens=37, max_requests=4, max_hold_steps=0)
+    ours = build_rank(str(first[0]), return_indexer_topk=True, **sizes, **options)
     _generate_and_compare(ours.engine, first[1], rank == 0)
     send(ours, second[0])
     with patch.object(sparse_mla, "MOST_ELEMENTS", 3000):  # This cuts all work into pieces, as at real sizes.
