@@ -17,7 +17,7 @@ def _rows(package: str, text: str) -> Iterator[tuple[str, list[str], list[str]]]
 
 def moved_modules(package: str, text: str) -> dict[str, str]:
     """Return the table `MODULES` of `aliases.install`. A row with names lists the modules that have left a package."""
-    table = {}
+    table: dict[str, str] = {}
     for module, (successor,), names in _rows(package, text):
         table |= {f"{module}.{name}": f"{successor}.{name}" for name in names} or {module: successor}
     return table
