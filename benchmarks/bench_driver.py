@@ -132,7 +132,7 @@ class Manager:
         gc.collect()
         with measured() as figures:
             if with_cells:
-                boxes = slime_manager._unsplit(args, dict(self.batch))
+                boxes = slime_manager._splitter().unsplit(args, dict(self.batch))
             else:
                 boxes = list(slime_manager.split(args, parallel_config(args.data_parallel_size), dict(self.batch)))
         return boxes, figures

@@ -47,7 +47,20 @@ def add_engine_arguments(
     add("--rollout-pipeline-model-parallel-size", count, size.format("PP", "--sglang-pp-size"), needs=ours)
     for flag in ENGINE_FLAGS:
         flag.add_to(parser, "Megatron rollouts" if flag.basic else "Advanced: Megatron rollouts", entry_point)
+    if entry_point != "custom":  # A training loop has to implement it.
+        later = "Later rollouts that generate while one finishes, and thus the most updates that a token is old"
+        option_group(parser, "Rollouts ahead")("--max-rollouts-ahead", natural, later, 0)
     return parser
+
+
+def ahead_problems(args: argparse.Namespace) -> list[str]:
+    """Return one message for each option with which no trainer can run ahead."""
+    problems = []
+    if not (args.use_tis or args.use_rollout_logprobs):
+        problems.append("tokens of older weights need a correction; add --use-tis or --use-rollout-logprobs")
+    if versions := getattr(args, "rollout_prefix_cache_versions", 0):
+        problems.append(f"the KV cache must be current; leave out --rollout-prefix-cache-versions {versions}")
+    return problems
 
 
 def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
@@ -75,11 +88,5 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     add("--check-weights", None, checksums, needs="--rollout-backend megatron")
     add("--enable-fault-injection", None, "Allow --inject-fault and fault injection through the control API")
     form = {"action": "append", "metavar": "MOMENT:HOW:SIDE:CELL@ROLLOUT"}
-    add(
-        "--inject-fault",
-        str,
-        "Inject a fault at a named point; repeatable",
-        [],
-        needs="--enable-fault-injection",
-        **form,
-    )
+    fault = "Inject a fault at a named point; repeatable"
+    add("--inject-fault", str, fault, [], needs="--enable-fault-injection", **form)

@@ -12,6 +12,8 @@ CHECKPOINT_FORMAT = 2
 EVENT_LOG_FORMAT = 2
 #: The files in `spill/`.
 SPILL_FORMAT = 2
+#: The samples that slime or Miles has drawn and not trained, beside its dataset position.
+OPEN_SAMPLES_FORMAT = 1
 
 
 class UnsupportedFormat(ValueError):

@@ -111,8 +111,11 @@ KINDS: dict[str, Kind] = {
     ),
     "weight_versions": Kind(
         "The weight versions of a rollout's samples were checked. The run allows `oldest` to `newest` (null: any later "
-        "one). trained, masked: the number of samples by version; the loss of masked samples is zero.",
+        "one). trained, masked: the number of samples by version; the loss of masked samples is zero. ahead: with "
+        "--max-rollouts-ahead, its `limit`, the rollouts `opened` in this step as [rollout, samples], the `trained` "
+        "samples as [sample, first policy, last policy], and the `abandoned` ones.",
         {"rollout_id": int, "oldest": int, "newest": (int, None), "trained": dict, "masked": dict},
+        {"ahead": dict},
     ),
     "cell_dead": Kind("A cell was declared dead.", {**_CELL, "cause": str}, {**_ROLE, "detail": str}, durable=True),
     "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from trainer_hooks.audit.faults import FaultRules
 from trainer_hooks.audit.membership import MembershipRules
 from trainer_hooks.audit.rules import RunRules
-from trainer_hooks.audit.staleness import StalenessRules
+from trainer_hooks.audit.staleness import AheadRules, StalenessRules
 from trainer_hooks.audit.steps import StepRules
 from trainer_hooks.audit.weights import WeightRules
 from trainer_hooks.log import Event
@@ -44,9 +44,8 @@ def audit(
     """
     counts: Counter[str] = Counter()
     problems: list[str] = []
-    groups = [
-        rules(counts) for rules in (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, FaultRules)
-    ]
+    kinds = (RunRules, StepRules, MembershipRules, WeightRules, StalenessRules, AheadRules, FaultRules)
+    groups = [rules(counts) for rules in kinds]
     for event in events:
         counts[event.kind] += 1
         for rules in groups:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from trainer_hooks.audit.rules import Problems, Rules
+from trainer_hooks.audit.sample_table import SampleLists, SampleTable, slot_of
 from trainer_hooks.log import Event
 
 logger = logging.getLogger(__name__)
@@ -70,3 +71,74 @@ class StalenessRules(Rules):
     def on_accepted(self, event: Event) -> Problems:
         if self._checks and event["rollout_id"] not in self._checked:
             yield f"the weight versions of rollout {event['rollout_id']} were not checked"
+
+
+class AheadRules(Rules):
+    """With `--max-rollouts-ahead`, rollouts open in order, lose no prompt, and train no token that is too old."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        super().__init__(counts)
+        self._lists = SampleLists()
+        #: The policy of each weight version, which is the number of the first rollout after its refit.
+        self._policies: dict[str, int] = {}
+        self._new_versions: list[str] = []
+        self._opened: dict[int, range] = {}
+        #: The number of the event that trained each sample, and the rollouts of those that no restore has voided.
+        self._trained = SampleTable("I")
+        self._standing: dict[int, int] = {}
+        #: The rollouts that must be trained and opened next. Neither is known after a restore.
+        self._due: int | None = None
+        self._next: int | None = None
+
+    def on_restored(self, event: Event) -> None:
+        self._due = self._next = None
+        self._new_versions.clear()
+
+    def on_refit(self, event: Event) -> None:
+        self._new_versions.append(str(event["version"]))
+
+    def on_attempt(self, event: Event) -> None:
+        while self._new_versions:
+            self._policies[self._new_versions.pop()] = event["rollout_id"]
+
+    def on_weight_versions(self, event: Event) -> Problems:
+        if (record := event.get("ahead")) is None:
+            return
+        self.on_attempt(event)
+        due = event["rollout_id"]
+        if self._due is None:
+            self._standing = {seq: rollout for seq, rollout in self._standing.items() if rollout < due}
+        elif due != self._due:
+            yield f"rollout {due} is trained out of order: rollout {self._due} is due"
+        self._due = due + 1
+        self._standing[event.seq] = due
+        for rollout, samples in record["opened"]:
+            yield from self._open(rollout, samples, due, record["limit"])
+        if self._next is not None and due >= self._next:
+            yield f"rollout {due} was never opened"
+        if lost := set(self._samples_of(due)) - {row[0] for row in record["trained"]} - set(record["abandoned"]):
+            yield f"{len(lost)} samples of rollout {due} are neither trained nor abandoned, such as {min(lost)}"
+        oldest = due - record["limit"]
+        for version in event["trained"]:
+            if (policy := self._policies.get(version, due)) < oldest:
+                yield f"weight version {version} is policy {policy}, but rollout {due} allows none before {oldest}"
+        for sample, first, last in record["trained"]:
+            if not oldest <= first <= last <= due:
+                yield f"sample {sample} has policies {first} to {last}, but rollout {due} allows {oldest} to {due}"
+            if (earlier := self._standing.get(self._trained[slot_of(sample)])) is not None:
+                yield f"sample {sample} is trained twice, in rollouts {earlier} and {due}"
+            self._trained[slot_of(sample)] = event.seq
+
+    def _open(self, rollout: int, samples: list[int], policy: int, ahead: int) -> Problems:
+        if self._next not in (None, rollout):
+            yield f"rollout {rollout} opens out of order: rollout {self._next} is next"
+        if rollout > policy + ahead:
+            yield f"rollout {rollout} opens early, under policy {policy}"
+        if rollout == policy and (before := self._samples_of(rollout)) and before[0] != samples[0]:
+            yield f"rollout {rollout} opens again at sample {samples[0]} instead of {before[0]}"
+        self._opened[rollout] = self._lists.put(samples)
+        self._next = rollout + 1
+
+    def _samples_of(self, rollout: int) -> list[int | str]:
+        """Return the samples with which a rollout last opened, or [] if that was in another log."""
+        return self._lists.get(self._opened[rollout]) if rollout in self._opened else []

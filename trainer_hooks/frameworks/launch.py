@@ -31,8 +31,10 @@ from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.compat._adapters import host_keyword
+from trainer_hooks.frameworks.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
+from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
 from trainer_hooks.frameworks.checkpoints.resume import _keep_wandb_run, prepare_resume
@@ -135,6 +137,7 @@ def _is_command(framework: Framework) -> bool:
 def install(framework: Framework) -> None:
     """Patch the framework's `parse_args` to accept and apply our options."""
     module = importlib.import_module(framework.arguments)
+    is_tested = framework.other_version() is None
     framework = framework.for_installed_version()
 
     def parse_args(add_custom_arguments: _AddArguments | None = None, **more: object) -> Any:
@@ -149,6 +152,8 @@ def install(framework: Framework) -> None:
             args, parsed = framework.read(lambda: original(add, **more))
         if framework.parsers is not None:
             refuse_unknown(sys.argv[1:], args, [*seen, *framework.parsers()], framework.name)
+        if args.max_rollouts_ahead:
+            use_rollouts_ahead(framework.name, args, is_tested)
         has_engines = getattr(args, "starts_inference_engines", not getattr(args, "debug_train_only", False))
         if wants_megatron(args) and has_engines:
             with _explained(framework):
@@ -161,6 +166,8 @@ def install(framework: Framework) -> None:
             use_exact_training(framework.name, args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(framework, args)
+        if is_tested:
+            keep_open_samples(args)
         found = framework_version(framework)
         if not any(tested[:12] in found for tested in (framework.tested, *framework.also_tested)):
             logger.warning("this is %s; whole runs are tested with commit %s only", found, framework.tested)

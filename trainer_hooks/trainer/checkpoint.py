@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from megatron_rollout.directories import write_atomically
+from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.supervision.health import death_of, first_line
@@ -39,7 +40,7 @@ class RunLost(RuntimeError):
 
 
 class Checkpoints:
-    """Saves and restores each role's training state, the data position and the weight version.
+    """Saves and restores each role's training state, the data position, the open rollouts and the weight version.
 
     All cells of a role hold the same state, so one of them saves it. Training pauses only for a copy to CPU memory. A
     checkpoint is complete once every file has been read back. A failed save is retried after the next rollout.
@@ -65,6 +66,7 @@ class Checkpoints:
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
             shutil.rmtree(unfinished)
         self.spill = Spill(Path(args.output_dir) / "spill", args)
+        self.open_rollouts: OpenRollouts[Sample] = OpenRollouts(args, args.rollout_batch_size)
         self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
         if not self._accepted:  # Any existing spill files belong to another run.
             self.spill.forget_through(math.inf)
@@ -73,11 +75,21 @@ class Checkpoints:
         """Spill a finished rollout. Call this before logging it as accepted."""
         self._accepted.add(rollout_id)
         if self.args.save or self.args.save_interval:
-            self.spill.write(rollout_id, samples)
+            self.spill.write(rollout_id, samples, self._dump_open())
 
     def kept(self, rollout_id: int) -> list[Sample] | None:
         """Return a rollout that was accepted before a restore, or None if it has to be generated."""
-        return self.spill.read(rollout_id) if rollout_id in self._accepted else None
+        samples = self.spill.read(rollout_id) if rollout_id in self._accepted else None
+        if samples is not None:
+            self._load_open(self.spill.open_after(rollout_id))
+        return samples
+
+    def _dump_open(self) -> str:
+        return json.dumps(vars(self.open_rollouts), default=Sample.to_dict) if self.open_rollouts.ahead else ""
+
+    def _load_open(self, text: str) -> None:
+        saved = json.loads(text or "{}", object_hook=lambda own: Sample.from_dict(own) if "status" in own else own)
+        self.open_rollouts.restore(saved)
 
     def resume(self) -> int:
         """Restore the newest checkpoint in `--load` and return the next rollout id, which is 0 without `--load`."""
@@ -118,6 +130,11 @@ class Checkpoints:
         self.actor.version = max(self.actor.version, state["version"])  # Rollout cells may hold a later version.
         # Rollouts accepted after the checkpoint are read from the spill, or generated again if they are missing.
         lost = sorted(r for r in self._accepted if r > state["rollout_id"] and self.spill.read(r) is None)
+        if self.open_rollouts.ahead:  # Each rollout builds on those before it, and no version may be used again.
+            lost = sorted(r for r in self._accepted if lost and r >= lost[0])
+            self.spill.forget_through(max(lost, default=-1), first=min(lost, default=0))
+            self.actor.version = max([self.actor.version, *(event.get("version", 0) for event in self.log.recovered)])
+        self._load_open(state.get("open", ""))
         self._accepted.difference_update(lost)
         self.actor.arbiter.restore(checkpoint.name, state["steps"], self.actor.version, lost)
         self.prompts.load_state_dict(migrate_data_position(state["data"], self.prompts))
@@ -191,6 +208,7 @@ class Checkpoints:
             "rollout_id": rollout_id,
             "version": self.actor.version,
             "data": self.prompts.state_dict(),
+            "open": self._dump_open(),
             "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
         }
         return lambda: self._complete(partial, state, savings, began)

@@ -234,7 +234,7 @@ class PromptData:
         return {**identity, "seed": self.seed} if self.shuffle else identity
 
 
-@lru_cache(maxsize=1)  # Only the current epoch is needed.
+@lru_cache(maxsize=2)  # Rollouts that run ahead may be in the next epoch.
 def _shuffled(size: int, seed: str) -> list[int]:
     order = list(range(size))
     random.Random(seed).shuffle(order)

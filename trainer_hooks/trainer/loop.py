@@ -25,6 +25,7 @@ from trainer_hooks.trainer.rollout import (
     evaluate,
     freeze,
     generate,
+    generate_ahead,
     optimizer_steps,
     rollout_metrics,
 )
@@ -126,10 +127,15 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         samples, tokens = checkpoints.kept(rollout_id), 0
         if samples is None:
             samples = batch
-            generate(job, runtime.generation, rollout_id, samples)
-            runtime.log.append(
-                "weight_versions", rollout_id=rollout_id, **_mask_stale(args, samples, runtime.group.version)
-            )
+            fields: dict[str, object] = {}
+            if args.max_rollouts_ahead:
+                rollouts = checkpoints.open_rollouts
+                fields["ahead"], metrics = generate_ahead(job, runtime.generation, rollouts, rollout_id, samples)
+                report.add(metrics)
+            else:
+                generate(job, runtime.generation, rollout_id, samples)
+            fields |= _mask_stale(args, samples, runtime.group.version)
+            runtime.log.append("weight_versions", rollout_id=rollout_id, **fields)
             checkpoints.keep(rollout_id, samples)
             runtime.accept(rollout_id, samples)
             tokens = sum(sample.response_length for sample in samples)

@@ -23,6 +23,7 @@ from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
+from trainer_hooks import arguments
 from trainer_hooks.arguments import BACKENDS, add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
 from trainer_hooks.faults import parse_fault
 from trainer_hooks.trainer.data import split_slice
@@ -84,12 +85,8 @@ def build_parser() -> argparse.ArgumentParser:
 
 def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     add = option_group(parser, "Model, data and reward")
-    add(
-        "--hf-checkpoint",
-        _checkpoint,
-        "Directory or Hub name of the initial policy (default: a tiny model).",
-        metavar="MODEL",
-    )
+    policy = "Directory or Hub name of the initial policy (default: a tiny model)."
+    add("--hf-checkpoint", _checkpoint, policy, metavar="MODEL")
     add("--model-family", tuple(KINDS), "Architecture of the built-in tiny model.", "qwen3")
     add("--prompt-data", str, "JSONL, JSON, Parquet, CSV or TSV. FILE@[0:100] is a slice (default: built-in).")
     add("--eval-prompt-data", str, "Held-out prompt file, decoded greedily before and after training.")
@@ -168,6 +165,7 @@ def _add_training(parser: argparse.ArgumentParser) -> None:
     add("--kl-loss-type", KL_LOSS_TYPES, "KL estimator.", "k1")
     add("--entropy-coef", amount, "Weight of the entropy bonus.", 0.0)
     add("--use-tis", None, "Correct the train-rollout mismatch with truncated importance sampling (TIS).")
+    add("--use-rollout-logprobs", None, "Take the old logprobs from the rollout instead of recomputing them.")
     add("--tis-clip", amount, "Maximum TIS weight.", 2.0, needs="--use-tis")
     add("--tis-clip-low", amount, "Minimum TIS weight.", 0.0, needs="--use-tis")
 
@@ -182,13 +180,8 @@ def _add_critic(parser: argparse.ArgumentParser) -> None:
     add("--normalize-advantages", None, "Whiten advantages over the whole rollout.")
     add("--value-clip", amount, "Clip range of the value loss.", 0.2, needs=ppo)
     add("--num-critic-only-steps", natural, "Number of initial rollouts that train only the critic.", 0, needs=ppo)
-    add(
-        "--critic-load",
-        _checkpoint,
-        "Directory or Hub name of the initial critic (default: the policy).",
-        needs=ppo,
-        metavar="MODEL",
-    )
+    critic = "Directory or Hub name of the initial critic (default: the policy)."
+    add("--critic-load", _checkpoint, critic, needs=ppo, metavar="MODEL")
     add("--critic-lr", amount, "Learning rate of the critic (default: --lr).", needs=ppo)
     add("--critic-lr-warmup-iters", natural, "Optimizer steps of learning rate warm-up for the critic.", 0, needs=ppo)
     add("--critic-num-gpus", count, "Total GPUs of the critic cells (default: the actor's).", needs=ppo)
@@ -391,6 +384,12 @@ def _conflicts(args: argparse.Namespace) -> Iterator[str]:
         yield "--kl-coef: --advantage-estimator grpo takes --kl-loss-coef instead"
     if args.tis_clip_low > args.tis_clip:
         yield f"--tis-clip-low {args.tis_clip_low} is above --tis-clip {args.tis_clip}"
+    if args.use_tis and args.use_rollout_logprobs:
+        yield "--use-tis and --use-rollout-logprobs correct the same mismatch; choose one"
+    if args.max_rollouts_ahead > 0:
+        yield from (f"--max-rollouts-ahead: {line}" for line in arguments.ahead_problems(args))
+        if args.rollout_stop and args.rollout_backend == "sglang":
+            yield "--max-rollouts-ahead: SGLang would miss a --rollout-stop across two steps; use stop token ids"
     if args.n_samples_per_prompt == 1 and estimator == "grpo" and not (args.kl_loss_coef or args.entropy_coef):
         yield (
             "--n-samples-per-prompt 1: --advantage-estimator grpo learns from how the samples of one prompt differ, so "

@@ -87,6 +87,9 @@ class Report:
         """Add the mean of each metric over the rollout's optimizer steps, under `train/`."""
         for name in steps[0]:
             self._row[f"train/{name}"] = sum(step[name] for step in steps) / len(steps)
+        count, first, second = (self._row.pop(f"train/ess_moment_{power}", 0.0) for power in range(3))
+        if second:
+            self._row["train/ess"] = first**2 / (count * second)
 
     def samples(self, rollout_id: int, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
         """Write samples/ROLLOUT.jsonl for the dashboard. `data` is the training batch, including advantages."""

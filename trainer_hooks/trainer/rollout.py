@@ -6,8 +6,9 @@ import argparse
 import math
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import fields, replace
-from itertools import chain
+from itertools import batched, chain
 from statistics import fmean
 from typing import Any
 
@@ -18,6 +19,7 @@ from megatron_rollout.seeds import skip_draws
 from megatron_rollout.sharding import normalisation, plan_steps
 from megatron_rollout.threads import Threads
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
+from trainer_hooks.ahead import OpenRollouts
 from trainer_hooks.audit.staleness import find_stale
 from trainer_hooks.trainer.data import Sample, prompt_ids, response_text
 from trainer_hooks.trainer.setup import Job
@@ -50,17 +52,54 @@ def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequenc
         GenerationFailed: More than `--max-failed-fraction` of the samples failed.
         RewardError: The reward function failed.
     """
-    args, greedy = job.args, rollout_id == _EVAL
+    _extend(job, generation, [(rollout_id, sample, job.args.rollout_max_response_len) for sample in samples])
+    _reward(job, samples)
+
+
+def generate_ahead(
+    job: Job, generation: Generation, rollouts: OpenRollouts[Sample], policy: int, batch: Sequence[Sample]
+) -> tuple[dict[str, Any], dict[str, float]]:
+    """Fill in `batch`, the samples of the due rollout, and advance the later ones. Return as `OpenRollouts.end` does.
+
+    The data position moves only past the due rollout, so open samples that are lost start again from their prompts.
+    """
+    args = job.args
+    prompts = copy(job.prompts)
+    batches = [batch, *(prompts.next_batch(args.rollout_batch_size) for _ in range(rollouts.ahead))]
+
+    def draw(rollout_id: int) -> list[list[Sample]]:
+        # Only rewards need the label and the metadata, which JSON may be unable to store.
+        bare = [replace(sample, label=None, metadata={}) for sample in batches[rollout_id - policy]]
+        return list(map(list, batched(bare, args.n_samples_per_prompt)))
+
+    rollouts.begin(policy, args.num_rollout, draw)
+    turns = [
+        (rollout_id, sample, rollouts.limit if rollout_id == policy else rollouts.length_after_turn(sample))
+        for rollout_id, groups in enumerate(rollouts.groups, policy)
+        for sample in chain(*groups)
+        if sample.status == Sample.Status.PENDING
+    ]
+    _extend(job, generation, turns)
+    for sample, generated in zip(batch, chain(*rollouts.groups[0]), strict=True):
+        vars(sample).update(vars(generated), label=sample.label, metadata=sample.metadata)
+    _reward(job, batch)
+    sizes = generation.call_all("cache_tokens").values()  # External servers answer with an error.
+    rollouts.warn_if_cache_is_full(policy, sum(size for size in sizes if isinstance(size, int)))
+    return rollouts.end(policy)
+
+
+def _extend(job: Job, generation: Generation, turns: Sequence[tuple[int, Sample, int]]) -> None:
+    """Generate each (rollout id, sample, length) up to that length. A sample that can go on remains PENDING."""
+    args = job.args
     params = SamplingParams(
-        temperature=0.0 if greedy else args.rollout_temperature,
+        temperature=args.rollout_temperature,
         top_p=args.rollout_top_p,
         top_k=args.rollout_top_k,
-        max_new_tokens=args.rollout_max_response_len,
         stop=tuple(args.rollout_stop),
         stop_token_ids=tuple(args.rollout_stop_token_ids),
     )
     requests, waiting = [], []
-    for sample in samples:
+    for rollout_id, sample, length in turns:
         prompt = prompt_ids(job.tokenizer, sample.prompt)
         if len(prompt) > args.rollout_max_context_len:
             sample.tokens = prompt[: args.rollout_max_context_len]
@@ -69,25 +108,40 @@ def generate(job: Job, generation: Generation, rollout_id: int, samples: Sequenc
         seed = sample_seed(args.rollout_seed, rollout_id, sample.index)
         if not args.rollout_external_engine_addrs:  # In stored runs, the response takes a seed's first numbers.
             seed = skip_draws(seed, -len(prompt))
-        sampling = replace(params, seed=seed)
+        greedy = rollout_id == _EVAL
+        sampling = replace(params, seed=seed, max_new_tokens=length, temperature=0.0 if greedy else params.temperature)
         group = None if greedy else str(sample.group_index)
-        requests.append(GenerationRequest(f"{rollout_id}/{sample.index}", tuple(prompt), sampling, group))
-        waiting.append(sample)
+        request = GenerationRequest(f"{rollout_id}/{sample.index}", tuple(prompt), sampling, group)
+        if sample.status == Sample.Status.PENDING and sample.response_length:
+            request = replace(request, output_ids=tuple(sample.tokens[-sample.response_length :]))
+            spans = tuple(map(tuple, sample.weight_versions))
+            request = replace(request, logprobs=tuple(sample.rollout_log_probs or ()), weight_versions=spans)
+        requests.append(request)
+        waiting.append((sample, length))
     outputs = generation.run(requests)
     generation.check_failures(outputs)
-    for sample, output in zip(waiting, outputs, strict=True):
+    for (sample, length), output in zip(waiting, outputs, strict=True):
         _fill(sample, output, job.tokenizer)
-    job.rewards.reward([s for s in waiting if s.status != Sample.Status.FAILED])
-    for sample, output in zip(waiting, outputs, strict=True):
-        if output.routed_experts is not None:
-            sample.rollout_routed_experts = b64encode(output.routed_experts).decode()
+        is_cut = output.finish_reason == "length" and sample.response_length == length < args.rollout_max_response_len
+        if is_cut and len(sample.tokens) < args.rollout_max_context_len:
+            sample.status = Sample.Status.PENDING
+
+
+def _reward(job: Job, samples: Sequence[Sample]) -> None:
+    """Compute the rewards that finished samples lack. The reward's process does not get their routed experts."""
+    waiting = [sample for sample in samples if sample.reward is None]
+    copies = [Sample.from_dict(sample.to_dict() | {"rollout_routed_experts": None}) for sample in waiting]
+    job.rewards.reward(copies)
+    for sample, rewarded in zip(waiting, copies, strict=True):
+        vars(sample).update(vars(rewarded), rollout_routed_experts=sample.rollout_routed_experts)
 
 
 def _mask_stale(args: argparse.Namespace, samples: Sequence[Sample], version: int) -> dict[str, object]:
     """Mask the loss of samples from other weights than `version`. Return the fields of the `weight_versions` event."""
     versions = [{str(own) for _, own in sample.weight_versions} for sample in samples]
-    if args.rollout_external_engine_addrs and not any(str(version) in own for own in versions):
-        return find_stale(versions, 0, None)[1]  # These servers do not label their replies with our versions.
+    is_unlabeled = args.rollout_external_engine_addrs and not any(str(version) in own for own in versions)
+    if is_unlabeled or getattr(args, "max_rollouts_ahead", 0):  # The audit checks how far rollouts have run ahead.
+        return find_stale(versions, 0, None)[1]
     rows, found = find_stale(versions, version, version)
     for row in rows:
         samples[row].loss_mask = [0] * samples[row].response_length
@@ -108,6 +162,8 @@ def _fill(sample: Sample, output: GenerationOutput, tokenizer: Any) -> None:
     sample.rollout_log_probs = list(output.logprobs)
     sample.weight_versions = [list(span) for span in output.weight_versions]
     sample.loss_mask = [1] * len(output.output_ids)
+    sample.rollout_routed_experts = None if output.routed_experts is None else b64encode(output.routed_experts).decode()
+    sample.reward = None
     sample.status = _STATUS[output.finish_reason]
     if sample.status == Sample.Status.FAILED:  # A tolerated failure is masked out of the loss.
         sample.reward, sample.loss_mask = 0.0, [0] * sample.response_length
@@ -239,7 +295,9 @@ def _with_logprobs(args: argparse.Namespace, group: ModelGroup, data: Batch) -> 
         return [by_row.get(row) for row in range(size)]
 
     columns = {}
-    if later := range(size) if args.kl_coef > 0 else list(chain(*plan_steps(args, data)[1:])):
+    if args.use_rollout_logprobs:
+        columns["log_probs"] = data["rollout_log_probs"]
+    elif later := range(size) if args.kl_coef > 0 else list(chain(*plan_steps(args, data)[1:])):
         columns["log_probs"] = logprobs(later)
     if group.spec.with_reference:
         columns["ref_log_probs"] = logprobs(range(size), reference=True)

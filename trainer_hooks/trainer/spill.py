@@ -26,14 +26,16 @@ class Spill:
     def __init__(self, directory: Path, args: argparse.Namespace) -> None:
         self.directory = directory
         self._options = {name: getattr(args, name) for name in _OPTIONS}
+        self._ahead = getattr(args, "max_rollouts_ahead", 0)
 
-    def write(self, rollout_id: int, samples: Sequence[Sample]) -> None:
+    def write(self, rollout_id: int, samples: Sequence[Sample], open_after: str = "") -> None:
         """Store a rollout durably. Nothing is stored if a sample holds objects that JSON cannot represent."""
         try:
             body = "\n".join(json.dumps(sample.to_dict()) for sample in samples)
         except (TypeError, ValueError):
             return
-        header = {"format": SPILL_FORMAT, "crc32": zlib.crc32(body.encode()), **self._options}
+        header = {"format": SPILL_FORMAT, "crc32": zlib.crc32((body + open_after).encode()), **self._options}
+        header |= {"ahead": self._ahead, "open": open_after} if self._ahead else {}
         self.directory.mkdir(parents=True, exist_ok=True)
         write_atomically(self._path(rollout_id), f"{json.dumps(header)}\n{body}")
 
@@ -50,10 +52,10 @@ class Spill:
         try:
             header = dict(json.loads(first))
             check_format(header.get("format", 1), SPILL_FORMAT, path)
-            if any(header[name] != value for name, value in self._options.items()):
+            if header.get("ahead", 0) > self._ahead or any(header[key] != own for key, own in self._options.items()):
                 return None
             samples = [Sample.from_dict(json.loads(line)) for line in body.splitlines()]
-            if "format" in header and header["crc32"] != zlib.crc32(body):
+            if "format" in header and header["crc32"] != zlib.crc32(body + header.get("open", "").encode()):
                 raise ValueError("its checksum does not match")
             if "format" not in header and len(samples) != header["rollout_batch_size"] * header["n_samples_per_prompt"]:
                 raise ValueError("samples are missing")
@@ -64,6 +66,11 @@ class Spill:
             return None
         return samples
 
+    def open_after(self, rollout_id: int) -> str:
+        """Return the open rollouts that were stored with a rollout that `read` has returned."""
+        with open(self._path(rollout_id), "rb") as file:
+            return str(json.loads(file.readline()).get("open", ""))
+
     def check_formats(self) -> None:
         """Raise `UnsupportedFormat` if a newer release wrote any of the files."""
         for path in self.directory.glob("rollout-*.jsonl"):
@@ -72,10 +79,10 @@ class Spill:
                 header = dict(json.loads(file.readline()))
             check_format(header.get("format", 1), SPILL_FORMAT, path)
 
-    def forget_through(self, rollout_id: float) -> None:
-        """Delete all rollouts up to and including `rollout_id`."""
+    def forget_through(self, rollout_id: float, first: int = 0) -> None:
+        """Delete the rollouts from `first` up to and including `rollout_id`."""
         for path in self.directory.glob("rollout-*"):
-            if int(path.stem.split("-")[1]) <= rollout_id:
+            if first <= int(path.stem.split("-")[1]) <= rollout_id:
                 path.unlink(missing_ok=True)
 
     def _path(self, rollout_id: int) -> Path:

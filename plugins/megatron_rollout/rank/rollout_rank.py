@@ -172,6 +172,10 @@ class RolloutRank(SGLangUpdates, PeerCopy):
     def do_ping(self) -> None:
         """Do nothing. A reply shows that the step loop is running."""
 
+    def do_cache_tokens(self) -> int:
+        """Return how many tokens the KV cache holds."""
+        return self.engine.occupancy[2]
+
     def do_partial_responses(self, known: Mapping[str, Sequence[int]]) -> list[tuple[int, int, TokenDelta]]:
         """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
         leads_group = self.groups.tp.rank() == self.groups.pp.rank() == 0

@@ -28,7 +28,7 @@ LAYERS = {
         "generation nemo_rl serve",
     ],
     "trainer_hooks": [
-        "formats log run_health log_summary stored_samples arguments",
+        "formats log run_health log_summary stored_samples arguments ahead",
         "cells faults",
         "audit view control",
         "trainer frameworks",

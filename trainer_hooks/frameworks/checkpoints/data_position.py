@@ -10,10 +10,9 @@ import inspect
 from typing import Any
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.frameworks.trainer_protocols import (
-    DataSource,
-    PromptManager,
-)
+from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
+from trainer_hooks.frameworks.servers.staleness import flattened
+from trainer_hooks.frameworks.trainer_protocols import DataSource, PromptManager
 
 
 class _EarlySaver:
@@ -51,7 +50,9 @@ def with_early_position(manager: Any) -> type:
     class Saving(manager):
         _early_saver: _EarlySaver | None = None
 
-        def _save_position(self, rollout_id: int) -> None:
+        def _save_position(self, rollout_id: int, data: Any) -> None:
+            if isinstance(self.data_source, KeepsOpenSamples):
+                self.data_source.release(flattened(data[0]))
             if _may_checkpoint(self, rollout_id):
                 self._early_saver = self._early_saver or _EarlySaver(self.data_source)
                 self._early_saver.save_once(rollout_id)
@@ -60,13 +61,13 @@ def with_early_position(manager: Any) -> type:
     class SyncManager(Saving):
         def _get_rollout_data(self, rollout_id: int) -> object:
             data = manager._get_rollout_data(self, rollout_id)
-            self._save_position(rollout_id)
+            self._save_position(rollout_id, data)
             return data
 
     class AsyncManager(Saving):
         async def _get_rollout_data(self, rollout_id: int, **options: object) -> object:
             data = await manager._get_rollout_data(self, rollout_id, **options)
-            self._save_position(rollout_id)
+            self._save_position(rollout_id, data)
             return data
 
     return AsyncManager if inspect.iscoroutinefunction(generate) else SyncManager

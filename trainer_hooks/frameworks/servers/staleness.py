@@ -8,13 +8,14 @@ user's code may keep samples for any time, or get them elsewhere. There only the
 from __future__ import annotations
 
 from argparse import Namespace
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from trainer_hooks.audit.staleness import find_stale, is_allowed
 from trainer_hooks.frameworks.server_protocols import GeneratedSample
 
-_OWN_ROLLOUTS = (
+OWN_ROLLOUTS = (
     "slime.rollout.sglang_rollout.generate_rollout",
     "miles.rollout.sglang_rollout.generate_rollout",
     "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
@@ -31,6 +32,8 @@ _KEEP_SAMPLES = (
     "load_debug_rollout_data",
     "ci_inject_rollout_data_path",
 )
+#: The record of `--max-rollouts-ahead` for the rollout that has just ended in this process. The audit checks its bound.
+ahead_records: deque[dict[str, Any]] = deque(maxlen=1)
 
 
 class VersionCheck:
@@ -49,8 +52,8 @@ class VersionCheck:
     ) -> None:
         self._versions_of = versions_of
         self._within_rollout = (
-            args.rollout_function_path in _OWN_ROLLOUTS
-            and str(args.data_source_path).startswith(_OWN_DATA_SOURCES)
+            args.rollout_function_path in OWN_ROLLOUTS
+            and str(getattr(args, "given_data_source_path", args.data_source_path)).startswith(_OWN_DATA_SOURCES)
             and not any(getattr(args, name, None) for name in _KEEP_SAMPLES)
         )
         self._allows_initial = serves_frozen_models
@@ -81,7 +84,7 @@ class VersionCheck:
         for row in rows:
             flat[row].remove_sample = True
             flat[row].loss_mask = [0] * flat[row].response_length
-        return fields
+        return fields | {"ahead": ahead_records.pop()} if ahead_records else fields
 
 
 def flattened(samples: Iterable[object]) -> Iterator[GeneratedSample]:

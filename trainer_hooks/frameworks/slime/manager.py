@@ -50,10 +50,6 @@ def keep_batches_whole(manager: type) -> type:
     return with_mixin(_CellManager, with_watch(manager))
 
 
-def _unsplit(args: Namespace, data: Batch) -> list[Box]:
-    return _splitter().unsplit(args, data)
-
-
 class _CellManager(BlockingManager):
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         migration = RequestMigration(args)
@@ -67,4 +63,4 @@ class _CellManager(BlockingManager):
             self._service.on_join = migration.rebalance
 
     def _split_train_data_by_dp(self, data: Batch) -> list[Box]:
-        return _unsplit(self.args, data)
+        return _splitter().unsplit(self.args, data)

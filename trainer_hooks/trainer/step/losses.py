@@ -125,7 +125,8 @@ def policy_loss(
         config: The loss options.
         ref_logprobs: Required if `kl_loss_coef` > 0. Adds the metric `kl_loss`.
         entropy: Required if `entropy_coef` > 0. Adds the metric `entropy_loss`.
-        rollout_logprobs: Required for TIS. Adds `train_rollout_logprob_abs_diff` and `train_rollout_kl`.
+        rollout_logprobs: Required for TIS. Adds `train_rollout_logprob_abs_diff`, `train_rollout_kl`, and the sums
+            `ess_moment_0` to `ess_moment_2` of the importance weights' powers.
 
     Returns:
         The scalar loss and detached, additive metrics, which include `loss`, `pg_loss`, `pg_clipfrac` and `ppo_kl`.
@@ -163,6 +164,8 @@ def policy_loss(
             truncated = importance.clamp(config.tis_clip_low, config.tis_clip)
             per_token = per_token * truncated
             metrics |= {"tis": _sum(weights, importance), "tis_clipfrac": _sum(weights, truncated != importance)}
+        corrections = truncated if config.use_tis else (lp - rollout).clamp(-_LOG_RATIO_BOUND, _LOG_RATIO_BOUND).exp()
+        metrics |= {f"ess_moment_{power}": _sum(weights, corrections**power) for power in range(3)}
     loss = (weights * per_token).sum()
     metrics["pg_loss"] = loss.detach()
     if entropy is not None:

@@ -1,0 +1,140 @@
+"""Measure what `--max-rollouts-ahead` gains in slime's `train.py`, and whether the main job still learns.
+
+    python benchmarks/bench_ahead.py --host-root ../slime --host-python host/bin/python
+
+Each run is added to --output, and those that are there already are not repeated.
+
+speed/K runs slime with two real servers of a tiny model. Response lengths are log-normal with a sigma of 1, and come from a
+hash of the sample, so that all runs make the same number of tokens. An engine step lasts at least as long as `COSTS` says:
+20 times a model of Qwen3-4B at TP 2 on H200s with contexts of 3,000 tokens, which was fitted to measured decode steps.
+Every prefilled token is charged, also when a sample continues after a weight update. In the synchronous run, training and
+the weight update are stretched to a quarter of a step, and the other run gets the same seconds for them.
+`serial_steps_ratio` compares the engine steps of each rollout's busiest server, and `speedup` the time of whole steps. Both
+include the first rollout, which gains nothing.
+
+learning/K/SEED runs the main job with --use-tis in one process (see ahead/local_job.py), and records its held-out reward.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import shlex
+import sys
+import tempfile
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+from result_file import commit, machine
+
+from trainer_hooks.audit import audit
+from trainer_hooks.chaos.slime import Slime
+from trainer_hooks.chaos.trials import TrainerRun
+from trainer_hooks.log import iter_events
+
+HERE = Path(__file__).resolve().parent
+AHEAD, ROLLOUTS, SAMPLES, SEEDS = 2, 12, 64, range(1, 6)
+#: The seconds of an engine step, and what each request and each prefilled token adds.
+COSTS = {"step_s": 0.06, "request_s": 0.0011, "prefill_token_s": 0.0002}
+LENGTHS = {"mean_length": 16, "limit": 128}
+RUNS = [f"speed/{k}" for k in (0, AHEAD)] + [f"learning/{k}/{seed}" for seed in SEEDS for k in (0, AHEAD)]
+
+
+def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str, Any]:
+    """Run slime with paced servers. A `train_s` of 0 stands for a quarter of each step."""
+    directory.mkdir(parents=True)
+    path = os.pathsep.join(map(str, (HERE / "ahead", HERE.parent / "plugins", HERE.parent)))
+    python, prompts = directory / "python", directory / "prompts.jsonl"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH={shlex.quote(path)} exec {shlex.quote(sys.executable)} "$@"\n')
+    python.chmod(0o755)
+    prompts.write_text("".join(json.dumps({"prompt": f"q {i}", "answer": ""}) + "\n" for i in range(1000)))
+    options = f"""--max-rollouts-ahead {ahead} --use-tis --num-rollout {ROLLOUTS} --num-trainer-cells 1
+        --rollout-batch-size {SAMPLES // 4} --global-batch-size {SAMPLES} --rollout-max-response-len {LENGTHS["limit"]}
+        --rollout-python {python} --prompt-data {prompts} --rollout-max-requests 128 --rollout-kv-cache-gb 0.05
+        --use-dynamic-batch-size --max-tokens-per-gpu 512 --update-weight-buffer-size 536870912"""
+    settings = COSTS | LENGTHS | {"train_s": train_s, "directory": str(directory)}
+    environment = slime._variables() | {"PYTHONPATH": path, "BENCH_AHEAD": json.dumps(settings)}
+    with TrainerRun(directory, options.split(), slime._program(directory / "job", "train_host"), environment) as run:
+        run.finish(900)
+    rollouts = [json.loads(line) for line in (directory / "rollouts").read_text().splitlines()]
+    servers = [[[*map(float, line.split())] for line in file.open()] for file in directory.glob("steps-*")]
+    steps = [[[row for row in rows if one["began"] <= row[0] <= one["ended"]] for rows in servers] for one in rollouts]
+    every_step = [row for rollout in steps for rows in rollout for row in rows]
+    return {
+        "serial_steps": [max(map(len, rollout)) for rollout in steps],
+        "generate_s": [round(one["ended"] - one["began"], 2) for one in rollouts],
+        "train_s": fmean(after["began"] - before["ended"] for before, after in pairwise(rollouts)),
+        "prefilled_tokens": int(sum(row[2] for row in every_step)),
+        "trained_tokens": sum(length for one in rollouts for _, length in one["samples"]),
+        "batches": f"{hash(tuple(tuple(sample) for one in rollouts for sample in one['samples'])):x}",
+        "staleness_mean": fmean(one.get("rollout/staleness_mean", 0) for one in rollouts),
+        "audit_problems": audit(iter_events(directory / "events.jsonl")).problems,
+    }
+
+
+def learning(directory: Path, ahead: int, seed: int) -> dict[str, Any]:
+    """Run the main job."""
+    from ahead import local_job
+
+    options = f"--max-rollouts-ahead {ahead} --use-tis --seed {seed} --rollout-seed {seed} --output-dir {directory}"
+    local_job.run(options.split())
+    rows = [json.loads(line) for line in (directory / "metrics.jsonl").read_text().splitlines()]
+    first, *trained, last = rows
+    return {
+        "before": first["eval/reward"],
+        "after": last["eval/reward"],
+        "staleness_mean": fmean(row.get("rollout/staleness_mean", 0) for row in trained),
+        "lowest_ess": min(row["train/ess"] for row in trained),
+    }
+
+
+def summarize(runs: dict[str, Any]) -> dict[str, Any]:
+    """Return the figures for which the runs are there."""
+    figures: dict[str, Any] = {}
+    if (base := runs.get("speed/0")) and (ahead := runs.get(f"speed/{AHEAD}")):
+        base_s, ahead_s = (fmean(run["generate_s"]) + run["train_s"] for run in (base, ahead))
+        figures["serial_steps_ratio"] = sum(ahead["serial_steps"]) / sum(base["serial_steps"])
+        figures["speedup"] = base_s / ahead_s
+        figures["training_share"] = base["train_s"] / base_s
+        figures["prefill_ratio"] = ahead["prefilled_tokens"] / base["prefilled_tokens"]
+        figures["same_batches"] = base["batches"] == ahead["batches"]
+    rewards = [[run["after"] for name, run in runs.items() if name.startswith(f"learning/{k}/")] for k in (0, AHEAD)]
+    if min(map(len, rewards)) > 1:
+        figures["reward_synchronous"], figures["reward_ahead"] = map(fmean, rewards)
+        figures["reward_difference_standard_error"] = math.sqrt(sum(stdev(own) ** 2 / len(own) for own in rewards))
+    return figures
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--host-root", help="checkout of slime (default: $SLIME_ROOT)")
+    parser.add_argument("--host-python", help="Python of slime's environment (default: $SLIME_PYTHON)")
+    parser.add_argument("--runs", nargs="+", choices=RUNS, default=RUNS, help="the runs to measure (default: all)")
+    parser.add_argument(
+        "--output", type=Path, default=HERE / "results/ahead-cpu.json", help="JSON file for the results"
+    )
+    args = parser.parse_args()
+    directory = Path(tempfile.mkdtemp(prefix="ahead-"))
+    print(f"The logs are in {directory}", flush=True)
+    runs = json.loads(args.output.read_text())["runs"] if args.output.exists() else {}
+    for name in (name for name in args.runs if name not in runs):
+        kind, *numbers = name.split("/")
+        if kind == "learning":
+            found = learning(directory / name, *map(int, numbers))
+        elif name == "speed/0" or "speed/0" in runs:
+            train_s = runs["speed/0"]["train_s"] if "speed/0" in runs else 0.0
+            found = speed(Slime.find(args.host_root, args.host_python), directory / name, int(numbers[0]), train_s)
+        else:
+            parser.error(f"{name} needs the training time of speed/0; measure that first")
+        runs[name] = found | {"commit": commit()}
+        details = {"costs": COSTS, "lengths": LENGTHS, "machine": machine(), "runs": runs}
+        args.output.write_text(json.dumps(summarize(runs) | details, indent=1) + "\n")
+    print(json.dumps(summarize(runs), indent=1))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""Save the samples that are drawn and not trained beside the dataset position, so that a resume skips no prompt."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+import pkgutil
+import threading
+import weakref
+from argparse import Namespace
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from trainer_hooks.ahead import OpenRollouts, Response
+from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
+
+_FILE = "rollout/open_samples_{}.pickle"
+
+
+def keep_open_samples(args: Namespace) -> None:
+    """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
+    option = vars(args).get
+    # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
+    tracks = args.max_rollouts_ahead or (
+        args.num_trainer_cells and "fully_async" in str(option("rollout_function_path"))
+    )
+    has_files = any(any(Path(path).glob(_FILE.format("*"))) for path in map(option, ("load", "save")) if path)
+    if tracks or has_files or option("partial_rollout"):
+        args.tracks_drawn_groups = bool(tracks)
+        args.given_data_source_path = args.data_source_path
+        args.data_source_path = f"{__name__}.data_source"
+
+
+def data_source(args: Namespace) -> KeepsOpenSamples:
+    """Build the script's data source, with `KeepsOpenSamples` in front."""
+    given = pkgutil.resolve_name(args.given_data_source_path)
+    return type(given.__name__, (KeepsOpenSamples, given), {})(args)
+
+
+class KeepsOpenSamples:
+    """A mixin for the framework's data source. `rollouts` is the state of `--max-rollouts-ahead`."""
+
+    dataset: Any
+
+    def __init__(self, args: Namespace) -> None:
+        self._options = args
+        filters = args.dynamic_sampling_filter_path
+        self.groups_per_draw = args.over_sampling_batch_size if filters else args.rollout_batch_size
+        self.rollouts: OpenRollouts[Any] = OpenRollouts(args, self.groups_per_draw)
+        #: The groups that the rollout function has, as they were drawn, by the index of their first sample.
+        self._drawn: dict[int, list[Response]] = {}
+        self._lock = threading.RLock()  # A fully asynchronous rollout draws in its own thread.
+        self._base: Any = super()
+        super().__init__(args)  # type: ignore[call-arg]
+
+    def get_samples(self, num_samples: int) -> list[list[Any]]:
+        with self._lock:
+            groups = self._base.get_samples(num_samples)
+            for group in groups if self._options.tracks_drawn_groups else ():
+                self._drawn[group[0].index] = copy.deepcopy(group)
+                if getattr(self._options, "fully_async", False):  # Miles drops groups without telling the data source.
+                    weakref.finalize(group[0], self._drawn.pop, group[0].index, None)
+            return groups
+
+    def release(self, samples: Iterable[Any]) -> None:
+        """Record that the rollout function is done with the groups of these samples."""
+        for sample in samples:
+            self._drawn.pop(sample.index, None)
+
+    def save(self, rollout_id: int) -> None:
+        path = Path(self._options.save, _FILE.format(rollout_id))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with self._lock:
+            groups = self._drawn | {group[0].index: group for group in getattr(self, "buffer", ())}
+            state = {"format": OPEN_SAMPLES_FORMAT, "groups": groups, "rollouts": vars(self.rollouts)}
+            path.with_suffix(".partial").write_bytes(pickle.dumps(state))
+            path.with_suffix(".partial").replace(path)
+            self._base.save(rollout_id)
+
+    def load(self, rollout_id: int | None = None) -> None:
+        """Also continue the open rollouts, or else put the saved groups into the buffer, which is drawn from first."""
+        self._base.load(rollout_id)
+        if self._options.load and (path := Path(self._options.load, _FILE.format(rollout_id))).exists():
+            state = pickle.loads(path.read_bytes())
+            check_format(state["format"], OPEN_SAMPLES_FORMAT, path)
+            self.rollouts.restore(state["rollouts"])
+            is_open = {group[0].index for groups in self.rollouts.groups for group in groups}
+            self._drawn = {index: group for index, group in state["groups"].items() if index in is_open}
+            if waiting := [group for index, group in state["groups"].items() if index not in is_open]:
+                self._base.add_samples(waiting)
