@@ -1,4 +1,4 @@
-"""Declare an option once, as a dataclass field with its flag, and derive parsers and command lines from that."""
+"""Declare an option once, as a dataclass field with its flag, and derive checks, parsers and command lines from that."""
 
 from __future__ import annotations
 
@@ -10,6 +10,27 @@ from typing import Any, Literal, get_args
 
 #: "trainer" is the built-in one, "launcher" is slime or Miles, and "custom" is any other caller of `add_engine_arguments`.
 EntryPoint = Literal["server", "trainer", "launcher", "custom"]
+
+
+class ConfigError(ValueError):
+    """A configuration with at least one violation; `problems` has one line for each."""
+
+    def __init__(self, problems: Iterable[str]) -> None:
+        self.problems = list(problems)
+        super().__init__("; ".join(self.problems))
+
+
+def raise_if(problems: Iterable[str]) -> None:
+    """Raise a ConfigError with all `problems`, if there are any."""
+    if found := list(problems):
+        raise ConfigError(found)
+
+
+def one_of(name: str, value: object, choices: Iterable[object]) -> Iterator[str]:
+    """Yield a problem if `value` is not one of `choices`."""
+    known = list(choices)
+    if value not in known:
+        yield f"{name} must be one of {known}, got {value!r}"
 
 
 class Number:

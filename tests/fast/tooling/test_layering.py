@@ -17,7 +17,7 @@ LAYERS = {
         "seeds reasoning_tags lazy_exports patches types device directories ray_utils threads tracing "
         "fault_injection process flags version",
         "distributed placement",
-        "config partitioning sharding packing",
+        "config engine_config partitioning sharding packing",
         "kernels",
         "model",
         "engine",

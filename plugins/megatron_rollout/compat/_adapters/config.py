@@ -8,6 +8,7 @@ from typing import Any
 
 from megatron_rollout.compat._adapters import OldOrder
 from megatron_rollout.compat.deprecation import warn
+from megatron_rollout.flags import one_of, raise_if
 
 LAYOUT_FIELDS = dict(
     data_parallel_size=1, expert_model_parallel_size=1, expert_tensor_parallel_size=None, transformer_impl="local"
@@ -54,25 +55,19 @@ TRANSPORTS = ("colocated", "broadcast", "disk")
 TRANSFORMER_IMPLS = ("local", "transformer_engine", "inference_optimized")
 
 
-def _require_one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
-    from megatron_rollout.config import one_of, raise_if  # That module imports this one.
-
-    raise_if(one_of(name, value, choices))
-
-
 def check_layout(layout: Any, given: Mapping[str, Any]) -> None:
     if "transformer_impl" in given:
-        _require_one_of("transformer_impl", layout.transformer_impl, TRANSFORMER_IMPLS)
+        raise_if(one_of("transformer_impl", layout.transformer_impl, TRANSFORMER_IMPLS))
 
 
 def translate_engine_options(engine: Any, given: Mapping[str, Any]) -> None:
     """Set the fields that have replaced `async_sched_mode` and `inference_cuda_graph_scope`."""
     if (mode := given.get("async_sched_mode")) is not None:
-        _require_one_of("async_sched_mode", mode, ("async", "legacy"))
+        raise_if(one_of("async_sched_mode", mode, ("async", "legacy")))
         # "async" took effect only on a GPU, which is what None means today.
         vars(engine).update(async_scheduling=None if mode == "async" else False)
     if "inference_cuda_graph_scope" in given:
-        _require_one_of("inference_cuda_graph_scope", engine.inference_cuda_graph_scope, ("none", "layer", "block"))
+        raise_if(one_of("inference_cuda_graph_scope", engine.inference_cuda_graph_scope, ("none", "layer", "block")))
         if engine.inference_cuda_graph_scope == "none":
             vars(engine).update(cuda_graph_impl="none")
 
@@ -91,8 +86,6 @@ def apply_frontend_fields(current: Any, frontend: Any, client: Any, settings: An
 
 
 def check_rollout(config: Any, given: Mapping[str, Any]) -> None:
-    from megatron_rollout.config import raise_if
-
     if config.refit_transport in TRANSPORTS:
         warn(f"RolloutConfig(refit_transport={config.refit_transport!r})")
     raise_if([*layout_problems(config.layout), *_rollout_problems(config)])

@@ -35,7 +35,7 @@ class KVCache:
     Attributes:
         attention: For each attention layer, keys and values, [blocks, block size, KV heads, width]. With MLA both are
             the same tensor, which holds the latent and the RoPE key.
-        scales: For each attention layer of an FP8 cache, its two scales [blocks, block size, KV heads]. See `_fp8_cache`.
+        scales: For each attention layer of an FP8 cache, its two scales [blocks, block size, KV heads]. See `fp8.py`.
         index_keys: For each layer with an indexer, its keys [blocks, block size, width].
         recurrent: For each Gated DeltaNet layer, the convolution's last inputs [slots, window - 1, channels] and the
             float32 states [slots, value heads, value, key].
