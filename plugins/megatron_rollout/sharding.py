@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence, Set
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum
 from itertools import chain
@@ -202,10 +202,10 @@ def check_batch(data: Mapping[str, Any]) -> int:
     return num_samples
 
 
-def _count_samples(data: Mapping[str, Any]) -> int:
+def _count_samples(data: Mapping[str, Any], per_sample: Set[str] = PER_SAMPLE, wide: Set[str] = BATCH_WIDE) -> int:
     """Count the rows of the known per-sample columns or, if there are none, of all columns that have rows."""
-    rows = {name: _row_count(value) for name, value in data.items() if name not in BATCH_WIDE and value is not None}
-    known = {name: count for name, count in rows.items() if name in PER_SAMPLE}
+    rows = {name: _row_count(value) for name, value in data.items() if name not in wide and value is not None}
+    known = {name: count for name, count in rows.items() if name in per_sample}
     for name, count in known.items():
         if count is None:
             raise ValueError(f"column '{name}' is a {type(data[name]).__name__}: it needs one row per sample")
@@ -320,6 +320,12 @@ def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
     Raises:
         ValueError: `args` lacks the model's dimensions.
     """
+    per_token, per_pair = _flops_coefficients(args)
+    return [per_token * length + per_pair * length**2 for length in map(int, lengths)]
+
+
+def _flops_coefficients(args: Any) -> tuple[int, int]:
+    """Return the forward FLOPs per token, and per pair of tokens."""
     needed = ("hidden_size", "num_layers", "num_attention_heads")
     missing = [f"--{name.replace('_', '-')}" for name in needed if not getattr(args, name, None)]
     if missing:
@@ -333,9 +339,7 @@ def forward_flops(args: Any, lengths: Sequence[int]) -> list[int]:
 
     projections = 2 * hidden * head_dim * (2 * heads + 2 * key_heads)
     mlp = 2 * hidden * ffn_hidden * (3 if getattr(args, "swiglu", False) else 2)
-    per_token = layers * (projections + mlp) + 2 * hidden * vocabulary
-    per_pair = 2 * layers * heads * head_dim
-    return [per_token * length + per_pair * length**2 for length in map(int, lengths)]
+    return layers * (projections + mlp) + 2 * hidden * vocabulary, 2 * layers * heads * head_dim
 
 
 # -- steps --------------------------------------------------------------------------------------------------------------

@@ -69,16 +69,22 @@ def merge_batches(
     for name in names:
         values = [batch[name] for batch in batches]
         if kind_in_shards(name, batches, rows, schema) is ColumnKind.PER_SAMPLE:
-            merged[name] = _join(name, values, pad_token_id if name in schema.token_ids else 0)
-            continue
-        for position, value in enumerate(values):
-            if not same(values[0], value):
-                raise ValueError(f"batch-wide column '{name}' differs between shard 0 and shard {position}")
-        merged[name] = values[0]
+            merged[name] = concatenated(name, values, pad_token_id if name in schema.token_ids else 0)
+        else:
+            merged[name] = common_value(name, values)
     return merged
 
 
-def _join(name: str, values: Sequence[Any], pad: int) -> Any:
+def common_value(name: str, values: Sequence[Any]) -> Any:
+    """Return the value of a batch-wide column. Raises ValueError unless all shards have the same."""
+    for position, value in enumerate(values):
+        if not same(values[0], value):
+            raise ValueError(f"batch-wide column '{name}' differs between shard 0 and shard {position}")
+    return values[0]
+
+
+def concatenated(name: str, values: Sequence[Any], pad: int) -> Any:
+    """Join the shards' rows of a column. Arrays and tensors are right-padded to the widest."""
     check_containers(name, values)
     if isinstance(values[0], list | tuple):
         return type(values[0])(row for value in values for row in value)

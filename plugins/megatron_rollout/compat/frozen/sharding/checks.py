@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ from megatron_rollout.compat.frozen.sharding.schema import (
     is_tensor,
     row_count,
 )
+from megatron_rollout.compat.frozen.sharding.steps import samples_by_rollout
 
 #: How many violations an error spells out.
 _SHOWN = 8
@@ -118,10 +119,7 @@ def _reward_problems(data: Mapping[str, Any]) -> Iterator[str]:
 
 def _unequal_rewards(rewards: Sequence[Any], rollout_ids: Sequence[Hashable]) -> Iterator[str]:
     """Yield a message for each rollout whose samples have different rewards."""
-    members: dict[Hashable, list[int]] = {}
-    for i, rollout in enumerate(rollout_ids):
-        members.setdefault(rollout, []).append(i)
-    for rollout, samples in members.items():
+    for rollout, samples in samples_by_rollout(rollout_ids).items():
         if any(not same(rewards[samples[0]], rewards[i]) for i in samples[1:]):
             values = ", ".join(str(rewards[i]) for i in samples[:_SHOWN])
             where = ", ".join(str(i) for i in samples[:_SHOWN])
@@ -145,8 +143,7 @@ def same(a: Any, b: Any) -> bool:
 
 
 def _to_numpy(tensor: Any) -> np.ndarray[Any, Any]:
-    plain: Callable[[], Any] = tensor.detach().cpu().numpy
     try:
-        return plain()
+        return tensor.detach().cpu().numpy()
     except TypeError:  # NumPy lacks bfloat16 and float8, which float32 represents exactly.
         return tensor.detach().cpu().float().numpy()

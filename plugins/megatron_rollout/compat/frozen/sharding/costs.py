@@ -10,20 +10,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from megatron_rollout.compat.frozen.sharding.partitions import SIZES
+from megatron_rollout.sharding import _flops_coefficients
 
 COSTS = ("tokens", "flops")
 
 
 @dataclass(frozen=True)
 class FlopsCost:
-    """Forward FLOPs of one packed causal sequence: linear * length + quadratic * length ** 2.
-
-    A training step costs three times as much (backward is twice forward), which no balance depends on. Source:
-    Narayanan et al. 2021 (arXiv:2104.04473, appendix), per layer and token of a dense transformer, written out for
-    grouped-query attention and gated MLPs, with attention halved because it is causal:
-    projections 2 * hidden * (2 * query + 2 * key_value), MLP 2 * hidden * ffn * (3 if gated else 2),
-    attention 2 * query * length; once for all layers: logits 2 * hidden * vocabulary.
-    """
+    """Forward FLOPs of one packed causal sequence: linear * length + quadratic * length ** 2. See `forward_flops`."""
 
     linear: float
     quadratic: float
@@ -36,20 +30,7 @@ class FlopsCost:
     @classmethod
     def from_args(cls, args: Any) -> FlopsCost:
         """Build the cost model from Megatron's options. Raise ValueError listing any that are missing."""
-        needed = ("hidden_size", "num_layers", "num_attention_heads")
-        missing = [f"--{name.replace('_', '-')}" for name in needed if not getattr(args, name, None)]
-        if missing:
-            raise ValueError(f"--balance-by flops needs the model's dimensions; missing: {', '.join(missing)}")
-        hidden, layers, heads = (int(getattr(args, name)) for name in needed)
-        head_dim = int(getattr(args, "kv_channels", None) or hidden // heads)
-        grouped = getattr(args, "group_query_attention", False)
-        groups = int(getattr(args, "num_query_groups", None) or heads) if grouped else heads
-        query, key_value = heads * head_dim, groups * head_dim
-        ffn = int(getattr(args, "ffn_hidden_size", None) or 4 * hidden)
-        matrices = 3 if getattr(args, "swiglu", False) else 2
-        vocabulary = int(getattr(args, "padded_vocab_size", None) or getattr(args, "vocab_size", None) or 0)
-        per_layer = 2 * hidden * (2 * query + 2 * key_value) + 2 * hidden * ffn * matrices
-        return cls(linear=layers * per_layer + 2 * hidden * vocabulary, quadratic=2 * layers * query)
+        return cls(*_flops_coefficients(args))
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout.sharding import ColumnKind
+from megatron_rollout.sharding import BATCH_WIDE, PER_SAMPLE, ColumnKind, _count_samples
 
 
 @dataclass(frozen=True)
@@ -49,36 +49,11 @@ class ColumnSchema:
         return ColumnKind.PER_SAMPLE if row_count(value) == num_samples else ColumnKind.BATCH_WIDE
 
 
-#: The per-sample columns of a training batch of slime and Miles.
-HOST_COLUMNS = frozenset(
-    {
-        "tokens",
-        "multimodal_train_inputs",
-        "response_lengths",
-        "rewards",
-        "truncated",
-        "loss_masks",
-        "round_number",
-        "sample_indices",
-        "rollout_ids",
-        "rollout_mask_sums",
-        "rollout_log_probs",
-        "rollout_routed_experts",
-        "rollout_indexer_topk",
-        "rollout_top_p_token_ids",
-        "rollout_top_p_token_offsets",
-        "prompt",
-        "teacher_log_probs",
-        "opd_reverse_kl",
-        "seq_witness_ids",
-        "weight_versions",
-        "adapter_slots",
-        "source_names",
-    }
-)
-
 # These per-sample columns are computed once, before a rollout's first step.
 FROZEN_COLUMNS = frozenset({"log_probs", "ref_log_probs", "values", "advantages", "returns"})
+
+#: The per-sample columns of a training batch of slime and Miles.
+HOST_COLUMNS = PER_SAMPLE - FROZEN_COLUMNS
 
 #: Requests to rollout cells and their results.
 GENERATION_COLUMNS = frozenset(
@@ -93,17 +68,7 @@ GENERATION_COLUMNS = frozenset(
 )
 
 # Every shard gets a full copy of these columns.
-BATCH_COLUMNS = frozenset(
-    {
-        "raw_reward",
-        "total_lengths",
-        "dynamic_global_batch_size",
-        "step_slots",
-        "step_adapter_names",
-        "step_adapter_batch_sizes",
-        "prompt_group_sizes",
-    }
-)
+BATCH_COLUMNS = BATCH_WIDE - {"global_batch_sizes"}
 
 DEFAULT_SCHEMA = ColumnSchema(
     per_sample=HOST_COLUMNS | FROZEN_COLUMNS | GENERATION_COLUMNS,
@@ -133,12 +98,7 @@ def take_rows(value: Any, rows: Sequence[int]) -> Any:
         return [value[i] for i in rows]
     if isinstance(value, tuple):
         return tuple(value[i] for i in rows)
-    index = np.asarray(rows, dtype=np.int64)
-    if isinstance(value, np.ndarray):
-        return value[index]
-    import torch  # It is already loaded, because the value is a tensor.
-
-    return value[torch.as_tensor(index, device=value.device)]
+    return value[np.asarray(rows, dtype=np.int64)]
 
 
 def count_samples(batch: Mapping[str, Any], schema: ColumnSchema = DEFAULT_SCHEMA) -> int:
@@ -147,19 +107,5 @@ def count_samples(batch: Mapping[str, Any], schema: ColumnSchema = DEFAULT_SCHEM
     Raises:
         ValueError: The columns differ in length, or none has rows.
     """
-    rows = {name: row_count(value) for name, value in batch.items() if name not in schema.batch_wide}
-    known = {name: rows[name] for name in rows if name in schema.per_sample and batch[name] is not None}
-    shapeless = [f"'{name}' is a {type(batch[name]).__name__}" for name, count in known.items() if count is None]
-    if shapeless:
-        raise ValueError(f"per-sample columns need one row per sample: column {', column '.join(shapeless)}")
-    counted = {name: count for name, count in (known or rows).items() if count is not None}
-    if not counted:
-        raise ValueError(f"no per-sample column in the batch; its columns are: {', '.join(batch) or 'none'}")
-    first = "tokens" if "tokens" in counted else next(iter(counted))
-    different = [f"'{name}' has {count}" for name, count in counted.items() if count != counted[first]]
-    if different:
-        raise ValueError(
-            f"columns of different lengths: column '{first}' has {counted[first]} rows, column "
-            + ", column ".join(different)
-        )
-    return counted[first]
+    without_rows = {name for name, value in batch.items() if row_count(value) is None} - schema.per_sample
+    return _count_samples(batch, schema.per_sample, schema.batch_wide | without_rows)

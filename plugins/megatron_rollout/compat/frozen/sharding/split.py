@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from megatron_rollout.compat.frozen.sharding.checks import as_list, check_batch, same, token_lengths
+from megatron_rollout.compat.frozen.sharding.batches import common_value, concatenated
+from megatron_rollout.compat.frozen.sharding.checks import as_list, check_batch, token_lengths
 from megatron_rollout.compat.frozen.sharding.costs import BalanceOptions
 from megatron_rollout.compat.frozen.sharding.partitions import (
     check_parts,
@@ -112,11 +113,8 @@ def merge_shards(shards: Sequence[Mapping[str, Any]], *, schema: ColumnSchema = 
         values = [shard[name] for shard in shards]
         if kind_in_shards(name, shards, rows, schema) is ColumnKind.PER_SAMPLE:
             merged[name] = _join(name, values, shards, order)
-            continue
-        for position, value in enumerate(values):
-            if not same(values[0], value):
-                raise ValueError(f"batch-wide column '{name}' differs between shard 0 and shard {position}")
-        merged[name] = values[0]
+        else:
+            merged[name] = common_value(name, values)
     for position, shard in enumerate(shards):
         extra = sorted(set(shard) - set(first))
         if extra:
@@ -169,16 +167,11 @@ def _join(name: str, values: Sequence[Any], shards: Sequence[Mapping[str, Any]],
                 f"column '{name}' of shard {position} has {row_count(value)} rows for {len(shard[PARTITION])} samples"
             )
     check_containers(name, values)
-    if isinstance(values[0], list | tuple):
-        rows = [row for value in values for row in value]
-        return type(values[0])(rows[i] for i in order)
-    shapes = [tuple(value.shape[1:]) for value in values]
-    for position, shape in enumerate(shapes):
-        if shape != shapes[0]:
-            raise ValueError(f"column '{name}' has rows of shape {shapes[0]} in shard 0, {shape} in shard {position}")
-    if isinstance(values[0], np.ndarray):
-        return np.concatenate(values)[order]
-    import torch  # It is already loaded, because the values are tensors.
-
-    joined = torch.cat(list(values))
-    return joined[torch.as_tensor(order, device=joined.device)]
+    if not isinstance(values[0], list | tuple):
+        shapes = [tuple(value.shape[1:]) for value in values]
+        for position, shape in enumerate(shapes):
+            if shape != shapes[0]:
+                raise ValueError(
+                    f"column '{name}' has rows of shape {shapes[0]} in shard 0, {shape} in shard {position}"
+                )
+    return take_rows(concatenated(name, values, pad=0), order.tolist())
