@@ -82,16 +82,7 @@ SPLIT_MODULES = split_modules(
     refit_calls -> compat.frozen.generation nemo_rl
     requests -> types compat.frozen.types
     routing -> driver.dispatch
-    sharding.batches -> compat.frozen.sharding.batches
-    sharding.checks -> compat.frozen.sharding.checks
-    sharding.costs -> compat.frozen.sharding.costs
-    sharding.micro_batches -> compat.frozen.sharding.micro_batches
-    sharding.partitions -> compat.frozen.sharding.partitions
-    sharding.schedule -> compat.frozen.sharding.schedule
-    sharding.schema -> compat.frozen.sharding.schema
-    sharding.shard -> compat.frozen.sharding.shard
-    sharding.split -> compat.frozen.sharding.split
-    sharding.steps -> compat.frozen.sharding.steps
+    sharding -> compat.frozen.sharding: batches checks costs micro_batches partitions schedule schema shard split steps
     timeline -> tracing
     weight_sync ->
     weight_sync.broadcast -> compat.frozen.transports

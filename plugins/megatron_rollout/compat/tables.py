@@ -15,17 +15,17 @@ def _rows(package: str, text: str) -> Iterator[tuple[str, list[str], list[str]]]
         yield f"{package}.{module}", absolute, names.split()
 
 
-def moved_modules(package: str, text: str) -> dict[str, str]:
-    """Return the table `MODULES` of `aliases.install`. A row with names lists the modules that have left a package."""
-    table: dict[str, str] = {}
-    for module, (successor,), names in _rows(package, text):
-        table |= {f"{module}.{name}": f"{successor}.{name}" for name in names} or {module: successor}
+def split_modules(package: str, text: str) -> dict[str, list[str]]:
+    """Return the table `SPLIT_MODULES` of `aliases.install`. A row with names lists modules that have left a package."""
+    table: dict[str, list[str]] = {}
+    for module, successors, names in _rows(package, text):
+        table |= {f"{module}.{name}": [f"{successors[0]}.{name}"] for name in names} or {module: successors}
     return table
 
 
-def split_modules(package: str, text: str) -> dict[str, list[str]]:
-    """Return the table `SPLIT_MODULES`."""
-    return {module: successors for module, successors, _ in _rows(package, text)}
+def moved_modules(package: str, text: str) -> dict[str, str]:
+    """Return the table `MODULES`, in which each module has one successor."""
+    return {module: successor for module, (successor,) in split_modules(package, text).items()}
 
 
 def moved_names(package: str, text: str) -> dict[str, dict[str, str]]:
