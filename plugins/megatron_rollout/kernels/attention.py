@@ -107,7 +107,7 @@ def varlen(
     rows: int | None = None,
     **_: Any,
 ) -> torch.Tensor:
-    """Compute prefill attention of packed queries [tokens, heads, d], like `paged_attention.varlen`."""
+    """Compute prefill attention of packed queries [tokens, heads, d], like `engine.attention.reference.varlen`."""
     rows = rows or (16 if max_q <= 16 else 64)
     return _run(q, k, v, cu_q, (cu_k[1:] - cu_k[:-1]).contiguous(), block_table, int(max_q), softmax_scale, rows)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 import time
@@ -11,14 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-import httpx
 import ray
 
-from megatron_rollout.patches import patch
 from megatron_rollout.process import CellProcess
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.compat.frozen.host_engine.clients import deregister
 from trainer_hooks.frameworks.actor_start import use_engine_spares
 from trainer_hooks.frameworks.servers.actors import _refuses
+from trainer_hooks.frameworks.slime.watching import _stop_aborting_dead_servers
 
 logger = logging.getLogger(__name__)
 
@@ -117,40 +116,12 @@ class EngineWatch:
         for url in filter(None, [self._actors.pop(one).url for one in handles if one in self._actors]):
             logger.warning("The rollout engine at %s is out of service: %s", url, cause)
             self.dead_urls.add(url)
-            _unregister(f"http://{group.router_ip}:{group.router_port}", url)
+            deregister(f"http://{group.router_ip}:{group.router_port}", url, timeout_s=_REQUEST_S)
             self.on_dead(url)
         grace_s = _SHORTEST_S if hasattr(handle, "call_server") else _INTERVAL_S  # Our servers exit with their actor.
         ray.wait([one.shutdown.remote() for one in handles], num_returns=len(handles), timeout=grace_s)
         for one in handles:
             ray.kill(one)
-
-
-def _unregister(router: str, url: str) -> None:
-    try:
-        with httpx.Client(base_url=router, timeout=_REQUEST_S, trust_env=False) as client:
-            for worker in client.get("/workers").raise_for_status().json()["workers"]:
-                if worker["url"] == url:
-                    client.delete(f"/workers/{worker['id']}").raise_for_status()
-    except httpx.HTTPError as error:
-        logger.warning("Could not remove %s from the router at %s: %s", url, router, error)
-
-
-def _stop_aborting_dead_engines(watch: EngineWatch) -> None:
-    async def abort_while_alive(url: str, *args: Any, **kwargs: Any) -> None:
-        task = asyncio.ensure_future(abort(url, *args, **kwargs))
-        while not (await asyncio.wait([task], timeout=1.0))[0]:
-            if url in watch.dead_urls:
-                task.cancel()
-                return
-        task.result()
-
-    abort = patch(
-        "slime.backends.sglang_utils.server_control",
-        "abort_server_until_idle",
-        abort_while_alive,
-        params=("url",),
-        reason="slime retries /abort_request on a dead server for a minute.",
-    )
 
 
 def with_engine_watch(manager: Any) -> Any:
@@ -166,7 +137,7 @@ def with_engine_watch(manager: Any) -> Any:
             use_engine_spares("slime.ray.rollout", args)
             super().__init__(args, *more, **kwargs)
             self.engine_watch = EngineWatch([group for one in self.servers.values() for group in one.server_groups])
-            _stop_aborting_dead_engines(self.engine_watch)
+            _stop_aborting_dead_servers(self.engine_watch)
 
         def recover_updatable_engines(self) -> Any:
             self.engine_watch.check()  # A server may have died since the last periodic check.

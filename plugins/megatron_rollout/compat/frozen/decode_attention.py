@@ -162,7 +162,7 @@ def kvcache(
     invariant: bool = False,
     **_: Any,
 ) -> torch.Tensor:
-    """Compute decode attention of q [requests, 1, heads, d], like `paged_attention.kvcache`."""
+    """Compute decode attention of q [requests, 1, heads, d], like `engine.attention.reference.kvcache`."""
     if not invariant:
         return decode(q[:, 0], k_cache, v_cache, cache_seqlens, block_table, softmax_scale)[:, None]
     cu_q = torch.arange(len(q) + 1, dtype=torch.int32, device=q.device)

@@ -12,6 +12,7 @@ Three numberings occur, and only this file converts between them:
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -77,7 +78,8 @@ class ParallelLayout:
 
     def coordinates(self, rank: int) -> Coordinates:
         """Return the position of `rank`. Raises IndexError outside the world."""
-        self._check(rank)
+        if not 0 <= rank < self.world_size:
+            raise IndexError(f"rank {rank} is outside a world of {self.world_size}")
         return Coordinates(**{axis: rank // self._stride(axis) % getattr(self, axis) for axis in _DENSE_AXES})
 
     def rank_of(self, *, tp: int = 0, cp: int = 0, dp: int = 0, pp: int = 0) -> int:
@@ -103,10 +105,6 @@ class ParallelLayout:
     def _stride(self, axis: str) -> int:
         names = [name for name in self.order.split("-") if name in _DENSE_AXES]
         return math.prod(getattr(self, name) for name in names[: names.index(axis)])
-
-    def _check(self, rank: int) -> None:
-        if not 0 <= rank < self.world_size:
-            raise IndexError(f"rank {rank} is outside a world of {self.world_size}")
 
 
 def frontend_ranks(world_size: int, *, tp: int, pp: int) -> list[int]:
@@ -226,15 +224,5 @@ def sort_bundles(bundles: Sequence[Bundle]) -> list[Bundle]:
 
 def _natural(text: str) -> list[tuple[int, int, str]]:
     """Sort key that compares runs of digits as numbers."""
-    parts: list[tuple[int, int, str]] = []
-    digits = ""
-    for char in text + "\0":
-        if char.isascii() and char.isdigit():
-            digits += char
-            continue
-        if digits:
-            parts.append((0, int(digits), ""))
-            digits = ""
-        if char != "\0":
-            parts.append((1, 0, char))
-    return parts
+    parts = re.findall(r"([0-9]+)|(.)", text, re.DOTALL)
+    return [(0, int(digits), "") if digits else (1, 0, char) for digits, char in parts]

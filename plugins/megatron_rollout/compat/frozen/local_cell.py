@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 import os
 import pickle
-import selectors
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from multiprocessing import connection
 from pathlib import Path
-from types import TracebackType
-from typing import IO
+from typing import IO, Any
 
 from megatron_rollout.distributed.ports import FrontendSettings, HeldPort
 from megatron_rollout.types import RolloutSpec
@@ -124,28 +124,19 @@ class LocalCell:
         os.close(writer)
         self._reports[rank] = os.fdopen(reader, "rb")
         assert process.stdin is not None
-        try:
+        with suppress(BrokenPipeError):  # `wait` reports that the process has exited.
             process.stdin.write(pickle.dumps(task))
             process.stdin.flush()
-        except BrokenPipeError:  # `wait` reports that the process has exited.
-            return
 
     def wait(self) -> str | None:
         """Wait for all local ranks, and return the URL if the leader is one of them. Raises CellStartFailed."""
+        starting: dict[Any, int] = {reader: rank for rank, reader in self._reports.items()}
         try:
-            with selectors.DefaultSelector() as selector:
-                for rank, reader in self._reports.items():
-                    selector.register(reader, selectors.EVENT_READ, rank)
-                while selector.get_map():
-                    ready = selector.select(max(0.0, self._deadline - time.monotonic()))
-                    if not ready:
-                        ranks = sorted(key.data for key in selector.get_map().values())
-                        raise CellStartFailed(
-                            f"cell {self.cell}: ranks {ranks} were not up within {self._timeout_s:g} s"
-                        )
-                    for key, _ in ready:
-                        self._take_report(key.data)
-                        selector.unregister(key.fileobj)
+            while starting:
+                if not (ready := connection.wait(starting, max(0.0, self._deadline - time.monotonic()))):
+                    late = sorted(starting.values())
+                    raise CellStartFailed(f"cell {self.cell}: ranks {late} were not up within {self._timeout_s:g} s")
+                self._take_report(starting.pop(ready[0]))
         except BaseException:
             self.kill()
             raise
@@ -186,16 +177,15 @@ class LocalCell:
             except subprocess.TimeoutExpired:
                 raise TimeoutError(f"process {process.pid} is still there {timeout_s:g} s after SIGKILL") from None
             if process.stdin is not None:
-                _close(process.stdin)
+                with suppress(BrokenPipeError):
+                    process.stdin.close()
         for reader in self._reports.values():
             reader.close()
 
     def __enter__(self) -> LocalCell:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.kill()
 
 
@@ -230,10 +220,3 @@ def _ending(process: subprocess.Popen[bytes], timeout_s: float) -> str:
     except subprocess.TimeoutExpired:
         return "it closed its report"
     return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-
-
-def _close(pipe: IO[bytes]) -> None:
-    try:
-        pipe.close()
-    except BrokenPipeError:
-        return

@@ -6,26 +6,20 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
+from megatron_rollout.compat._adapters.config import LAYOUT_ORDER
 from megatron_rollout.compat.frozen.layout import frontend_ranks as _frontend_ranks
 from megatron_rollout.compat.frozen.layout import nvlink_domain_span as _span
 from megatron_rollout.config import LayoutConfig
-from megatron_rollout.driver.nemo_rl_setup import is_colocated
+from megatron_rollout.driver.nemo_rl_setup import _EXPERTS, is_colocated
 from megatron_rollout.driver.nemo_rl_setup import merged_megatron_cfg as merged_inference_megatron_cfg
 
-_LAYOUT_KEYS = (
-    "tensor_model_parallel_size",
-    "pipeline_model_parallel_size",
-    "context_parallel_size",
-    "sequence_parallel",
-    "transformer_impl",
-)
-_EXPERT_KEYS = ("expert_model_parallel_size", "expert_tensor_parallel_size")
+_LAYOUT_KEYS = set(LAYOUT_ORDER.names.split()) - {"data_parallel_size"}
 
 
 def layout_of(megatron_cfg: Mapping[str, Any]) -> Any:
     """Return the layout in `megatron_cfg`, with the smallest data-parallel size that its experts need."""
-    chosen = {key: megatron_cfg[key] for key in _LAYOUT_KEYS + _EXPERT_KEYS if megatron_cfg.get(key) is not None}
-    sizes = [chosen.get(key, 1) for key in _EXPERT_KEYS]
+    chosen = {key: megatron_cfg[key] for key in _LAYOUT_KEYS if megatron_cfg.get(key) is not None}
+    sizes = [chosen.get(key, 1) for key in _EXPERTS]
     if all(isinstance(size, int) and size >= 1 for size in sizes):
         chosen["data_parallel_size"] = sizes[0] * sizes[1]
     return LayoutConfig(**chosen)

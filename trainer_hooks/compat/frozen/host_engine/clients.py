@@ -18,10 +18,10 @@ def register(router: str, url: str, token: str | None) -> None:
     httpx.post(f"{router}/workers", json=body, timeout=_TIMEOUT_S, trust_env=False).raise_for_status()
 
 
-def deregister(router: str, url: str) -> None:
+def deregister(router: str, url: str, *, timeout_s: float = _TIMEOUT_S) -> None:
     """Remove the server at `url` from the router. A failure is only logged."""
     try:
-        with httpx.Client(base_url=router, timeout=_TIMEOUT_S, trust_env=False) as client:
+        with httpx.Client(base_url=router, timeout=timeout_s, trust_env=False) as client:
             for worker in client.get("/workers").raise_for_status().json()["workers"]:
                 if worker["url"] == url:
                     client.delete(f"/workers/{worker['id']}").raise_for_status()

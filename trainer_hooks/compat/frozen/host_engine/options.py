@@ -56,26 +56,22 @@ def rollout_spec(
         getattr(args, "sglang_context_length", None),
         architecture.max_positions,
     )
-    engine: dict[str, Any] = {
-        "max_sequence_length": length,
-        "kv_cache_management_mode": args.rollout_kv_mode,
-        "enable_prefix_caching": args.rollout_prefix_cache or False,
-        "attention_backend": args.rollout_attention_backend,
-        "deterministic": args.deterministic,
-    }
     requests = first(
         args.rollout_max_requests,
         settings.get("max_running_requests"),
         getattr(args, "sglang_max_running_requests", None),
     )
-    if requests is not None:
-        engine["max_requests"] = requests
-    if args.rollout_kv_cache_gb is not None:
-        engine["buffer_size_gb"] = args.rollout_kv_cache_gb
-    config = RolloutConfig(
-        layout=LayoutConfig(tensor_model_parallel_size=tp, pipeline_model_parallel_size=pp),
-        engine=EngineConfig.for_device(device, **engine),
+    engine = EngineConfig.for_device(
+        device,
+        max_sequence_length=length,
+        max_requests=requests,
+        buffer_size_gb=args.rollout_kv_cache_gb,
+        kv_cache_management_mode=args.rollout_kv_mode,
+        enable_prefix_caching=args.rollout_prefix_cache or False,
+        attention_backend=args.rollout_attention_backend,
+        deterministic=args.deterministic,
     )
+    config = RolloutConfig(LayoutConfig(tp, pp), engine)
     return RolloutSpec(
         hf_checkpoint=checkpoint,
         engine=config.engine,
