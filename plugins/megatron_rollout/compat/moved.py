@@ -34,7 +34,6 @@ MODULES = moved_modules(
     dispatch -> driver.dispatch
     engine -> engine.cache: cache_size context kv_cache memory prefix_cache
     engine -> model: architecture checkpoint weights
-    engine._attention_kind -> engine.attention.fused
     engine._block_table -> engine.cache.block_table
     engine._constraints -> engine.grammar.constraints
     engine._cpu_attention -> engine.attention.cpu

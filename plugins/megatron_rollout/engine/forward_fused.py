@@ -23,7 +23,7 @@ class FusedForward(Forward):
     def attention(self) -> PlannedAttention | None:
         """The kernels of the first attention layer, or None in a pipeline stage with only Gated DeltaNet layers."""
         cores = (getattr(layer, "core", layer) for layer in self.attention_layers.values())
-        return next((core.planner.kernel for core in cores if isinstance(core, FusedAttention)), None)
+        return next((core.kernel for core in cores if isinstance(core, FusedAttention)), None)
 
     def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
         return add_rms_norm(update, residual, norm.weight, norm.eps, norm.centred, self.architecture.fp8)

@@ -80,7 +80,7 @@ FAULTS = {
     "merges not padded": Fault(
         "shrinking batch",
         "engine/attention",
-        {'padded(arrays["merges"], min(size, self._config.max_decode_tokens))': 'arrays["merges"]'},
+        {'padded(arrays["merges"], min(size, self.context.config.max_decode_tokens))': 'arrays["merges"]'},
         "_merge accesses byte",
     ),
     "tensor left on the host": Fault(

@@ -51,7 +51,6 @@ class FlashAttention(FusedAttention):
         )
         if batch.decoding:
             out = torch.cat((q[: batch.decode_tokens], out))
-            plan = self.planner.plan(inputs, self.paging["table"])
-            self.planner.kernel.decode(q, self.keys, self.values, out, plan, batch.decode_tokens)
+            self.kernel.decode(q, self.keys, self.values, out, self.plan(), batch.decode_tokens)
         out[len(batch.tokens) :] = 0
         return out

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
-from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine.attention.dense import DenseAttention
 from megatron_rollout.engine.attention.mla import AbsorbedMLA
 from megatron_rollout.engine.attention.plan import PLAN_SLACK, DecodePlanner, plan_prefill
@@ -23,75 +21,20 @@ from megatron_rollout.model.layers.attention import GatedAttention
 _LISTS = ("decode_items", "work", "members", "merges", "prefill_items", "prefill_count")
 
 
-class AttentionKind:
-    """Plans each step once for all layers of the kind.
+class FusedAttention(DenseAttention):
+    """One kernel for QK-norm, RoPE and the write into the cache, and one each for decoding and prefill.
 
-    Args:
-        kernel: The kernels for the shape of these layers.
-        config: The engine's settings.
-        table_width: The width of the block table on the device.
-        layer: The number of one of the layers. It tells their step inputs from those of other kinds.
+    All layers of a kind share their kernels and their work lists, which one of them plans for each step.
     """
 
-    def __init__(self, kernel: PlannedAttention, config: EngineConfig, table_width: int, layer: int) -> None:
-        self.kernel = kernel
-        self._config = config
-        self._table_width = table_width
-        self._names = {name: f"{name} {layer}" for name in _LISTS}
-        # Only the kernel for drafts accepts upper bounds. A reused plan makes the rounding depend on earlier steps.
-        slack = PLAN_SLACK if config.draft_tokens and not config.deterministic else 0
-        self._planner = DecodePlanner(
-            slack, block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries
-        )
-
-    def capacities(self, tokens: int) -> dict[str, int]:
-        """Return the sizes of the step inputs for steps of up to `tokens` tokens."""
-        workers, decoded = self.kernel.workers, self._config.max_decode_tokens
-        items = tokens // self.kernel.prefill_queries + self._config.max_requests
-        sizes = dict(decode_items=6 * (2 * decoded + workers), work=workers + 1, members=2 * decoded)
-        sizes.update(merges=6 * decoded, prefill_items=4 * items, prefill_count=1)
-        return {self._names[name]: size for name, size in sizes.items()}
-
-    def arrays(self, batch: Batch, lengths: np.ndarray, size: int) -> dict[str, np.ndarray]:
-        """Return the step inputs for a batch that is padded to `size` tokens. `lengths` include this step's tokens."""
-        n, window = batch.decoding, self.kernel.window
-        table = batch.table[:, : self._table_width]  # The plan's offsets need the width of the device's table.
-        first_keys = None if window is None else batch.cached[:n] + 1 - window
-        arrays = dict(self._planner.plan(lengths[:n] + batch.lag, table, batch.shared, batch.width, first_keys))
-        arrays["merges"] = padded(arrays["merges"], min(size, self._config.max_decode_tokens))
-        if batch.has_prefill:
-            arrays |= plan_prefill(
-                batch.cached[n:],
-                batch.counts[n:],
-                first=n,
-                first_token=batch.decode_tokens,
-                width=self._table_width,
-                queries=self.kernel.prefill_queries,
-            )
-        return {self._names[name]: array for name, array in arrays.items()}
-
-    def plan(self, inputs: Mapping[str, Tensor], table: Tensor) -> dict[str, Tensor]:
-        """Return the kernels' view of the step inputs."""
-        plan = {name: inputs[own] for name, own in self._names.items()}
-        plan["table"] = table
-        if self._config.draft_tokens:
-            plan["visible"] = inputs["visible"]
-        elif self.kernel.window is not None:
-            plan["visible"] = inputs["lengths"]
-        return plan
-
-
-class FusedAttention(DenseAttention):
-    """One kernel for QK-norm, RoPE and the write into the cache, and one each for decoding and prefill."""
-
     @functools.cached_property
-    def planner(self) -> AttentionKind:
-        """The kernels and work lists, which all layers of this kind share."""
-        return self.context.shared(self.kind, self._make_planner)
+    def kernel(self) -> PlannedAttention:
+        """The kernels for the shape of this layer."""
+        return self.context.shared(self.kind, self._make_kernel)
 
-    def _make_planner(self) -> AttentionKind:
+    def _make_kernel(self) -> PlannedAttention:
         a = self.context.architecture
-        kernel = PlannedAttention(
+        return PlannedAttention(
             a.num_heads // self.module.config.tensor_model_parallel_size,
             self.keys,
             a.latent.kv_lora_rank if a.latent else self.kind.head_dim,
@@ -100,13 +43,55 @@ class FusedAttention(DenseAttention):
             soft_cap=self.kind.soft_cap,
             dtype=self.module.config.params_dtype,
         )
-        return AttentionKind(kernel, self.context.config, self.context.table.shape[1], self.number)
+
+    @functools.cached_property
+    def _names(self) -> dict[str, str]:
+        """The step input of each work list. One layer's number tells them from those of other kinds."""
+        return self.context.shared((_LISTS, self.kind), lambda: {name: f"{name} {self.number}" for name in _LISTS})
+
+    @functools.cached_property
+    def _planner(self) -> DecodePlanner:
+        kernel = self.kernel
+        # Only the kernel for drafts accepts upper bounds. A reused plan makes the rounding depend on earlier steps.
+        slack = PLAN_SLACK if self.context.config.draft_tokens and not self.context.config.deterministic else 0
+        return DecodePlanner(slack, block_size=kernel.block_size, workers=kernel.workers, queries=kernel.decode_queries)
 
     def capacities(self, tokens: int) -> dict[str, int]:
-        return self.planner.capacities(tokens)
+        workers = self.kernel.workers
+        decoded = self.context.config.max_decode_tokens
+        items = tokens // self.kernel.prefill_queries + self.context.config.max_requests
+        sizes = dict(decode_items=6 * (2 * decoded + workers), work=workers + 1, members=2 * decoded)
+        sizes.update(merges=6 * decoded, prefill_items=4 * items, prefill_count=1)
+        return {self._names[name]: size for name, size in sizes.items()}
 
     def arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
-        return self.planner.arrays(batch, batch.cached + batch.counts, size)
+        n = batch.decoding
+        width = self.context.table.shape[1]  # The plan's offsets need the width of the device's table.
+        lengths = batch.cached[:n] + batch.counts[:n] + batch.lag
+        first_keys = None if self.kernel.window is None else batch.cached[:n] + 1 - self.kernel.window
+        arrays = dict(self._planner.plan(lengths, batch.table[:, :width], batch.shared, batch.width, first_keys))
+        arrays["merges"] = padded(arrays["merges"], min(size, self.context.config.max_decode_tokens))
+        if batch.has_prefill:
+            arrays |= plan_prefill(
+                batch.cached[n:],
+                batch.counts[n:],
+                first=n,
+                first_token=batch.decode_tokens,
+                width=width,
+                queries=self.kernel.prefill_queries,
+            )
+        return {self._names[name]: array for name, array in arrays.items()}
+
+    def plan(self) -> dict[str, Tensor]:
+        """Return the kernels' view of the step inputs."""
+        inputs = self.context.inputs
+        plan = {name: inputs[own] for name, own in self._names.items()}
+        plan["table"] = self.paging["table"]
+        if self.context.config.draft_tokens:
+            plan["visible"] = inputs["visible"]
+        elif self.kernel.window is not None:
+            plan["visible"] = inputs["lengths"]
+        return plan
 
     def project_and_cache(self, x: Tensor) -> tuple[Tensor, Tensor | None]:
         module = self.module
@@ -137,13 +122,12 @@ class FusedAttention(DenseAttention):
         append_latent(q_rope, down, q, self.keys, self.rope, *at, norm.weight, norm.eps, self.scales)
 
     def attend(self, q: Tensor) -> Tensor:
-        kernel = self.planner.kernel
-        plan = self.planner.plan(self.context.inputs, self.paging["table"])
+        plan = self.plan()
         rows = min(len(q), self.context.config.max_decode_tokens)
-        out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], kernel.width)
-        kernel.decode(q, self.keys, self.values, out, plan, rows, self.sinks, self.scales)
+        out = (q.new_empty if rows == len(q) else q.new_zeros)(*q.shape[:2], self.kernel.width)
+        self.kernel.decode(q, self.keys, self.values, out, plan, rows, self.sinks, self.scales)
         if self.context.batch.has_prefill:
-            kernel.prefill(q, self.keys, self.values, out, plan, self.sinks, self.scales)
+            self.kernel.prefill(q, self.keys, self.values, out, plan, self.sinks, self.scales)
         return out
 
 
