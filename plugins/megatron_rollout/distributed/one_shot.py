@@ -18,7 +18,7 @@ from megatron.core.tensor_parallel import mappings
 from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu
-from megatron_rollout.distributed.parallel import together
+from megatron_rollout.distributed.parallel import from_all_ranks, together
 from megatron_rollout.patches import patched
 
 logger = logging.getLogger(__name__)
@@ -99,9 +99,8 @@ def _connect(group: dist.ProcessGroup, elements: int, dtype: torch.dtype) -> _Re
         raise RuntimeError("it needs GPUs")
     import torch.distributed._symmetric_memory as symmetric_memory
 
-    places = [("", "")] * group.size()
     gpu = str(torch.cuda.get_device_properties(device()).uuid)
-    dist.all_gather_object(places, (socket.gethostname(), gpu), group=group)
+    places = from_all_ranks((socket.gethostname(), gpu), group)
     if len({host for host, _ in places}) > 1 or len(set(places)) < len(places):
         raise RuntimeError("the tensor-parallel ranks need GPUs of their own on one node")
     with together(group):

@@ -52,6 +52,14 @@ def serve_store(host: str, timeout_s: float = 600.0, port: int = 0) -> tuple[dis
     return store, port
 
 
+def from_all_ranks[T](value: T, group: dist.ProcessGroup) -> list[T]:
+    """Return the `value` of each rank. Collective over `group`."""
+    everyone = [value] * group.size()
+    if len(everyone) > 1:
+        dist.all_gather_object(everyone, value, group=group)
+    return everyone
+
+
 @contextlib.contextmanager
 def together(*groups: dist.ProcessGroup) -> Iterator[None]:
     """Propagate an exception in the block to all ranks of `groups`, so that none waits for the failed rank.
@@ -65,9 +73,7 @@ def together(*groups: dist.ProcessGroup) -> Iterator[None]:
         error = caught
     cause = None if error is None else f"{type(error).__name__}: {error}"
     for group in groups:
-        causes: list[str | None] = [None] * group.size()
-        dist.all_gather_object(causes, cause, group=group)
-        cause = next((c for c in causes if c is not None), None)
+        cause = next((one for one in from_all_ranks(cause, group) if one is not None), None)
     if error is not None:
         raise error
     if cause is not None:

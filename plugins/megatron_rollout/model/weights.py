@@ -21,7 +21,7 @@ import torch.distributed as dist
 from safetensors.torch import save_file
 
 from megatron_rollout.directories import STAGING, publish, stage
-from megatron_rollout.distributed.parallel import together
+from megatron_rollout.distributed.parallel import from_all_ranks, together
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
@@ -311,8 +311,7 @@ def save_hf(part: ModelPart, directory: str | Path, *, source: str | Path, write
         finally:  # Even after an error, the other TP ranks wait for this rank's slices.
             for _ in tensors:
                 pass
-    everyone: list[dict[str, str]] = [{} for _ in range(pp.size())]
-    dist.all_gather_object(everyone, files, group=pp)
+    everyone = from_all_ranks(files, pp)
     with together(pp, tp):
         if leads and pp.rank() == 0:
             weight_map = {k: v for stage in everyone for k, v in stage.items()}

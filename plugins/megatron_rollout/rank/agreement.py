@@ -12,28 +12,22 @@ from dataclasses import replace
 import torch.distributed as dist
 
 from megatron_rollout.config import EngineConfig, raise_if
+from megatron_rollout.distributed.parallel import from_all_ranks
 
 #: A node derives these from the memory of its own GPUs, which differs even within one model of GPU.
 _SIZES = ("buffer_size_gb", "max_requests", "max_tokens")
 
 
-def _gathered[T](value: T, group: dist.ProcessGroup) -> list[T]:
-    everyone = [value] * group.size()
-    if len(everyone) > 1:
-        dist.all_gather_object(everyone, value, group=group)
-    return everyone
-
-
 def with_smallest_sizes(engine: EngineConfig, group: dist.ProcessGroup) -> EngineConfig:
     """Return the settings with the cache and batch sizes that every rank can hold. Collective over `group`."""
-    everyone = _gathered({name: getattr(engine, name) for name in _SIZES}, group)
+    everyone = from_all_ranks({name: getattr(engine, name) for name in _SIZES}, group)
     smallest = {name: min(sizes[name] for sizes in everyone) for name in _SIZES}
     return engine if smallest == everyone[group.rank()] else replace(engine, **smallest)
 
 
 def require_same(values: Mapping[str, object], group: dist.ProcessGroup) -> None:
     """Raise ConfigError on every rank unless all have the same `values`. Collective over `group`."""
-    first, *others = _gathered(dict(values), group)
+    first, *others = from_all_ranks(dict(values), group)
     problems = {
         name: f"{name} is {value!r:.200} on rank 0, but {theirs.get(name)!r:.200} on rank {rank}"
         for rank, theirs in enumerate(others, 1)

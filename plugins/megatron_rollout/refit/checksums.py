@@ -6,8 +6,8 @@ import ctypes
 import hashlib
 
 import torch
-import torch.distributed as dist
 
+from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.model.weights import ModelPart, whole_tensors
 
 
@@ -23,9 +23,7 @@ def tensor_checksum(tensor: torch.Tensor) -> str:
 def hf_checksums(part: ModelPart, dtype: torch.dtype | None = None) -> dict[str, str]:
     """Checksum every Hugging Face tensor, optionally cast to `dtype`. Collective, and independent of the layout."""
     mine = {name: tensor_checksum(tensor.to(dtype or tensor.dtype)) for name, tensor in whole_tensors(part)}
-    stages: list[dict[str, str]] = [{} for _ in range(part.groups.pp.size())]
-    dist.all_gather_object(stages, mine, group=part.groups.pp)
-    return {name: checksum for stage in stages for name, checksum in stage.items()}
+    return {name: checksum for stage in from_all_ranks(mine, part.groups.pp) for name, checksum in stage.items()}
 
 
 def combined(checksums: dict[str, str]) -> str:

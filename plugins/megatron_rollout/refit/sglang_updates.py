@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.distributed.cross_world import CrossWorldGroup, TransferTimeout, in_thread
-from megatron_rollout.distributed.parallel import together
+from megatron_rollout.distributed.parallel import from_all_ranks, together
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.vision.encoder import VisionEncoder
@@ -191,9 +191,7 @@ class SGLangUpdates:
                 reader = open_version(Path(model_path))
             except VersionGone as error:
                 raise ValueError(str(error)) from None  # The caller chose the path, so this is a bad request.
-        opened: list[Any] = [None] * self.cell_group.size()
-        dist.all_gather_object(opened, reader.identity, group=self.cell_group)
-        if len(set(opened)) > 1:
+        if len(set(from_all_ranks(reader.identity, self.cell_group))) > 1:
             raise VersionGone(f"{model_path} was replaced by another version while the ranks of the cell opened it")
 
         def check() -> None:
