@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 
-from megatron_rollout import nemo_rl
+from megatron_rollout import nemo_rl_refit
 from megatron_rollout.config import ConfigError, LayoutConfig, RolloutConfig
 from megatron_rollout.driver.batches import aborted_rows, batch_of, requests_of
 from megatron_rollout.generation import State
@@ -130,7 +130,7 @@ def test_refit_results_are_applied_once(monkeypatch: pytest.MonkeyPatch) -> None
             raise TimeoutError("late")
         return [None]
 
-    monkeypatch.setattr(nemo_rl, "get", get)
+    monkeypatch.setattr(nemo_rl_refit, "get", get)
     generation = Generation()
     generation.nccl_reshard_refit(5.0, version=7)
     generation._settle_refits()

@@ -25,7 +25,7 @@ LAYERS = {
         "http",
         "rank",
         "driver",
-        "generation nemo_rl serve",
+        "generation nemo_rl nemo_rl_refit serve",
     ],
     "trainer_hooks": [
         "formats log run_health log_summary stored_samples arguments ahead",
