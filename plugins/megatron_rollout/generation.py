@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import wait
+from concurrent.futures import ALL_COMPLETED, FIRST_COMPLETED, wait
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -141,30 +141,45 @@ class Generation:
 
     # -- samples --------------------------------------------------------------------------------------------------
 
-    def run(self, requests: Sequence[GenerationRequest]) -> list[GenerationOutput]:
+    def run(
+        self,
+        requests: Sequence[GenerationRequest],
+        *,
+        timeout_s: float | None = None,
+        on_output: Callable[[GenerationOutput], None] | None = None,
+    ) -> list[GenerationOutput]:
         """Generate a response for each request, and block until all have finished.
 
         Args:
             requests: The samples to generate, each with a unique `request_id`.
+            timeout_s: The default is `config.timeouts.generate_s`.
+            on_output: Called in this thread with each output as it completes.
 
         Returns:
             One output per request, in order. A failed sample has the finish reason "error" (see `check_failures`).
 
         Raises:
             IllegalState: No cell is serving.
-            TimeoutError: `config.timeouts.generate_s` has passed. The unfinished samples are aborted.
+            TimeoutError: The timeout has passed. The unfinished samples are aborted.
         """
         if not requests:
             return []
         self.check_generate()
         outputs = self.dispatcher.submit(requests)
-        limit = self.config.timeouts.generate_s
+        limit = self.config.timeouts.generate_s if timeout_s is None else timeout_s
         end = time.monotonic() + limit
+        until = ALL_COMPLETED if on_output is None else FIRST_COMPLETED
+        left = set(outputs)
         try:
-            while left := wait(outputs, max(0.0, min(_POLL_S, end - time.monotonic()))).not_done:
-                if time.monotonic() >= end:
+            while left:
+                done, left = wait(left, max(0.0, min(_POLL_S, end - time.monotonic())), until)
+                if on_output is not None:
+                    for output in done:
+                        on_output(output.result())
+                if left and time.monotonic() >= end:
                     raise TimeoutError(f"{len(left)} of {len(requests)} samples not done in {limit:g} s")
-                self.while_waiting()
+                if left and self.while_waiting is not None:
+                    self.while_waiting()
         except BaseException:
             self.dispatcher.abort(request.request_id for request in requests)
             raise

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import contextmanager
 from dataclasses import fields, replace
 from typing import Any
@@ -103,35 +101,6 @@ class MegatronGeneration(_Current):
     @command_timeout_s.setter
     def command_timeout_s(self, value: float) -> None:
         self.config = replace(self.config, timeouts=replace(self.config.timeouts, lifecycle_s=value))
-
-    def run(
-        self,
-        requests: Sequence[GenerationRequest],
-        *,
-        timeout_s: float | None = None,
-        on_output: Callable[[GenerationOutput], None] | None = None,
-    ) -> list[GenerationOutput]:
-        """Generate, and pass each output to `on_output` as it completes. Any error aborts the remaining requests."""
-        if not requests:
-            return []
-        self.check_generate()
-        limit = self.config.timeouts.generate_s if timeout_s is None else timeout_s
-        deadline, outputs = time.monotonic() + limit, self.dispatcher.submit(requests)
-        pending = set(outputs)
-        try:
-            while pending:
-                if (left := deadline - time.monotonic()) <= 0:
-                    raise TimeoutError(f"{len(pending)} of {len(requests)} samples not done in {limit:g} s")
-                done, pending = wait(pending, min(0.5, left), FIRST_COMPLETED)
-                if on_output is not None:
-                    for output in done:
-                        on_output(output.result())
-                if pending and self.while_waiting is not None:
-                    self.while_waiting()
-        except BaseException:
-            self.dispatcher.abort(request.request_id for request in requests)
-            raise
-        return [output.result() for output in outputs]
 
     def stream(
         self,
