@@ -156,9 +156,8 @@ class Comparison:
     def _chunked_prefill(self) -> Outcome:
         chunk = self._spec.engine.max_tokens or 0
         length = min(chunk * 3 // 2, self._longest - self._tokens)
-        count = max(
-            4, min(1024, 2 * self._spec.attention_dp * chunk // length)
-        )  # Short ones are cut where a step is full.
+        # Short prompts are cut where a step is full.
+        count = max(4, min(1024, 2 * self._spec.attention_dp * chunk // length))
         return self._compare(self._server.generate(self._prompts(count, length), self._tokens))
 
     def _prefix_hit(self) -> Outcome:

@@ -84,9 +84,8 @@ class Server:
     ) -> list[Response]:
         """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them."""
         shared = dict(max_new_tokens=tokens, ignore_eos=True, stream_interval=max(1, tokens // 4))
-        plain = dict(
-            custom_params=dict(return_top_p_token_ids=False)
-        )  # Otherwise logprobs may be those of the nucleus.
+        # Otherwise logprobs may be those of the nucleus.
+        plain = dict(custom_params=dict(return_top_p_token_ids=False))
         params = [shared | plain | dict(sampling_seed=i, top_p=(1, 0.95)[i % 2]) for i in range(len(prompts))]
         body = dict(input_ids=prompts, sampling_params=params, return_logprob=True)
         body |= dict(return_routed_experts=False, return_indexer_topk=False)

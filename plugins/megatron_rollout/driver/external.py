@@ -67,7 +67,6 @@ class ExternalEngine:
 
     def join_world(self, host: str, port: int, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
         """Do nothing, because the server has its own process group."""
-        pass
 
     def start_rollout(self, spec: RolloutSpec, *, cell: int, timeout_s: float = 600.0, seed: int = 1) -> None:
         """Wait until `/health_generate` succeeds, or raise TimeoutError. Other routes respond even if the engine hangs."""

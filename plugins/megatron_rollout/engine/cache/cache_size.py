@@ -152,9 +152,8 @@ def _blocks_and_pages(
         return 0, 0
     typical = min(context, max(_TYPICAL_LENGTH // size, 2 * per_request))
     requests = (total - least * page_bytes) / (typical * block_bytes + per_request * page_bytes)
-    pages = least + int(
-        per_request * min(requests, 2 * config.max_requests)
-    )  # The prefix cache uses what is left over.
+    # The prefix cache uses what is left over.
+    pages = least + int(per_request * min(requests, 2 * config.max_requests))
     for_one_context = min(context * block_bytes, total // 2)
     pages = max(least, min(pages, (total - for_one_context) // page_bytes))
     if not block_bytes:  # All layers have windows, so a block is only a number.

@@ -59,9 +59,8 @@ class _Costs:
         self.sweeps.append(latest)
         lengths = range(max(map(len, self.sweeps)))
         ratios = [median(sweep[drafts] for sweep in self.sweeps if drafts < len(sweep)) for drafts in lengths]
-        ratios[: len(latest)] = map(
-            max, ratios, latest
-        )  # A higher cost is believed at once, and a lower one if it recurs.
+        # A higher cost is believed at once, and a lower one if it recurs.
+        ratios[: len(latest)] = map(max, ratios, latest)
         self.ratios = list(itertools.accumulate(ratios, max))  # More drafts never take less time.
         self.due = self.interval
         self.interval = min(2 * self.interval, _LAST_INTERVAL)

@@ -165,9 +165,8 @@ class GatedDelta(MegatronModule):
     def _output(self, out: Tensor, rest: Tensor) -> Tensor:
         """Normalize and gate [T, value heads, value], and flatten the heads."""
         gate = rest[..., : self.delta.rows[3]].unflatten(-1, (-1, self.delta.value)).flatten(1, 2)
-        weight = copy_to_tensor_model_parallel_region(
-            self.norm, group=self.tp
-        )  # Each TP rank computes the gradient of only its own heads.
+        # Each TP rank computes the gradient of only its own heads.
+        weight = copy_to_tensor_model_parallel_region(self.norm, group=self.tp)
         normed = F.rms_norm(out, (self.delta.value,), weight.float(), self.config.layernorm_epsilon)
         return (normed * F.silu(gate.float())).to(rest.dtype).flatten(1)
 
