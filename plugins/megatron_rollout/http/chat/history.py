@@ -124,7 +124,7 @@ def _fields(place: str, reasoning: str = _THOUGHT, content: str = "") -> Message
 
 
 def adapt_history(messages: Messages, traits: Traits, tags: ReasoningTags, layout: Layout) -> Messages:
-    """Return the messages of `plain_message` for a template. `layout` writes the calls if the template does not."""
+    """Return the normalized messages for a template. `layout` writes the calls if the template does not."""
     adapted: Messages = []
     position = 0
     while position < len(messages):

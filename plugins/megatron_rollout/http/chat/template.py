@@ -144,16 +144,25 @@ def _check_all_shown(messages: Messages, prompt: str, apply: Callable[[Messages]
 
 
 def _template_message(message: dict[str, Any], where: str) -> dict[str, Any]:
-    """Like `plain_message`, but content with images stays a list of parts, from which the template makes placeholders."""
+    """Like `plain_message`, but content with images stays a list of parts, and each call keeps its text as `written`."""
     if isinstance(message.get("reasoning"), str) and message.get("reasoning_content") is None:  # This is vLLM's name.
         message = message | {"reasoning_content": message["reasoning"]}
-    if not chat_images([message]):
-        return plain_message(message, where)
-    parts = [
-        {"type": "image"} if is_image_part(part) else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
-        for i, part in enumerate(message["content"])
-    ]
-    return plain_message(message | {"content": ""}, where) | {"content": parts}
+    if chat_images([message]):
+        parts = [
+            {"type": "image"}
+            if is_image_part(part)
+            else {"type": "text", "text": _part_text(part, f"{where}.content.{i}")}
+            for i, part in enumerate(message["content"])
+        ]
+        plain = plain_message(message | {"content": ""}, where) | {"content": parts}
+    else:
+        plain = plain_message(message, where)
+    for call, given in zip(plain.get("tool_calls", ()), message.get("tool_calls") or (), strict=True):
+        text = given["function"].get("arguments")
+        call["written"] = (text or "{}") if isinstance(text, str) else None
+        # Some templates print this object, so it has the model's order, and nothing that a client has added.
+        call["function"] = {key: call["function"].get(key) for key in ("name", "arguments")}
+    return plain
 
 
 def plain_message(message: dict[str, Any], where: str) -> dict[str, Any]:
@@ -187,17 +196,14 @@ def _part_text(part: Any, where: str) -> str:
 
 
 def _parsed_call(call: Any, where: str) -> dict[str, Any]:
-    """Decode the arguments of a tool call, which clients send back as JSON text. `written` keeps that text."""
+    """Decode the arguments of a tool call, which clients send back as JSON text."""
     function = call.get("function") if isinstance(call, dict) else None
     if not isinstance(function, dict):
         raise ValueError(f"{where}.function: must be an object, got {short_repr(function)}")
     arguments = function.get("arguments")
-    written = (arguments or "{}") if isinstance(arguments, str) else None
-    if written:
+    if isinstance(arguments, str):
         try:
-            arguments = json.loads(written)
+            arguments = json.loads(arguments or "{}")
         except (ValueError, RecursionError) as error:
             raise ValueError(f"{where}.function.arguments: not valid JSON: {error}") from None
-    # Some templates print this object, so it has the model's order, and nothing that a client has added.
-    own = {"name": function.get("name"), "arguments": {} if arguments is None else arguments}
-    return {**call, "written": written, "function": own}
+    return {**call, "function": {**function, "arguments": {} if arguments is None else arguments}}
