@@ -138,7 +138,7 @@ class RandomChaos(SlimeChaos):
         options += ["--save", str(output / "checkpoints"), "--save-interval", "1"]
         options += ["--save-hf", str(output / "weights-{rollout_id}"), *self.extra]
         try:
-            with self.slime.start(self.directory / "job", output, options, "_random_trial") as run:
+            with self.slime.start(self.directory / "job", output, options, "random_trial") as run:
                 run.finish(self.deadline_s)
             last = f"weights-{schedule.rollouts - 1}"
             if (gap := distance(weights(output / last), weights(baseline / last))) > DISTANCE:
