@@ -6,13 +6,17 @@ import contextlib
 import functools
 import logging
 import threading
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.run import Run
+from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.servers.pool import ServerPool
+from trainer_hooks.frameworks.servers.update_loop import repeat_update
 
 logger = logging.getLogger(__name__)
 
@@ -25,19 +29,67 @@ _POOLS: dict[Run, ServerPool] = {}
 
 
 class UpdatingCells(FrameworkCells):
-    """A subclass provides `_send_weights`."""
+    """A subclass provides `_try_update` and `_send_alone`."""
 
     #: The version of the last weight update, and whether the weights have changed since.
     _version = 0
     _has_trained = False
+    #: The servers of each cell that failed in the last try.
+    _failing: Mapping[Cell, Sequence[RolloutServer]] = {}
 
     @functools.cached_property
     def _pool(self) -> ServerPool:
         return ServerPool(self.args, self._manager, self.run.slots, self.run.log)
 
-    def _send_weights(self) -> None:
-        """Send the weights as `_version + 1` to all servers in service. Call `_pool.repair` before each try."""
+    def _repair(self, paused: bool) -> None:
+        """Get the servers ready for a try."""
+        self._pool.repair(self.next_rollout, paused)
+
+    def _try_update(self, cells: Sequence[Cell]) -> Exception | None:
+        """Send the weights as `_version + 1` to all servers in service. Set `_failing`, and return the first error."""
         raise NotImplementedError
+
+    def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
+        """Send the weights to one server, and return the error. The next try must connect everything anew."""
+        raise NotImplementedError
+
+    def _send_weights(self) -> None:
+        """If the update keeps failing, replace the servers that reject the weights, or else the failing cells."""
+        cells: list[Cell] = []
+
+        def send(paused: bool) -> Exception | None:
+            self._repair(paused)
+            cells.clear()
+            while not cells:
+                self.cells.gather(wait=False)
+                cells.extend(self.cells.live)
+            self._failing = {}
+            return self._try_update(cells)
+
+        def has_died() -> bool:
+            return not all(cell.alive for cell in cells) or self._pool.await_death()
+
+        def isolate(error: Exception) -> bool:
+            failing = self._failing
+            working = [cell for cell in cells if cell not in failing]
+            suspects = [(cell, one) for cell, own in failing.items() for one in own if one.handle is not None]
+            errors = {}
+            for cell, server in suspects:
+                if failure := self._send_alone(working[0] if working else cell, server):
+                    errors[server.number] = failure
+                if not all(one.alive for one in cells) or self._pool.has_lost_a_server():
+                    return True
+            if len(errors) == len(self._pool.engines()):
+                if self.cells.version:  # They have accepted weights before, so new processes may do so again.
+                    raise NoLiveEngines(f"no server accepts the weights any more ({first_line(error)})") from error
+                return False
+            for number, failure in errors.items():
+                self._pool.drop(number, failure)
+            for cell in failing if working and not errors else ():
+                self.cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(error)}"))
+            return bool(errors or (failing and working))
+
+        repeat_update(send, has_died, isolate, f"weight version {self._version + 1}")
 
     def update_weights(self) -> None:
         """Send the weights to all live servers, and retry if a cell or a server dies meanwhile.

@@ -15,13 +15,10 @@ from slime.ray.actor_group import RayTrainGroup
 
 from megatron_rollout.refit.checksums import combined
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
+from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.servers.updates import LEAVE_BROADCAST_S, UpdatingCells
 from trainer_hooks.frameworks.slime.weights import EngineHandles
-
-#: Failed weight updates without any death after which the faulty servers or cells are replaced.
-_UPDATE_TRIES = 3
 
 
 class PushingCells(UpdatingCells):
@@ -31,58 +28,30 @@ class PushingCells(UpdatingCells):
         super().__init__(args, *arguments, **options)
         self.groups: dict[int, RayTrainGroup] = {}
         self._version = getattr(self.args, "update_weight_start_version", 0)
-        #: The cells whose engines have received the current update, and those whose last try failed.
+        #: The cells whose engines have received the current update.
         self._pushed: set[Cell] = set()
-        self._failing: list[Cell] = []
         #: Each cell's incarnation and engines in its last update, or None if that failed.
         self._connections: dict[int, tuple[int, list[str]] | None] = {}
 
     def _send_weights(self) -> None:
-        """A retry involves only the cells that failed or whose servers have changed.
-
-        If it keeps failing, the servers that reject the weights are replaced, or else a minority of failing cells,
-        once per update.
-        """
-        send = self._through_disk if self.args.update_weight_transport == "disk" else self._push
-        unexplained = 0
-        has_replaced_cells = False
-        error = None
         self._pushed.clear()
-        while True:  # The restart budgets bound the number of deaths.
-            self._pool.repair(self.next_rollout, paused=error is not None)
-            self.cells.gather(wait=False)
-            cells = self.cells.live
-            if not cells:
-                continue
-            if (error := send(cells)) is None:
-                return
-            if all(cell.alive for cell in cells) and not self._pool.await_death():
-                unexplained += 1
-            if unexplained < _UPDATE_TRIES:
-                continue
-            unexplained = 0
-            if self._drop_rejecting_engines(cells):
-                continue
-            if has_replaced_cells or not 0 < 2 * len(self._failing) <= len(cells):
-                raise RuntimeError(
-                    f"the engines did not accept weight version {self._version + 1}: {first_line(error)}"
-                ) from error
-            has_replaced_cells = True
-            for cell in self._failing:
-                self.cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(error)}"))
+        super()._send_weights()
+
+    def _try_update(self, cells: Sequence[Cell]) -> Exception | None:
+        """A retry involves only the cells that failed or whose servers have changed."""
+        return self._through_disk(cells) if self.args.update_weight_transport == "disk" else self._push(cells)
 
     def _push(self, cells: Sequence[Cell]) -> Exception | None:
         """Let every cell send the weights to its own engines in parallel. Return the first error, if any."""
         engines = self._pool.engines()
         assigned = self._assign(cells, engines)
-        self._failing = []
         if error := self._disconnect_changed(assigned):
             return error
         due = {cell: own for cell, own in assigned.items() if cell not in self._pushed}
         failed = self._send(due)
         self._connections.update(dict.fromkeys(failed))
         self._pushed.update(cell for cell in due if cell.index not in failed)
-        self._failing = [cell for cell in due if cell.index in failed]
+        self._failing = {cell: own for cell, own in due.items() if cell.index in failed}
         if failed:
             return next(iter(failed.values()))
         return self._pool.call(engines, lambda engine: engine.continue_generation.remote(), self.timeouts.progress_s)
@@ -113,37 +82,17 @@ class PushingCells(UpdatingCells):
             self._log_update(cell.index, assigned[cell], results.get(cell.index), failed.get(cell.index))
         return failed
 
-    def _drop_rejecting_engines(self, cells: Sequence[Cell]) -> bool:
-        """Update the failing cells' engines one at a time, from a working cell if there is one, and stop those that fail.
-
-        Returns:
-            Whether an engine was stopped or a cell died. None is stopped if no engine accepts the weights.
-        """
+    def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
         engines = self._pool.engines()
-        assigned = self._assign(cells, engines)
-        live = [one for one in engines if one.handle is not None]
-        working = [cell for cell in cells if cell not in self._failing]
-        suspects = [(cell, engine) for cell in self._failing for engine in assigned[cell] if engine.handle is not None]
-        errors = {}
-        for cell, engine in suspects:
-            sender = working[0] if working else cell
-            places = [one for one in assigned[sender] if not self._is_remote(sender, one)]
-            alone = [one if one is engine else replace(one, handle=None) for one in places]
-            self._pushed.clear()
-            self._connections = dict.fromkeys(self._connections)
-            if self._disconnect(cells, live):
-                return True
-            if self._is_remote(sender, engine):
-                alone.append(engine)
-            if failed := self._send({sender: alone}):
-                errors[engine.number] = failed[sender.index]
-            if not sender.alive:
-                return True
-        if len(errors) in (0, len(live)):
-            return False
-        for number, error in errors.items():
-            self._pool.drop(number, error)
-        return True
+        self._pushed.clear()
+        self._connections = dict.fromkeys(self._connections)
+        if error := self._disconnect(self.cells.live, engines):
+            return error
+        places = [one for one in engines if not self._is_remote(sender, one)]
+        alone = [one if one.number == server.number else replace(one, handle=None) for one in places]
+        if self._is_remote(sender, server):
+            alone.append(server)
+        return self._send({sender: alone}).get(sender.index)
 
     def _is_remote(self, cell: Cell, engine: RolloutServer) -> bool:
         return self._offset(cell.index, engine.gpu_count, engine.gpu_offset) == self.size

@@ -5,7 +5,7 @@ With --use-fault-tolerance, slime restarts dead servers at the beginning of each
 
 from __future__ import annotations
 
-import logging
+import itertools
 from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any
@@ -17,12 +17,11 @@ from slime.ray import actor_group, placement_group
 from megatron_rollout.distributed.cross_world import survive_peer_failures
 from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.servers.update_loop import repeat_update
 from trainer_hooks.frameworks.slime.weights import EngineGuard, EngineProxy
 
-logger = logging.getLogger(__name__)
-
-#: How often one weight update is tried.
-_TRIES = 3
+#: The deaths that one weight update survives, since slime has no restart budget.
+_DEATHS = 2
 
 
 class GuardedActor:
@@ -80,16 +79,20 @@ class RetryingGroup(actor_group.RayTrainGroup):
         super().__init__(*args, actor_cls=actor_cls, **kwargs)
 
     def update_weights(self) -> None:
-        """Update all servers. Raise RuntimeError if that fails without a server's death, or `_TRIES` times."""
+        """Update all servers. Raise RuntimeError if that keeps failing."""
         version = self._disk_weight_version
-        tries = 1
-        while failure := self._try_update():
-            if tries == _TRIES or not ray.get(self._rollout_manager.await_dead_engine.remote()):
-                raise RuntimeError(f"the rollout servers did not accept the weights: {failure}")
-            logger.warning("A server died while the servers got weights, so the update is repeated: %s", failure)
-            ray.get([actor.repeat_update.remote() for actor in self._actor_handlers])
-            self._disk_weight_version = version
-            tries += 1
+        deaths = itertools.count(1)
+
+        def send(is_repeated: bool) -> Exception | None:
+            if is_repeated:
+                ray.get([actor.repeat_update.remote() for actor in self._actor_handlers])
+                self._disk_weight_version = version
+            return RuntimeError(failure) if (failure := self._try_update()) else None
+
+        def has_died() -> bool:
+            return ray.get(self._rollout_manager.await_dead_engine.remote()) and next(deaths) <= _DEATHS
+
+        repeat_update(send, has_died)
 
     def _try_update(self) -> str:
         self._failure = ""

@@ -14,6 +14,8 @@ from ray.actor import ActorHandle
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.hardware import _start_near_driver, near_driver
+from trainer_hooks.cells.supervision.health import DeathKind, first_line
+from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
@@ -60,37 +62,35 @@ class ManagedCells(UpdatingCells):
         ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
         self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
 
-    def _send_weights(self) -> None:
-        """Send the weights from the first live cell or, if colocated, from each cell to the servers on its GPUs."""
-        paused = False
-        while not self._push(self._servers_to_update(paused)):  # The restart budgets bound the number of deaths.
-            if not wants_megatron(self.args):
-                raise NoLiveEngines("a cell or an engine died during a weight update, and SGLang may hang in it")
-            paused = True
-
-    def _servers_to_update(self, paused: bool) -> list[RolloutServer]:
-        """Return the live servers. Miles' colocated updater cannot leave out one that is on the sender's own GPUs."""
+    def _repair(self, paused: bool) -> None:
+        """Miles' colocated updater cannot leave out a server that is on the sender's own GPUs."""
         colocated = self.args.colocate
         while True:
             self._pool.repair(self.next_rollout, paused, wait_for_all=colocated)
             if colocated and self._pool.given_up:
                 raise NoLiveEngines(f"colocated rollout servers have used up their restarts: {self._pool.given_up}")
-            servers = self._pool.engines()
+            self._servers = [server for server in self._pool.engines() if server.handle is not None]
             if not self._pool.has_lost_a_server():
-                return [server for server in servers if server.handle is not None]
+                return
 
-    def _push(self, engines: Sequence[RolloutServer]) -> bool:
-        """Try to update these live engines once, and return whether all participants survived it."""
+    def _try_update(self, cells: Sequence[Cell]) -> Exception | None:
+        """Send the weights from the first live cell or, if colocated, from each cell to the servers on its GPUs."""
+        return self._push(cells if self.args.colocate else cells[:1], self._servers)
+
+    def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
+        own = [one for one in self._servers if self._offset(sender.index, one.gpu_count, one.gpu_offset) < self.size]
+        return self._push([sender], own if server in own else [*own, server])
+
+    def _push(self, cells: Sequence[Cell], engines: Sequence[RolloutServer]) -> Exception | None:
+        """Try to update these live engines once, and return the first error."""
         handles = [engine.handle for engine in engines]
         counts = [engine.gpu_count for engine in engines]
         offsets = [engine.gpu_offset for engine in engines]
-        self.cells.gather(wait=False)
-        cells = self.cells.live if self.args.colocate else self.cells.live[:1]
         pairs = self._pairs([cell.index for cell in cells], counts, offsets)
         plan = [(cell.index, cell.incarnation, [handles[i] for i in pairs[cell.index]]) for cell in cells]
         if reconnect := plan != self._connected:
             if self._connected is not None:
-                self._disconnect(handles)
+                self._disconnect([server.handle for server in self._servers])
             self._connected = plan
             # A dead cell may still hold the previous lock.
             self._lock = _start_near_driver(Lock, self.timeouts.start_s)
@@ -101,15 +101,21 @@ class ManagedCells(UpdatingCells):
             part = Engines([handles[i] for i in mine], self._lock, reconnect, [counts[i] for i in mine], places)
             return actor.push.remote(self._version, part, self._manager)
 
-        try:
-            if len(self.cells.work(cells, push, self.timeouts.checkpoint_s)) < len(cells):
-                return False
-        except ray.exceptions.RayError:
-            if not self._pool.await_death():
-                raise
-            return False
-        self.run.log_refits(self._version + 1, {cell: [engines[i].number for i in own] for cell, own in pairs.items()})
-        return True
+        _, failed = self.cells.by_cell(cells, push, self.timeouts.checkpoint_s)
+        self._failing = {cell: [engines[i] for i in pairs[cell.index]] for cell in cells if cell.index in failed}
+        if not failed:
+            numbers = {cell: [engines[i].number for i in own] for cell, own in pairs.items()}
+            self.run.log_refits(self._version + 1, numbers)
+            return None
+        self._connected = ()
+        error = next(iter(failed.values()))
+        if not wants_megatron(self.args):
+            raise NoLiveEngines(f"a weight update failed, and SGLang may hang in it: {first_line(error)}") from error
+        # The peers of a rank that has raised stay blocked, so every further try would cost another cell.
+        raised = [cell.cause.detail for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
+        if not all(map(_is_gpu_fault, raised)) and not self._pool.await_death():
+            raise error
+        return error
 
     def _disconnect(self, engines: Sequence[ActorHandle]) -> None:
         """Destroy the broadcast groups at both ends. Every cell uses the same group names."""

@@ -23,9 +23,11 @@ from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
+from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
+from trainer_hooks.frameworks.servers.update_loop import repeat_update
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -83,7 +85,7 @@ class WorkerCells(ObjectStoreCells):
         for actor in made:
             actor.configure_master_addr_and_port.remote(**address)
             calls.append(actor.init.remote(args, self.role, with_ref=self._options["with_ref"], **alone))
-        starts: list[int] = ray.get(calls, timeout=self.timeouts.start_s)
+        starts: list[int] = RayWithThreads().get(calls)
         return starts
 
     def train(self, rollout_id: int, rollout_data_pack: RolloutDataPack, external_data: None = None) -> list[Any]:
@@ -102,24 +104,27 @@ class WorkerCells(ObjectStoreCells):
         named = sorted(info.snapshot_cell_id_to_hashes.items())  # Miles names its servers in the order of their GPUs.
         servers = {self._numbers.setdefault(name, len(self._numbers)): incarnation for name, incarnation in named}
         self.run.tracker.compare_servers(servers)
-        while True:
+
+        def send(paused: bool) -> Exception | None:
             self.wait_until_update_weights_ready()
             cells = self.cells.live if self.args.colocate else self.cells.live[:1]
-            live = [cell.index for cell in cells]
-            pairs = self._pairs(live, info.engine_gpu_counts, info.engine_gpu_offsets)
+            pairs = self._pairs([cell.index for cell in cells], info.engine_gpu_counts, info.engine_gpu_offsets)
             parts = {cell: self._part(info, cell, engines) for cell, engines in pairs.items()}
             results = self.cells.work(
                 cells,
-                lambda cell, actor: actor.push.remote(self._version, parts[cell.index]),  # noqa: B023
+                lambda cell, actor: actor.push.remote(self._version, parts[cell.index]),
                 self.timeouts.checkpoint_s,
             )
-            if len(results) == len(cells):
-                break
-            if not wants_megatron(self.args):
-                raise RuntimeError("a trainer cell died, and SGLang's engines may hang in its broadcast")
-        self._version = self.cells.version = results[live[0]][0]
-        numbers = list(servers)
-        self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
+            if len(results) < len(cells):
+                if not wants_megatron(self.args):
+                    raise RuntimeError("a trainer cell died, and SGLang's engines may hang in its broadcast")
+                return RuntimeError("a trainer cell died")
+            self._version = self.cells.version = results[cells[0].index][0]
+            numbers = list(servers)
+            self.run.log_refits(self._version, {cell: [numbers[i] for i in own] for cell, own in pairs.items()})
+            return None
+
+        repeat_update(send, has_died=lambda: True)
         self.run.begin(self.next_rollout)
         return self._version
 
