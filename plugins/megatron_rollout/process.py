@@ -7,10 +7,10 @@ import ctypes
 import functools
 import os
 import signal
-import socket
 import subprocess
 
 from megatron_rollout.fault_injection import arm_fault
+from megatron_rollout.ray_utils import own_host
 from megatron_rollout.tracing import Span, take_spans
 
 _libc = ctypes.CDLL(None)
@@ -53,7 +53,7 @@ class CellProcess:
 
     def identity(self) -> tuple[str, int]:
         """Return (hostname, pid), so that a driver on the same machine can watch the process directly."""
-        return socket.gethostname(), os.getpid()
+        return own_host(), os.getpid()
 
     def arm_fault(self, point: str, how: str) -> None:
         """Arm a fault in this process. See `fault_injection.arm_fault`."""

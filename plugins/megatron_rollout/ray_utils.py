@@ -64,10 +64,28 @@ def start_actors(actors: Sequence[Any], *starts: Callable[[Any], Any], timeout_s
     return pids
 
 
+class HostName(str):
+    """A host name, with the boot and the PID namespace that it stands for. Containers and cloned VMs may share a name."""
+
+    namespace: tuple[str, int]
+
+
+def own_host() -> HostName:
+    """Return the name of this process's host."""
+    host = HostName(socket.gethostname())
+    with open("/proc/sys/kernel/random/boot_id") as boot:
+        host.namespace = boot.read(), os.stat("/proc/self/ns/pid").st_ino
+    return host
+
+
 def local_pids(identities: Sequence[tuple[str, int]]) -> list[int]:
-    """Return the pids of the (hostname, pid) pairs that are on this machine."""
-    here = socket.gethostname()
-    return [pid for host, pid in identities if host == here]
+    """Return the pids of the (hostname, pid) pairs that this process can see. A plain name is taken at its word."""
+    here = own_host()
+    return [
+        pid
+        for host, pid in identities
+        if (host.namespace == here.namespace if isinstance(host, HostName) else host == here)
+    ]
 
 
 #: Seconds to let Ray stop a worker before sending SIGKILL, which Ray would log as an unexpected death.

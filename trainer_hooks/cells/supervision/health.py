@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import math
-import socket
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from megatron_rollout.ray_utils import get, process_stat
+from megatron_rollout.patches import require
+from megatron_rollout.ray_utils import get, local_pids, process_stat
+from trainer_hooks.cells.supervision.hardware import live_nodes
 
 #: Timeouts in seconds for fetching a finished result and a finished heartbeat.
 _FETCH_S, _BEAT_S = 60.0, 1.0
@@ -103,9 +104,18 @@ def death_of(error: BaseException) -> DeathCause | None:
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
         return DeathCause(DeathKind.OUT_OF_MEMORY, text)
-    if isinstance(error, ray.exceptions.NodeDiedError) or ("node where" in why and ("died" in why or "dead" in why)):
+    if isinstance(error, ray.exceptions.NodeDiedError) or (exited and _was_on_lost_node(error)):
         return DeathCause(DeathKind.NODE_LOST, text)
     return DeathCause(DeathKind.EXIT, text) if exited else None
+
+
+def _was_on_lost_node(error: BaseException) -> bool:
+    import ray
+
+    if not (actor := getattr(error, "actor_id", None)) or not ray.is_initialized():
+        return False
+    actors = require("ray._private.state", "actors", reason="Only Ray's tables tell a lost node from a crash.")
+    return (actors(actor) or {}).get("Address", {}).get("NodeID") not in live_nodes()
 
 
 def first_line(error: BaseException) -> str:
@@ -235,7 +245,8 @@ class Heartbeat:
 
     def __init__(self, actors: Sequence[Any], identities: Sequence[Identity], timeouts: CellTimeouts) -> None:
         self._actors = actors
-        self._identities = identities
+        #: The processes that the driver can watch directly, by rank.
+        self._pids = {rank: one[1] for rank, one in enumerate(identities) if local_pids([one]) and process_stat(one[1])}
         self._pulse = Pulse(timeouts)
         self._beats: list[Beat] = [(0, "idle", "")] * len(actors)
         self._turn = 0
@@ -259,8 +270,7 @@ class Heartbeat:
         """
         import ray
 
-        here = socket.gethostname()
-        gone = [rank for rank, (host, pid) in enumerate(self._identities) if host == here and process_stat(pid) is None]
+        gone = [rank for rank, pid in self._pids.items() if process_stat(pid) is None]
         if gone:  # Ask Ray for the cause, which may be its memory monitor.
             self._asked = self._actors[gone[0]].beat.remote()
         done, _ = ray.wait([self._asked], timeout=0.2 if gone else 0)
@@ -273,7 +283,7 @@ class Heartbeat:
         except Exception as error:  # The cell can no longer be monitored.
             return death_of(error) or DeathCause(DeathKind.EXCEPTION, first_line(error))
         if gone:
-            return DeathCause(DeathKind.EXIT, f"process {self._identities[gone[0]][1]} is gone")
+            return DeathCause(DeathKind.EXIT, f"process {self._pids[gone[0]]} is gone")
         elapsed_s, self._checked = time.monotonic() - self._checked, time.monotonic()
         if beat is None:
             return self._pulse.judge(None, elapsed_s, last=last)

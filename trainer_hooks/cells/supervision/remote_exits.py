@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 import time
 from collections import defaultdict
 from collections.abc import Sequence
@@ -31,10 +30,9 @@ class RemoteExits:
     """
 
     def __init__(self, identities: Sequence[Identity] = (), nodes: Sequence[str] = ()) -> None:
-        here = socket.gethostname()
         self._pids: dict[str, list[int]] = defaultdict(list)
         for (host, pid), node in zip(identities, nodes, strict=False):
-            if node and host != here:
+            if node and not ray_utils.local_pids([(host, pid)]):
                 self._pids[node].append(pid)
         self._tasks: dict[str, ObjectRef] = {}
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import os
 import socket
 import threading
 import time
@@ -18,8 +19,10 @@ import httpx
 import ray
 from ray.actor import ActorHandle
 
+from megatron_rollout import ray_utils
 from trainer_hooks.cells.supervision.hardware import Slot, describe_gpus
-from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.cells.supervision.health import Identity, first_line
+from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.frameworks.auth import token_of
 from trainer_hooks.frameworks.server_protocols import HealthMonitor, ServedModel, ServerGroup
 from trainer_hooks.frameworks.servers.process import _client
@@ -133,6 +136,9 @@ class ActorServer:
         self._joined = joined
         self._address = ""
         self._stopped = False
+        #: The process and the Ray node of each actor.
+        self._identities: Sequence[Identity] = ()
+        self._nodes: Sequence[str] = ()
         self._pings: list[ray.ObjectRef] = []
         #: The copy of the group in which the framework creates the actors of a replacement.
         self._starting_in: ServerGroup | None = None
@@ -196,10 +202,10 @@ class ActorServer:
             return "it failed the framework's health check"
         if not self._pings:  # Ray would keep 4 KB of task events for each ping.
             calls = [actor.__ray_call__.options(enable_task_events=False) for actor in self._actors]
-            self._pings = [call.remote(_address_of) for call in calls]
+            self._pings = [call.remote(_whereabouts) for call in calls]
         answered, pending = ray.wait(self._pings, num_returns=len(self._pings), timeout=wait_s)
         try:
-            addresses = ray.get(answered)
+            found = ray.get(answered)
         except (ray.exceptions.RayTaskError, ray.exceptions.ActorUnavailableError):
             self._pings = []
             return ""  # It has not been initialized yet, or the network is interrupted.
@@ -207,6 +213,7 @@ class ActorServer:
             return first_line(error)
         if not pending:
             self._pings = []
+            addresses, self._identities, self._nodes = zip(*found, strict=True)
             self._launcher.worker_types[addresses[0]] = self._group.worker_type
             self._address = addresses[0]
         return "its server has exited" if self._address and _refuses(self._address) else ""
@@ -266,6 +273,9 @@ class ActorServer:
             calls = [actor.shutdown.remote() for actor in self._actors]
             ray.wait(calls, num_returns=len(calls), timeout=_GRACE_S[self._is_megatron])
         self._kill()
+        # The replacement needs the GPU memory of the old ranks.
+        ray_utils.kill_actors([], ray_utils.local_pids(self._identities), _COMMAND_S)
+        RemoteExits(self._identities, self._nodes).wait(_COMMAND_S)
 
     def _kill(self) -> None:
         created = self._layout.actors(self._starting_in, self._span) if self._starting_in else self._actors
@@ -296,8 +306,9 @@ def failures[K](calls: Mapping[K, object], timeout_s: float) -> Iterator[tuple[K
             yield key, error
 
 
-def _address_of(actor: Any) -> str:
-    return f"http://{actor.server_host}:{actor.server_port}"
+def _whereabouts(actor: Any) -> tuple[str, Identity, str]:
+    address = f"http://{actor.server_host}:{actor.server_port}"
+    return address, (ray_utils.own_host(), os.getpid()), ray.get_runtime_context().get_node_id()
 
 
 def _set_router(actor: Any, router_ip: str) -> None:
