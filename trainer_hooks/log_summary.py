@@ -52,6 +52,7 @@ class LogSummary:
         - `events`: The condensed events whose `seq` is above `after`, once `progress` is 1.
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
+        - `excluded`: The lines of `RunHealth.describe_exclusions`.
         - `problem`: Why the rest of the log cannot be read, or "".
         - `directory`: The name of the run's directory.
         - `id`: A string that changes when another log replaces this one.
@@ -67,6 +68,7 @@ class LogSummary:
             start = self._timeline[0].time if len(self._timeline) == TIMELINE_EVENTS else 0
             health = self._health.metrics()
             facts = dict(id=self._id, progress=progress, problem=problem, health=health, timeline_from=start)
+            facts["excluded"] = self._health.describe_exclusions()
             head = json.dumps({**facts, "directory": self._path.absolute().parent.name})
             kept = self._kept[bisect.bisect_right(self._kept, after, key=itemgetter(0)) :]
             timeline = (_encoded(event) for event in self._timeline if event.seq > after)

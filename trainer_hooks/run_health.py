@@ -49,10 +49,12 @@ class RunHealth:
 
     Attributes:
         servers: The rollout cells of the run, whether live or not.
+        exclusions: The `gpus_excluded` events that no operator has lifted.
     """
 
     def __init__(self) -> None:
         self.servers: set[int] = set()
+        self.exclusions: list[Event] = []
         self._trainers: set[int] = set()
         self._down: set[tuple[str, int]] = set()
         self._deaths = self._redone = 0
@@ -90,6 +92,10 @@ class RunHealth:
         if self.servers:
             found["perf/live_rollout_cells"] = max(0, len(self.servers) - down["rollout"])
         return found
+
+    def describe_exclusions(self) -> list[str]:
+        """Return one line for each piece of hardware that was taken out, with the evidence."""
+        return [f"{one['gpus']}, under {one['side']} cell {one['cell']}: {one['cause']}" for one in self.exclusions]
 
     def _count_down(self) -> Counter[str]:
         known = {"actor": self._trainers, "rollout": self.servers}
@@ -171,6 +177,13 @@ class RunHealth:
     def _on_cell_suspended(self, event: Event) -> None:
         self._down.add(("rollout" if event["side"] == "rollout" else event.get("role", "actor"), event["cell"]))
         self._disturb()
+
+    def _on_gpus_excluded(self, event: Event) -> None:
+        self.exclusions.append(event)
+
+    def _on_cell_resumed(self, event: Event) -> None:
+        lifted = set(map(tuple, event.get("places", ())))
+        self.exclusions = [one for one in self.exclusions if lifted.isdisjoint(map(tuple, one.get("places", ())))]
 
     def _on_straggler(self, event: Event) -> None:
         self._disturb()

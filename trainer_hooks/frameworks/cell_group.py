@@ -87,7 +87,7 @@ class FrameworkCells:
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
         self._ending = False
-        self._has_trained = False
+        self._is_first_rollout = True
         self.next_rollout = 0
 
     def create(self, rollout_manager: ActorHandle | None = None) -> list[int]:
@@ -241,8 +241,8 @@ class FrameworkCells:
         )
         self.run.tracker.report(self.cells, rollout_id)
         self.next_rollout = rollout_id + 1
-        if not self._has_trained:  # The optimizer's moments and FP8's scales exist only now.
-            self._has_trained = True
+        if self._is_first_rollout:  # The optimizer's moments and FP8's scales exist only now.
+            self._is_first_rollout = False
             self._check_state()
         self._give_gpus_back()
         return publish_values(self.cells.results, *filler_rows(batch))
@@ -390,6 +390,7 @@ class FrameworkCells:
             if self.next_rollout == self.args.num_rollout and self.cells.live:
                 self.run.log.append("run_finished", rollouts=self.args.num_rollout)
             self.run.close()
+            self.run.tracker.report_exclusions()
         if ray.is_initialized():  # Otherwise the cells ended with Ray.
             if getattr(self.args, "use_wandb", False):
                 finish_wandb_on_ranks(self.cells)

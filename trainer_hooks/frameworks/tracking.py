@@ -112,6 +112,11 @@ class RunTracker:
             except OSError as error:
                 logger.warning("Could not write the metrics of rollout %d to %s: %s", rollout_id, self._path, error)
 
+    def report_exclusions(self) -> None:
+        """Say at the end of the run which hardware needs attention."""
+        if lines := self._health.describe_exclusions():
+            logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
+
     def _see(self, event: Event) -> None:
         with self._lock:
             self._health.see(event)

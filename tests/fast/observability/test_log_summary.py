@@ -81,3 +81,13 @@ def test_a_new_run_in_the_same_directory_starts_a_new_summary(log):
         new.append("run_started", run="another", trainer_cells=1, rollout_cells=1)
     after = read(summary)
     assert after["id"] != before["id"] and [event["run"] for event in after["events"]] == ["another"]
+
+
+def test_excluded_hardware_is_listed_with_its_evidence_until_an_operator_lifts_that(log):
+    summary = LogSummary(log.path)
+    cell = dict(side="trainer", cell=1, incarnation=2)
+    log.append("gpus_excluded", **cell, gpus="GPU 3 of 10.0.0.7", cause="It died 6 times", places=[["node", 3]])
+    log.append("cell_resumed", **cell)
+    assert json.loads(summary.since(0))["excluded"] == ["GPU 3 of 10.0.0.7, under trainer cell 1: It died 6 times"]
+    log.append("cell_resumed", **cell, places=[["node", 3]])
+    assert json.loads(summary.since(0))["excluded"] == []
