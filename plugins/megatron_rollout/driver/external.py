@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import os
-import socket
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ import httpx
 
 from megatron_rollout.directories import directory_of
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE
+from megatron_rollout.ray_utils import own_host
 from megatron_rollout.threads import take_all
 from megatron_rollout.types import CellFailed, GenerationOutput, GenerationRequest, Item, RolloutSpec
 
@@ -59,7 +59,7 @@ class ExternalEngine:
 
     def identity(self) -> tuple[str, int]:
         """Return the hostname and pid of this proxy."""
-        return socket.gethostname(), os.getpid()
+        return own_host(), os.getpid()
 
     def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:
         """Do nothing, because the server has its own process group."""
