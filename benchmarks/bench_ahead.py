@@ -10,7 +10,8 @@ hash of the sample, so that all runs make the same number of tokens. An engine s
 Every prefilled token is charged, also when a sample continues after a weight update. In the synchronous run, training and
 the weight update are stretched to a quarter of a step, and the other run gets the same seconds for them.
 `serial_steps_ratio` compares the engine steps of each rollout's busiest server, and `speedup` the time of whole steps. Both
-include the first rollout, which gains nothing.
+include the first rollout, which gains nothing. On a busy machine, real work outlasts the pacing and distorts `speedup`.
+`charged_speedup` counts only what `COSTS` charges for the steps that were taken.
 
 learning/K/SEED runs the main job with --use-tis in one process (see ahead/local_job.py), and records its held-out reward.
 """
@@ -60,6 +61,17 @@ def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str
     environment = slime._variables() | {"PYTHONPATH": path, "BENCH_AHEAD": json.dumps(settings)}
     with TrainerRun(directory, options.split(), slime._program(directory / "job", "train_host"), environment) as run:
         run.finish(900)
+    return speed_figures(directory)
+
+
+def charged_s(steps: list[list[float]]) -> float:
+    """Return what `COSTS` charges for a server's steps, each given as (time, requests, prefilled tokens)."""
+    step, request, token = COSTS.values()
+    return sum(step + requests * request + tokens * token for _, requests, tokens in steps)
+
+
+def speed_figures(directory: Path) -> dict[str, Any]:
+    """Read the records of a finished run in slime."""
     rollouts = [json.loads(line) for line in (directory / "rollouts").read_text().splitlines()]
     servers = [[[*map(float, line.split())] for line in file.open()] for file in directory.glob("steps-*")]
     steps = [[[row for row in rows if one["began"] <= row[0] <= one["ended"]] for rows in servers] for one in rollouts]
@@ -67,6 +79,7 @@ def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str
     return {
         "serial_steps": [max(map(len, rollout)) for rollout in steps],
         "generate_s": [round(one["ended"] - one["began"], 2) for one in rollouts],
+        "charged_s": [round(max(map(charged_s, rollout)), 2) for rollout in steps],
         "train_s": fmean(after["began"] - before["ended"] for before, after in pairwise(rollouts)),
         "prefilled_tokens": int(sum(row[2] for row in every_step)),
         "trained_tokens": sum(length for one in rollouts for _, length in one["samples"]),
@@ -99,6 +112,8 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
         base_s, ahead_s = (fmean(run["generate_s"]) + run["train_s"] for run in (base, ahead))
         figures["serial_steps_ratio"] = sum(ahead["serial_steps"]) / sum(base["serial_steps"])
         figures["speedup"] = base_s / ahead_s
+        train_s = sum(base["charged_s"]) / 3
+        figures["charged_speedup"] = 4 * train_s / (sum(ahead["charged_s"]) + train_s)
         figures["training_share"] = base["train_s"] / base_s
         figures["prefill_ratio"] = ahead["prefilled_tokens"] / base["prefilled_tokens"]
         figures["same_batches"] = base["batches"] == ahead["batches"]

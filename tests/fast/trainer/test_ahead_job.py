@@ -1,14 +1,11 @@
 """Whole jobs of the built-in trainer with `--max-rollouts-ahead`."""
 
-import os
-import sys
-import time
+import shutil
 
 import pytest
-from job_support import DEADLINE_S, metrics_of, run
+from job_support import DEADLINE_S, run
 
 from trainer_hooks.audit import audit
-from trainer_hooks.chaos.trials import TrainerRun
 from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(3 * DEADLINE_S)
@@ -23,8 +20,9 @@ async def reward(args, sample):
 """
 
 
-def last_weights(events):
-    return {event["model"]: event["checksum"] for event in events if event.kind == "weights"}
+def checksums(events):
+    """Return the different weights that the cells and servers have held, in order."""
+    return list(dict.fromkeys(event["checksum"] for event in events if event.kind == "weights"))
 
 
 @pytest.fixture
@@ -45,23 +43,23 @@ def test_a_critic_routing_replay_and_evaluation_run_ahead(modules):
 
 
 @pytest.mark.slow
-def test_delays_deaths_and_a_resume_change_no_bit(modules):
-    options = f"""{SMALL} --use-tis --num-rollout 7 --deterministic --use-fault-tolerance --on-cell-failure wait
-        --save-interval 2 --no-warm-spares""".split()
-    calm = run(modules / "calm", *options, modules=modules)
-    faults = ("generate:SIGKILL:rollout:1@1", "before_vote:SIGKILL:trainer:0@2")
-    options += ["--enable-fault-injection", *(word for fault in faults for word in ("--inject-fault", fault))]
-    output = modules / "disturbed"
-    with TrainerRun(output, options, environment={"PYTHONPATH": os.pathsep.join([str(modules), *sys.path])}) as first:
-        deadline = time.monotonic() + DEADLINE_S
-        while not (output / "spill/rollout-0000004.jsonl").exists():
-            assert first.process.poll() is None and time.monotonic() < deadline
-            time.sleep(0.02)
-        first.process.kill()
-    assert len([row for row in metrics_of(output) if "rollout/reward" in row]) < 7, "the driver was killed"
-    run(output, *options, modules=modules)
+def test_a_resume_with_delays_and_deaths_changes_no_bit(modules):
+    """The run goes back to its checkpoint of rollout 1, reads rollout 2 from the spill, and generates the rest again."""
+    output = modules / "run"
+    options = f"""{SMALL} --use-tis --num-rollout 6 --deterministic --use-fault-tolerance --on-cell-failure wait
+        --save-interval 2 --save-retain 9 --no-warm-spares"""
+    run(output, *options.split(), modules=modules)
+    calm = read_events(output / "events.jsonl")
+    for rollout in (3, 5):
+        shutil.rmtree(output / f"checkpoints/rollout-{rollout:07d}")
+    (output / "spill/rollout-0000003.jsonl").unlink()
+    options += f""" --load {output}/checkpoints --enable-fault-injection
+        --inject-fault generate:SIGKILL:rollout:1@3 --inject-fault before_vote:SIGKILL:trainer:0@4"""
+    metrics = run(output, *options.split(), modules=modules)
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
-    assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout", "trainer"]
-    assert last_weights(events) == last_weights(read_events(modules / "calm/events.jsonl")) != {}
-    assert max(row.get("rollout/staleness_max", 0) for row in calm) == 2
+    disturbed = events[len(calm) :]
+    assert [event["lost_rollouts"] for event in disturbed if event.kind == "restored"] == [[3, 4, 5]]
+    assert [event["side"] for event in disturbed if event.kind == "cell_dead"] == ["rollout", "trainer"]
+    assert checksums(disturbed) == checksums(calm)[2:] and len(checksums(calm)) == 7
+    assert metrics[-2]["rollout/staleness_max"] == 2

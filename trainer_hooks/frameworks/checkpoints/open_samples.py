@@ -21,13 +21,12 @@ _FILE = "rollout/open_samples_{}.pickle"
 def keep_open_samples(args: Namespace) -> None:
     """Extend the data source if samples can outlive a rollout in this run, or could in the run that it resumes."""
     option = vars(args).get
+    is_stock = ".rollout.data_source." in str(option("data_source_path"))  # Another one may save its buffer itself.
     # Only the rollout manager of trainer cells tells the data source what the framework's function has returned.
-    tracks = args.max_rollouts_ahead or (
-        args.num_trainer_cells and "fully_async" in str(option("rollout_function_path"))
-    )
+    is_async = args.num_trainer_cells and "fully_async" in str(option("rollout_function_path"))
     has_files = any(any(Path(path).glob(_FILE.format("*"))) for path in map(option, ("load", "save")) if path)
-    if tracks or has_files or option("partial_rollout"):
-        args.tracks_drawn_groups = bool(tracks)
+    if args.max_rollouts_ahead or has_files or (is_stock and (is_async or option("partial_rollout"))):
+        args.tracks_drawn_groups = bool(args.max_rollouts_ahead or is_async)
         args.given_data_source_path = args.data_source_path
         args.data_source_path = f"{__name__}.data_source"
 
