@@ -28,6 +28,7 @@ RELIED_ON = {
         "slime/backends/megatron_utils/update_weight/update_weight_from_tensor.py": "UpdateWeightFromTensor."
         "_send_hf_params",
         "slime/backends/sglang_utils/arguments.py": "add_sglang_arguments",
+        "slime/backends/sglang_utils/engine_group.py": "ServerGroup.retire_engine",
         "slime/backends/sglang_utils/sglang_config.py": "SglangConfig.from_yaml",
         "slime/backends/sglang_utils/sglang_engine.py": "ServerArgs launch_server_process SGLangEngine.*",
         "slime/data/batch_builder.py": "BatchBuilder.split_by_dp build_dp_schedule",
@@ -40,6 +41,7 @@ RELIED_ON = {
         "RolloutManager.recover_updatable_engines RolloutManager.register_training_actors "
         "RolloutManager._get_updatable_server RolloutManager._split_train_data_by_dp",
         "slime/ray/serving.py": "ServingCluster.finish_rollout",
+        "slime/ray/training_recovery.py": "training_recovery_enabled",
         "slime/ray/utils.py": "Lock",
         "slime/utils/arguments.py": "parse_args",
         "slime/utils/distributed_utils.py": "dist",

@@ -168,10 +168,12 @@ def _node_order(node: str) -> int:
     return int(next(one for one in ray.nodes() if one["NodeID"] == node)["Labels"].get("testbed-order", 0))
 
 
+@wrapt.when_imported("slime.backends.sglang_utils.deployment")  # slime 0.4.0 starts it there.
 @wrapt.when_imported("slime.ray.rollout")
 def wait_for_the_router(module: Any) -> None:
     """Wait until slime's router listens. slime allows it 3 s, which is too short on a busy machine."""
-    start = module._start_router
+    if (start := getattr(module, "_start_router", None)) is None:
+        return
 
     def start_router(*args: Any, **kwargs: Any) -> Any:
         address = start(*args, **kwargs)

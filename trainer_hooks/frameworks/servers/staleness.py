@@ -20,7 +20,7 @@ OWN_ROLLOUTS = (
     "miles.rollout.sglang_rollout.generate_rollout",
     "miles.rollout.inference_rollout.inference_rollout_common.InferenceRolloutFn",
 )
-_OWN_DATA_SOURCES = ("slime.rollout.data_source.", "miles.rollout.data_source.")
+_OWN_DATA_SOURCES = ("slime.rollout.data_source.", "slime.data.data_source.", "miles.rollout.data_source.")
 #: The options with which a sample can be older than its rollout, or come from other servers.
 _KEEP_SAMPLES = (
     "partial_rollout",

@@ -102,14 +102,11 @@ class SlimeRank(FrameworkRank):
                 self._switch_model("actor")
             self._guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s)
             self._engine_lock = CellLock()
-            self._guard_updater()
+            self._guard.install()
         return start
 
     def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
         return TensorBackuper.create(weights, single_tag=None)
-
-    def _guard_updater(self) -> None:
-        self._guard.install()
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Store the handle. Calling the manager, as slime does, would block a replacement during async generation."""

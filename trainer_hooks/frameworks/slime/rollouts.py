@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 
 from megatron_rollout.patches import patch
@@ -20,14 +21,11 @@ def with_megatron_servers(owner: type) -> type:
 
     class WithMegatronServers(owner):
         def __init__(self, *given: object, **named: object) -> None:
-            from slime.backends.sglang_utils import sglang_engine
-            from slime.ray import rollout
-
             from trainer_hooks.frameworks.slime.server import SlimeServerActor, check_engines
 
-            patch(sglang_engine, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
-            if hasattr(rollout, "SGLangEngine"):
-                patch(rollout, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
+            for name, module in list(sys.modules.items()):  # Which modules import the class depends on the commit.
+                if name.startswith("slime.") and hasattr(module, "SGLangEngine"):
+                    patch(module, "SGLangEngine", SlimeServerActor, reason="slime starts Megatron servers.")
             super().__init__(*given, **named)
             args = getattr(self, "args", None)
             authorize_rollout_functions(args)

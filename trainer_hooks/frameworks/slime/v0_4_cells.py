@@ -4,33 +4,33 @@ from __future__ import annotations
 
 import copy
 import functools
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import ray
 from ray.actor import ActorHandle
 from slime.data import batch_builder
+from slime.ray import rollout
 from slime.utils.tensor_backper import TensorBackuper
 
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.pool import ServerPool
+from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.states import Place, ServerEvent
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
 
-#: slime 0.4.0 reuses the engines of a failed run only if the options are unchanged. These options are hidden from it,
-#: because they may legitimately change.
-_WITHHELD = (
-    "output_dir", "inject_fault", "max_cell_restarts", "cell_start_timeout", "cell_progress_timeout", "cross_cell_timeout",
-    "max_run_restarts", "cell_save_timeout", "dashboard_samples_dir",
-)  # fmt: skip
+#: The options of Ray with which an actor outlives its driver, and the next one finds it.
+_DETACHING = {"lifetime", "name", "namespace", "get_if_exists"}
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
 
@@ -47,9 +47,6 @@ class _Rank(SlimeRank):
     def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
         return super()._new_backuper(weights) if hasattr(TensorBackuper, "create") else TensorBackuper(weights)
 
-    def _guard_updater(self) -> None:
-        """Patch nothing, because the source of this version's weight updaters was not available."""
-
     def _copy_backup(self, *, src_tag: str, dst_tag: str) -> None:
         for name, tensor in self.weights_backuper.get(src_tag).items():
             self.weights_backuper.get(dst_tag)[name].copy_(tensor)
@@ -65,7 +62,7 @@ class _Rank(SlimeRank):
 
 
 class _Cells(SlimeCells):
-    #: The values of `_WITHHELD`, and the groups that are running.
+    #: The options that `_withhold` has removed, and the groups that are running.
     withheld: ClassVar[dict[str, object]] = {}
     running: ClassVar[list[_Cells]] = []
 
@@ -94,6 +91,11 @@ class _Cells(SlimeCells):
         starts = super().create(rollout_manager)
         self.running.append(self)
         return starts
+
+    def async_train(self, rollout_id: int, rollout_data_ref: Any, *more: Any, **options: Any) -> list[Any]:
+        if checked := vars(rollout_data_ref[0]).pop("weight_versions", None):  # Only the first role finds them.
+            self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
+        return super().async_train(rollout_id, rollout_data_ref, *more, **options)
 
     def _end(self) -> None:
         if self in self.running:
@@ -158,7 +160,7 @@ class _SlimeRestarts:
         """Do nothing, because slime owns the GPUs."""
 
     def end_update(self, version: int) -> None:
-        ray.get(self._manager.clear_updatable_num_new_engines.remote())
+        ray.get(self._manager.end_update.remote(version, any(self._incarnations.values())))
 
     def begin_rescue(self) -> bool:
         return False
@@ -169,12 +171,36 @@ class _SlimeRestarts:
 
 def _with_borrowed_engines(manager: type) -> type:
     """The actor `serving` owns and restarts the engines, and `servers` is only a copy."""
+    base: Any = with_early_position(manager)
 
-    class BorrowingManager(manager):
+    class BorrowingManager(base):
+        #: The servers' weight version and whether one has restarted, from the first weight update on.
+        _served: tuple[int, bool] | None = None
+        _checked: dict[str, object] | None = None
+
         def __init__(self, *args: object, **kwargs: object) -> None:
+            reason = "The event log decides where a run with cells resumes, and slime's journal could disagree."
+            patch("slime.ray.training_recovery", "training_recovery_enabled", lambda args: False, reason=reason)
             super().__init__(*args, **kwargs)
+            self._versions = VersionCheck(self.args, serves_frozen_models=len(self.servers) > 1)
             unsplit = functools.partial(_SPLITTER.unsplit, self.args)
             patch(self.batch_builder, "split_by_dp", unsplit, reason="The driver splits batches among live cells.")
+
+        def generate(self, rollout_id: int) -> object:
+            boxes = base.generate(self, rollout_id)
+            boxes[0].weight_versions = self._checked  # Only the driver writes the event log.
+            return boxes
+
+        def _get_rollout_data(self, rollout_id: int) -> Sequence[Any]:
+            found: Sequence[Any] = base._get_rollout_data(self, rollout_id)
+            if self._served and not self.args.load_debug_rollout_data:
+                version, has_restarted = self._served
+                self._checked = self._versions.check(found[0], version, version, has_restarted)
+            return found
+
+        def end_update(self, version: int, has_restarted: bool) -> None:
+            self.clear_updatable_num_new_engines()
+            self._served = version, has_restarted
 
         def remove_engine(self, number: int) -> None:
             self.servers = ray.get(self.serving.__ray_call__.remote(_remove_engine, number))
@@ -189,7 +215,7 @@ def _remove_engine(serving: Any, number: int) -> object:
     """Stop one engine as slime's health check would, so that slime restarts it. This runs in `ServingCluster`."""
     groups = serving._updatable_server().server_groups
     group, index = [(group, index) for group in groups for index in range(len(group.engines))][number]
-    next(monitor for monitor in serving._health_monitors if monitor._server_group is group)._kill_engine(index)
+    group.retire_engine(index, timeout=serving.args.rollout_health_check_timeout)
     return serving.servers
 
 
@@ -209,8 +235,25 @@ def _end_cells_first() -> None:
     )
 
 
+def _end_manager_with_driver() -> None:
+    def of_this_driver(**given: object) -> Any:
+        return options(**{name: given[name] for name in given.keys() - _DETACHING})
+
+    reason = "A manager that outlives a run keeps its dataset position, so the next run would skip prompts."
+    options = patch(rollout.RolloutManager, "options", of_this_driver, reason=reason)
+
+
+def _withhold(args: Namespace) -> dict[str, object]:
+    """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
+    groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
+    names = [action.dest for group in groups for action in group._group_actions]
+    return {name: vars(args).pop(name) for name in (*names, "dashboard_samples_dir", "resumes_run") if name in args}
+
+
 def use_trainer_cells(args: Namespace) -> None:
     """Patch slime in the driver, so that its training scripts create trainer cells."""
     _install(_Cells, _with_borrowed_engines)
-    _Cells.withheld = {name: vars(args).pop(name) for name in _WITHHELD if hasattr(args, name)}
+    _Cells.withheld = _withhold(args)
+    args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
+    _end_manager_with_driver()
     _end_cells_first()
