@@ -152,12 +152,16 @@ def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
     assert cells._pairs([0, 2], counts, offsets) == {0: [0, 2, 4, 6], 2: [1, 3, 5]}
 
 
-@slime
 @pytest.mark.parametrize(
     ("faults", "more"),
     [
-        (["after_step:SIGKILL:critic:1@1"], ()),  # The other cells need its values from the start of the rollout.
-        (["after_step:SIGKILL:critic:1@1", "before_vote:SIGKILL:trainer:0@1"], ("--global-batch-size", "16")),
+        # The other cells need the critic's values from the start of the rollout.
+        (["after_step:SIGKILL:critic:1@1", "before_vote:SIGKILL:trainer:0@2"], ()),
+        pytest.param(
+            ["after_step:SIGKILL:critic:1@1", "before_vote:SIGKILL:trainer:0@1"],
+            ("--global-batch-size", "16"),
+            marks=slime,
+        ),
     ],
 )
 def test_a_critic_in_cells(dense: Path, tmp_path: Path, faults: list[str], more: tuple[str, ...]) -> None:

@@ -42,10 +42,7 @@ from trainer_hooks.frameworks.run import Run, run_of
 from trainer_hooks.frameworks.stored_batch import STORED, filler_rows, with_filler
 from trainer_hooks.frameworks.tracking import finish_wandb_on_ranks
 from trainer_hooks.frameworks.train_actor import CellData, CellPlace
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-    Placement,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch, Placement
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +54,10 @@ class FrameworkCells:
 
     It takes the arguments of the framework's own train group.
     """
+
+    #: Whether a critic runs on the actor's GPUs.
+    shares_gpus = True
+    _slots: SlotTable | None = None
 
     def __init__(self, args: Namespace, num_nodes: int, num_gpus_per_node: int, pg: Placement, **options: Any) -> None:
         self.args = args
@@ -147,10 +148,12 @@ class FrameworkCells:
         group, bundles, gpus = self._pg
         if group is None:
             return Hardware()
-        if self.run.slots is None:  # The critic runs on the actor's GPUs.
+        self._slots = self.run.slots
+        if self._slots is None or not self.shares_gpus:
             slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self.run.slots = SlotTable(slots, self.size, self.run.history.excluded_gpus, self._block_size())
-        return SharedHardware(self.run.slots, self._places)
+            self._slots = SlotTable(slots, self.size, self.run.history.excluded_gpus, self._block_size())
+        self.run.slots = self.run.slots or self._slots
+        return SharedHardware(self._slots, self._places)
 
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
@@ -162,7 +165,7 @@ class FrameworkCells:
 
     def _lost_place(self, index: int) -> bool:
         """Return whether the GPUs on which a cell was started have since been lost or excluded."""
-        slots = self.run.slots
+        slots = self._slots
         return slots is not None and (not slots.available(index) or slots.of_cell(index) != self._places[index])
 
     def _start(self, index: int) -> list[ActorHandle]:
@@ -207,11 +210,11 @@ class FrameworkCells:
 
     def _place(self, index: int) -> Placement:
         """Return the cell's current GPUs, and remember that it starts on them."""
-        if self.run.slots is None:
+        if self._slots is None:
             group, bundles, gpus = self._pg
             ranks = slice(index * self.size, (index + 1) * self.size)
             return group, bundles[ranks], gpus[ranks]
-        slots = self.run.slots.of_cell(index)
+        slots = self._slots.of_cell(index)
         self._places[index] = slots
         return slots[0].group, [slot.bundle for slot in slots], [slot.gpu for slot in slots]
 

@@ -5,6 +5,7 @@ Both frameworks look these functions up at each call, so users' scripts, models 
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
 from argparse import Namespace
@@ -12,6 +13,7 @@ from collections.abc import Sequence
 from types import ModuleType
 
 import torch
+from megatron.core import parallel_state as mpu
 from torch.nn import Module
 
 from megatron_rollout.patches import patch
@@ -21,6 +23,7 @@ from trainer_hooks.frameworks.padding import Padding
 from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
 from trainer_hooks.frameworks.tracking import RankTracker
 from trainer_hooks.frameworks.train_actor import FrameworkRank
+from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
 def install(rank: FrameworkRank, model: ModuleType) -> None:
@@ -33,12 +36,12 @@ def install(rank: FrameworkRank, model: ModuleType) -> None:
     _gradients(rank, model)
     _losses(rank, model)
     _steps(rank, model)
+    _values(rank, model)
     _checkpoints(rank, model)
 
 
 def _gradients(rank: FrameworkRank, model: ModuleType) -> None:
     """Reduce gradients across cells, and defer the router bias update until the step is committed."""
-    from megatron.core import parallel_state as mpu
     from megatron.core.utils import get_model_config
 
     # A plain import would return the function of the same name.
@@ -121,6 +124,30 @@ def _steps(rank: FrameworkRank, model: ModuleType) -> None:
         step_over_cells,
         reason="Skip the steps that an earlier attempt has committed.",
         params=("rollout_id", "step_id", "data_iterator", "num_microbatches"),
+    )
+
+
+def _values(rank: FrameworkRank, model: ModuleType) -> None:
+    """Let a critic repeat its values in a retry, and give the actor those of its samples from whichever cell has them."""
+    actor = importlib.import_module(f"{model.__package__}.actor")
+
+    def keep_values(*arguments: object, **options: object) -> object:
+        compute = functools.partial(forward, *arguments, **options)
+        return rank.critic_values(compute) if rank.role == "critic" else compute()
+
+    def advantages_with_values(args: Namespace, data: Batch) -> None:
+        if rank.values is not None and "values" not in data and mpu.is_pipeline_last_stage(ignore_virtual=True):
+            data["values"] = [value.to(torch.cuda.current_device()) for value in rank.values.get("values")]
+        advantages(args, data)
+
+    def weights() -> object:
+        return actor.named_params_and_buffers(rank.args, rank.model)
+
+    backups = actor.TensorBackuper  # The frameworks make none for a critic, and replace this one in an actor.
+    rank.weights_backuper = backups.create(weights, None) if hasattr(backups, "create") else backups(weights)
+    forward = patch(actor, "forward_only", keep_values, reason="A critic's values survive its cell.")
+    advantages = patch(
+        actor, "compute_advantages_and_returns", advantages_with_values, reason="Miles pairs the ranks of the roles."
     )
 
 

@@ -30,6 +30,7 @@ from megatron_rollout import __version__
 from megatron_rollout.compat._adapters import adapted
 from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
+from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
 from trainer_hooks.frameworks.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
@@ -245,3 +246,13 @@ def derive_actor(module: str, name: str, derive: Callable[[type], type]) -> None
     derived = derive(upstream)
     derived.__name__ = derived.__qualname__ = upstream.__name__
     patch(owner, name, ray.remote(derived), reason="The framework starts our subclass of its rollout manager.")
+
+
+def tie_to_driver(manager: Any) -> None:
+    """Start the rollout manager near the driver, and end it with the driver. A kept one would skip prompts."""
+
+    def tied(**given: object) -> object:
+        own = {name: given[name] for name in given.keys() - {"lifetime", "name", "namespace", "get_if_exists"}}
+        return options(**{"scheduling_strategy": near_driver(), **own})
+
+    options = patch(manager, "options", tied, reason="The manager ends with the driver, and not with a worker node.")

@@ -22,12 +22,10 @@ from ray import ObjectRef
 
 from megatron_rollout.patches import patch, patched
 from megatron_rollout.sharding import BATCH_WIDE
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch
 
 if TYPE_CHECKING:
-    from trainer_hooks.cells.ranks.rank import CellRank
+    from trainer_hooks.frameworks.train_actor import FrameworkRank
 
 #: The entry of a stored batch that holds its `StoredSamples`.
 STORED = "stored_samples"
@@ -127,7 +125,7 @@ class _RayWithPut:
         return getattr(self.wrapped, name)
 
 
-def read_shards(rank: CellRank, module: ModuleType | str) -> None:
+def read_shards(rank: FrameworkRank, module: ModuleType | str) -> None:
     """Let `module.process_rollout_data` of slime or miles-rl accept one `Shard` per data-parallel rank."""
 
     def process_shard(*args: object, **kwargs: object) -> Batch:
@@ -135,6 +133,7 @@ def read_shards(rank: CellRank, module: ModuleType | str) -> None:
         shard = given["rollout_data_ref"][given["dp_rank"]]
         columns: Batch = {}
         if isinstance(shard, Shard):
+            rank.rows = shard.schedule["partition"]
             header, columns = shard.load(rank.timeouts.progress_s)
             given["rollout_data_ref"] = [SimpleNamespace(inner=ray.put(header))] * len(given["rollout_data_ref"])
         return process(**given) | columns

@@ -21,9 +21,7 @@ from statistics import fmean
 import ray
 
 from trainer_hooks.cells.train_group import TrainGroup
-from trainer_hooks.frameworks.trainer_protocols import (
-    LogMetrics,
-)
+from trainer_hooks.frameworks.trainer_protocols import LogMetrics
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
 

@@ -54,11 +54,7 @@ from trainer_hooks.frameworks.padding import Padding
 from trainer_hooks.frameworks.rank_process import gradients as gradients
 from trainer_hooks.frameworks.rank_process import outwait_other_cells, set_cpu_affinity
 from trainer_hooks.frameworks.tracking import RankTracker, finish_wandb
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-    DataIterator,
-    WeightBackups,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator, WeightBackups
 
 if TYPE_CHECKING:
     from megatron.core.optimizer import MegatronOptimizer
@@ -103,6 +99,9 @@ class FrameworkRank(CellRank):
     keeps_checkpoint = False
     data: CellData | None = None
     rows: Sequence[int] = ()
+    #: The critic's values for this attempt, and whether the framework's `train` takes them.
+    values: CriticValues | None = None
+    passes_values = False
     #: Whether an attempt has started and not completed.
     _unfinished = False
     #: Whether this attempt resumes a rollout that already has committed steps.
@@ -171,7 +170,8 @@ class FrameworkRank(CellRank):
                     self.weights_backuper.backup("actor")
                 self.model[0].config.no_sync_func = None  # The framework asserts this before it sets it.
                 self._unfinished = True
-                external = {} if external_data is None else {"external_data": CriticValues(self, external_data)}
+                self.values = None if external_data is None else CriticValues(self, external_data)
+                external = {"external_data": self.values} if self.values and self.passes_values else {}
                 with self._resuming(rollout_id):
                     self.train(rollout_id, self.data.boxes, **external)
                 self._unfinished = False

@@ -106,6 +106,18 @@ def test_actor_and_critic_resume_from_one_rollout(args, critic, of_actor, of_cri
     assert args.start_rollout_id in (None, expected[1] + 1)
 
 
+def test_miles_critic_resumes_from_its_own_directory(args, tmp_path):
+    (tmp_path / "critic").mkdir()
+    critic = SimpleNamespace(save=str(tmp_path / "critic"))
+    vars(args).update(use_critic=True, num_critic_only_steps=0, critic_load=args.load, critic_save=critic.save)
+    drive(args, range(4))
+    for own, rollout in ((args, 1), (critic, 1), (args, 3)):
+        save(own, rollout)
+    assert prepare_resume(args)
+    assert (loaded(args, "actor"), loaded(args, "critic")) == (1, 1)
+    assert (args.load, args.critic_load) == (args.save, critic.save)
+
+
 def test_both_roles_return_to_the_checkpoint_that_the_run_started_from(args, critic):
     for own in (args, critic):
         own.load, own.finetune = own.save, False

@@ -11,6 +11,7 @@ import ray
 from scripts import alone
 
 from trainer_hooks.chaos.testbed import no_gpu
+from trainer_hooks.frameworks import launch as launcher
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.slime.rollouts import with_megatron_servers
 
@@ -46,17 +47,6 @@ def v0_4(monkeypatch):
 def control(v0_4):
     limits = dict(max_cell_restarts=5, cell_start_timeout=60.0, cross_cell_timeout=60.0)
     return v0_4._SlimeRestarts(Namespace(offload_rollout=False, rollout_external=False, **limits), Manager())
-
-
-def test_the_dataset_position_is_saved_before_the_model(v0_4, monkeypatch):
-    from trainer_hooks.frameworks.cell_group import FrameworkCells
-
-    cells = object.__new__(v0_4._Cells)
-    cells.args = Namespace()
-    cells._manager = manager = Manager()
-    monkeypatch.setattr(FrameworkCells, "save_model", lambda *_: manager.calls.append("model"))
-    cells.save_model(3)
-    assert manager.calls == ["save", "model"]
 
 
 @pytest.mark.parametrize("paused", [False, True])
@@ -115,8 +105,6 @@ def launch(save, **options):
     """Patch slime as the launcher does, and return a function that starts a driver's manager as 0.4.0 does."""
     from slime.ray import placement_group, rollout
 
-    from trainer_hooks.frameworks.slime import cells
-
     named = {}
 
     def actor_options(actor, name=None, lifetime=None, get_if_exists=False, **_):
@@ -136,7 +124,7 @@ def launch(save, **options):
     ray.actor.ActorClass.options = actor_options
     rollout.RolloutManager = ray.remote(KeptManager)
     placement_group.RolloutStartup = mock.Mock()
-    cells.near_driver = lambda: None
+    launcher.near_driver = lambda: None
     args = Namespace(save=str(save), save_interval=2, num_rollout=9, n_samples_per_prompt=1, rollout_shuffle=False)
     args.rollout_function_path = "slime.rollout.sglang_rollout.generate_rollout"
     args.data_source_path = "slime.data.data_source.RolloutDataSourceWithBuffer"

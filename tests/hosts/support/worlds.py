@@ -63,6 +63,12 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
         self.pipe.send(("question", question))
         return self.pipe.recv()
 
+    def connect_roles(self, port: int) -> None:
+        """Join the process group in which miles-rl's actor and critic exchange values, as `connect_actor_critic` does."""
+        self._actor_critic_groups = framework_module("utils.distributed_utils").init_process_group(
+            init_method=f"tcp://127.0.0.1:{port}", world_size=2, rank=int(self.role == "critic"), group_name="roles"
+        )
+
     def sleep(self) -> None:
         """Sleep, and fill weights and gradients with NaN, because a real offload keeps only the weight backups."""
         super().sleep()
@@ -89,13 +95,17 @@ class TrainActor(framework_module("backends.megatron_utils.actor").MegatronTrain
         return logged
 
 
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        return free.getsockname()[1]
+
+
 class World:
     """One Megatron world. If any rank dies, all ranks are ended and `alive` becomes false."""
 
     def __init__(self, actor: type[TrainActor], args: Any, size: int, log: Path, role: str) -> None:
         self.alive, self.pipes, self.processes = True, [], []
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = free_port()
         for rank in range(size):
             ours, theirs = _fork.Pipe()
             process = _fork.Process(target=_serve, args=(actor, size, rank, port, theirs, log), daemon=True)
@@ -270,8 +280,11 @@ def train(host: Harness, size: int, rollouts: int = ROLLOUTS) -> list[dict]:
     world = host.start(size=size)
     critic = host.start(role="critic") if getattr(host.args, "use_critic", False) else []
     start = weights(world)
+    together = critic if FRAMEWORK == "miles" else []
+    if together:
+        call(world + together, "connect_roles", free_port())
     for rollout in range(rollouts):
         batch = host.batch(rollout, dp_size=size)
-        values = [call(critic, "train", rollout, batch)[0][0]] if critic else []
-        call(world, "train", rollout, batch, *values)
+        values = [call(critic, "train", rollout, batch)[0][0]] if critic and not together else []
+        call(world + together, "train", rollout, batch, *values)
     return start + weights(world)

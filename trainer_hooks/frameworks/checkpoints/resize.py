@@ -13,6 +13,7 @@ from argparse import Namespace
 from dataclasses import dataclass
 
 from megatron_rollout.placement import connected_ray
+from trainer_hooks.frameworks.miles.version import is_package
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +39,8 @@ def sizes(args: Namespace) -> list[Size]:
     all_cells = args.num_trainer_cells
     all_rollout = args.rollout_num_gpus or 0
     cell_gpus = args.actor_num_nodes * args.actor_num_gpus_per_node // all_cells
+    if getattr(args, "use_critic", False) and is_package():  # The critic of miles-rl has its own GPUs.
+        cell_gpus *= 2
     has_engines = not (args.debug_train_only or args.rollout_external)
     # These options give each group of engines a fixed number of GPUs.
     fixed = any(getattr(args, name, None) for name in ("sglang_config", "prefill_num_servers", "eval_num_gpus"))

@@ -23,12 +23,12 @@ logger = logging.getLogger(__name__)
 
 _SHARED_SAVE = (
     "The critic overwrites the actor's checkpoints, because both save to the same directory. Give the critic its own "
-    "`save` in --megatron-config-path."
+    "`save` in --megatron-config-path, or --critic-save in Miles."
 )
 #: The options that select the checkpoint of a role.
 _LOAD_OPTIONS = ("load", "ckpt_step", "start_rollout_id", "finetune", "no_load_optim", "no_load_rng", "resumes_run")
 #: Their values for the run that this process resumes, by output directory and role.
-_resumed: dict[tuple[str, str], dict[str, object]] = {}
+_resumed: dict[tuple[Path, str], dict[str, object]] = {}
 
 
 class History:
@@ -211,7 +211,9 @@ def prepare_resume(args: Namespace) -> bool:
         return False
     for role, own in roles.items():
         _select_checkpoint(own, history, rollout)
-        _resumed[args.output_dir, role] = {name: value for name, value in vars(own).items() if name in _LOAD_OPTIONS}
+        _resumed[path.parent.resolve(), role] = {name: vars(own)[name] for name in vars(own).keys() & _LOAD_OPTIONS}
+    if "critic" in roles and hasattr(args, "critic_load"):
+        args.critic_load = roles["critic"].load  # Miles' ranks read this instead of the role's --load.
     # The rollout manager saves and loads the dataset position by the command line's options, not by a role's.
     is_own = any(rollout in history.saved(own.save) for own in roles.values())
     position = args.save if is_own and args.save else args.load
@@ -252,7 +254,7 @@ def _keep_wandb_run(args: Namespace, resumes: bool) -> None:
 
 def load_own_checkpoint(args: Namespace, role: str) -> None:
     """Point a role's options at the checkpoint that `prepare_resume` has chosen for it, if any."""
-    vars(args).update(_resumed.get((args.output_dir, role), {}))
+    vars(args).update(_resumed.get((Path(args.output_dir).resolve(), role), {}))
 
 
 def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
@@ -285,9 +287,16 @@ def _select_checkpoint(args: Namespace, history: History, rollout: int) -> None:
         args.start_rollout_id = rollout + 1
 
 
+def miles_critic_options(args: Namespace) -> Namespace:
+    """Return a copy of Miles' options in which --load and --save are the critic's."""
+    return Namespace(**vars(args) | {"load": args.critic_load, "save": args.critic_save})
+
+
 def _roles(args: Namespace) -> dict[str, Namespace]:
-    """Return a copy of the options for each role. In slime, a role can have its own --load and --save."""
+    """Return a copy of the options for each role. A role can have its own --load and --save."""
     names = ("actor", "critic") if getattr(args, "use_critic", False) else ("actor",)
+    if "critic" in names and hasattr(args, "critic_save"):
+        return {"actor": copy.copy(args), "critic": miles_critic_options(args)}
     if not getattr(args, "megatron_config_path", None):
         return {role: copy.copy(args) for role in names}
     from slime.utils.arguments import parse_megatron_role_args

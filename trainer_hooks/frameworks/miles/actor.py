@@ -17,10 +17,7 @@ from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.miles.push import PushingRank
 from trainer_hooks.frameworks.padding import allow_masked_samples
 from trainer_hooks.frameworks.train_actor import FrameworkRank
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-    DataIterator,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch, DataIterator
 
 #: A mean, or (sum, count).
 _Metric = float | tuple[float, float]

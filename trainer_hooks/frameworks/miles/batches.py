@@ -13,9 +13,7 @@ from trainer_hooks.frameworks.cell_group import FrameworkCells
 from trainer_hooks.frameworks.miles import store as miles_store
 from trainer_hooks.frameworks.stored_batch import STORED
 from trainer_hooks.frameworks.train_actor import CellData
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch
 
 
 class ObjectStoreCells(FrameworkCells):

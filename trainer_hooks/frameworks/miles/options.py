@@ -49,7 +49,7 @@ _REFUSED_OF_LORA = {
 }
 #: Options of Miles that trainer cells restrict, with the supported values.
 _SUPPORTED_IN_CELLS: dict[str, tuple[Any, ...]] = {
-    "use_critic": (False,), "keep_old_actor": (False,), "multi_lora": (False,), "lora_rank": (0,),
+    "keep_old_actor": (False,), "multi_lora": (False,), "lora_rank": (0,),
     "enable_witness": (False,), "check_weights": (False,), "rematerialize_param_from_master_weight": (False,),
     "train_backend": ("megatron",), "worker_comm_backend": ("ray",), "update_weight_transfer_mode": ("broadcast",),
     "control_server_port": (0,),
@@ -156,8 +156,12 @@ def check_trainer_cells(args: argparse.Namespace) -> None:
     ]
     if getattr(args, "indep_dp", False):
         problems.append("--indep-dp: these are Miles' own trainer cells; leave it out")
-    if args.offload_train and not args.colocate:
-        problems.append("--offload-train without --colocate: weights that are offloaded cannot be broadcast")
+    if args.offload_train and not (args.colocate or args.debug_train_only):
+        problems.append("--offload-train without --colocate: offloaded weights cannot be sent; use --no-offload-train")
+    if args.use_critic and is_package():
+        same_size = args.critic_num_nodes * args.critic_num_gpus_per_node == args.world_size
+        if args.kl_coef or args.colocate or not same_size:
+            problems.append("a critic in miles-rl needs as many GPUs as the actor, and no --kl-coef or --colocate")
     on_gpu = getattr(args, "use_precision_aware_optimizer", False) and not args.optimizer_cpu_offload
     if on_gpu and is_package() and args.save and not args.no_save_optim:
         logger.warning("--use-precision-aware-optimizer: miles-rl cannot restart from its state; add --no-save-optim.")

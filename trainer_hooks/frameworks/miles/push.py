@@ -20,7 +20,7 @@ class PushingRank(FrameworkRank):
         """Also restore the weights. Miles does so only when it trains, but a heal needs them earlier."""
         slept = not self.offloading.awake
         super().wake_up(*arguments)
-        if slept:
+        if slept and self.role == "actor":  # An offload keeps a critic's weights.
             self._switch_model("actor")
 
     @contextmanager

@@ -12,12 +12,10 @@ from miles.utils import object_store
 
 from megatron_rollout.patches import patch, require
 from trainer_hooks.frameworks.stored_batch import Put, Shard, store_batch
-from trainer_hooks.frameworks.trainer_protocols import (
-    Batch,
-)
+from trainer_hooks.frameworks.trainer_protocols import Batch
 
 if TYPE_CHECKING:
-    from trainer_hooks.cells.ranks.rank import CellRank
+    from trainer_hooks.frameworks.train_actor import FrameworkRank
 
 
 def store(args: Namespace, batch: Batch) -> Batch:
@@ -64,7 +62,7 @@ def with_stored_samples(manager: Any) -> type:
     return Manager
 
 
-def read_shards(rank: CellRank) -> None:
+def read_shards(rank: FrameworkRank) -> None:
     """Let Miles' trainer accept one `Shard` per data-parallel rank."""
 
     def process_shard(
@@ -73,6 +71,7 @@ def read_shards(rank: CellRank) -> None:
         shard = rollout_data_ref[dp_rank]
         if not isinstance(shard, Shard):
             return process(args, rollout_data_ref, dp_rank, *rest, **options)
+        rank.rows = shard.schedule["partition"]
         header, columns = shard.load(rank.timeouts.progress_s)
         return train_data_conversion.process_rollout_data_shard(args, header | columns), nullcontext()
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import functools
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +13,6 @@ import torch
 from ray.actor import ActorHandle
 from slime.utils.distributed_utils import get_gloo_group
 from slime.utils.routing_replay import RoutingReplay
-from slime.utils.tensor_backper import TensorBackuper
 
 from megatron_rollout.device import preload
 from megatron_rollout.fault_injection import fault_point
@@ -47,17 +45,10 @@ def install(rank: FrameworkRank) -> None:
         rank.add_metrics([pairs])
         return reduce_log(dict(zip(log, map(tuple, pairs.tolist()), strict=True)), **options)
 
-    def forward_over_cells(*arguments: object, **options: object) -> Any:
-        def compute() -> Any:
-            return forward_only(*arguments, **options)
-
-        return rank.critic_values(compute) if rank.role == "critic" else compute()
-
     hooks.install(rank, model)
     allow_masked_samples("slime.backends.megatron_utils.loss")
     read_shards(rank, actor)
     hooks.log_once(rank, logging_utils)
-    forward_only = patch(actor, "forward_only", forward_over_cells, reason="A critic's values survive its cell.")
     contribution = patch(
         train_metric_utils,
         "rollout_log_metric_contribution",
@@ -79,6 +70,7 @@ class SlimeRank(FrameworkRank):
     """A rank of slime's trainer that sends weights only to its own cell's engines."""
 
     install = install
+    passes_values = True
     #: The IDs of the engines that this cell's updater is connected to.
     _holds: tuple[str, ...] = ()
 
@@ -90,13 +82,7 @@ class SlimeRank(FrameworkRank):
 
     def init(self, args: Namespace, role: str, **options: object) -> Any:
         start = super().init(args, role, **options)
-        if role == "critic":  # slime backs up only the actor's weights.
-            from slime.backends.megatron_utils.update_weight.common import named_params_and_buffers
-
-            self.weights_backuper = self._new_backuper(
-                functools.partial(named_params_and_buffers, self.args, self.model)
-            )
-        else:
+        if role == "actor":
             # Without offloading, slime leaves the reference weights in the model. A heal would send them as the policy.
             if self._active_model_tag != "actor":
                 self._switch_model("actor")
@@ -104,9 +90,6 @@ class SlimeRank(FrameworkRank):
             self._engine_lock = CellLock()
             self._guard.install()
         return start
-
-    def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
-        return TensorBackuper.create(weights, single_tag=None)
 
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Store the handle. Calling the manager, as slime does, would block a replacement during async generation."""

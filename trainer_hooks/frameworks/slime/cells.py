@@ -7,15 +7,13 @@ from argparse import Namespace
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import ray
 from ray.actor import ActorHandle
 from slime.ray import actor_group, placement_group, rollout
 
 from megatron_rollout.patches import patch, require
-from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.frameworks import schedule
 from trainer_hooks.frameworks.cell_group import RayWithThreads
-from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.slime import manager as slime_manager
 from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
@@ -55,12 +53,6 @@ class SlimeCells(PushingCells):
         group.set_rollout_manager(self._manager)
         return starts
 
-    def save_model(self, rollout_id: int, force_sync: bool = False) -> Any:
-        """Save the dataset position first. slime saves it last, and silently rewinds the data if it is missing."""
-        if self._manager is not None and getattr(self.args, "rollout_global_dataset", True):
-            ray.get(self._manager.save.remote(rollout_id))
-        return super().save_model(rollout_id, force_sync)
-
     def store(self, batch: Batch) -> Batch:
         return self._splitter().store(self.args, batch)
 
@@ -76,13 +68,6 @@ class SlimeCells(PushingCells):
         return schedule.schedule_cell(build, self.args, self._config, batch[STORED], steps, global_batch_sizes=sizes)
 
 
-def _keep_manager_near_driver() -> None:
-    def near(**given: object) -> Any:
-        return options(**{"scheduling_strategy": near_driver(), **given})
-
-    options = patch(rollout.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager.")
-
-
 def _install(cells: type[SlimeCells], derive_manager: Callable[[type], type]) -> None:
     require(
         "slime.ray.train_actor.TrainRayActor",
@@ -93,7 +78,7 @@ def _install(cells: type[SlimeCells], derive_manager: Callable[[type], type]) ->
     derive_actor("slime.ray.rollout", "RolloutManager", derive_manager)
     patch(actor_group, "ray", RayWithThreads(), reason="Train actors need threads for heartbeats and votes.")
     patch(placement_group, "RayTrainGroup", cells, reason="slime's scripts train in cells.")
-    _keep_manager_near_driver()
+    tie_to_driver(rollout.RolloutManager)
 
 
 def use_trainer_cells(args: Namespace) -> None:

@@ -6,14 +6,12 @@ import copy
 import functools
 from argparse import ArgumentParser, Namespace
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 import ray
 from ray.actor import ActorHandle
 from slime.data import batch_builder
-from slime.ray import rollout
-from slime.utils.tensor_backper import TensorBackuper
 
 from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.health import first_line
@@ -29,8 +27,6 @@ from trainer_hooks.frameworks.slime.actor import SlimeRank
 from trainer_hooks.frameworks.slime.batches import Splitter
 from trainer_hooks.frameworks.slime.cells import SlimeCells, _install
 
-#: The options of Ray with which an actor outlives its driver, and the next one finds it.
-_DETACHING = {"lifetime", "name", "namespace", "get_if_exists"}
 _SPLITTER = Splitter(batch_builder, batch_builder.BatchBuilder.split_by_dp)
 
 
@@ -43,9 +39,6 @@ class _Rank(SlimeRank):
         if not hasattr(self.weights_backuper, "copy"):
             self.weights_backuper.copy = self._copy_backup  # type: ignore[method-assign]
         return start
-
-    def _new_backuper(self, weights: Callable[[], object]) -> TensorBackuper:
-        return super()._new_backuper(weights) if hasattr(TensorBackuper, "create") else TensorBackuper(weights)
 
     def _copy_backup(self, *, src_tag: str, dst_tag: str) -> None:
         for name, tensor in self.weights_backuper.get(src_tag).items():
@@ -235,14 +228,6 @@ def _end_cells_first() -> None:
     )
 
 
-def _end_manager_with_driver() -> None:
-    def of_this_driver(**given: object) -> Any:
-        return options(**{name: given[name] for name in given.keys() - _DETACHING})
-
-    reason = "A manager that outlives a run keeps its dataset position, so the next run would skip prompts."
-    options = patch(rollout.RolloutManager, "options", of_this_driver, reason=reason)
-
-
 def _withhold(args: Namespace) -> dict[str, object]:
     """Remove and return the options that concern only cells. slime reuses servers only if all others are unchanged."""
     groups = [one for one in add_launcher_arguments(ArgumentParser())._action_groups if "cells" in str(one.title)]
@@ -255,5 +240,4 @@ def use_trainer_cells(args: Namespace) -> None:
     _install(_Cells, _with_borrowed_engines)
     _Cells.withheld = _withhold(args)
     args.rollout_global_dataset = True  # This version always saves the dataset position, and has dropped the option.
-    _end_manager_with_driver()
     _end_cells_first()

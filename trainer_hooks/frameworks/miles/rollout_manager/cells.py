@@ -11,16 +11,17 @@ from miles.ray import placement_group
 from miles.ray.utils import Lock
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch
+from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.hardware import _start_near_driver, near_driver
+from trainer_hooks.cells.supervision.hardware import _start_near_driver
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
 from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
-from trainer_hooks.frameworks.launch import derive_actor
+from trainer_hooks.frameworks.checkpoints.resume import miles_critic_options
+from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
 from trainer_hooks.frameworks.servers.control import RolloutServer
 from trainer_hooks.frameworks.servers.updates import LEAVE_BROADCAST_S, UpdatingCells
@@ -146,8 +147,8 @@ class AsyncGroup:
         self.rollout_manager = rollout_manager or self.rollout_manager
         self.cells.set_rollout_manager(self.rollout_manager)
 
-    async def train(self, rollout_id: int, rollout_data: object) -> None:
-        self.cells.async_train(rollout_id, rollout_data)
+    async def train(self, rollout_id: int, rollout_data: object, external_data: Any = None) -> list[ray.ObjectRef]:
+        return self.cells.async_train(rollout_id, rollout_data, external_data)
 
     async def update_weights(self, rollout_id: int | None = None) -> None:
         self.cells.update_weights()
@@ -168,7 +169,7 @@ class AsyncGroup:
         self.cells.clear_memory()
 
 
-def use_group(cells: type[ManagedCells]) -> None:
+def use_group(cells: type[ManagedCells], group_class: type[AsyncGroup] = AsyncGroup) -> None:
     """Make Miles' `create_training_models` create `cells`, and prepare its rollout manager for them."""
 
     def allocate(
@@ -179,17 +180,19 @@ def use_group(cells: type[ManagedCells]) -> None:
         rollout_manager: ActorHandle | None = None,
         **options: object,
     ) -> AsyncGroup:
+        args = miles_critic_options(args) if options["role"] == "critic" else args
         group = cells(args, num_nodes, num_gpus_per_node, pg, num_gpus_per_actor=0.4, **options)
-        return AsyncGroup(group, rollout_manager)
+        return group_class(group, rollout_manager)
 
-    def near(**given: object) -> Any:
-        return manager_options(**{"scheduling_strategy": near_driver(), **given})
-
+    require(
+        "miles.ray.train_actor.TrainRayActor",
+        "_get_current_node_ip_and_free_port",
+        params=("start_port",),
+        reason="Each cell reserves its rendezvous port.",
+    )
     for derive in (with_early_position, with_replaceable_engines):
         derive_actor("miles.ray.placement_group", "RolloutManager", derive)
-    manager_options = patch(
-        placement_group.RolloutManager, "options", near, reason="Losing a worker node must not kill the manager."
-    )
+    tie_to_driver(placement_group.RolloutManager)
     patch(
         placement_group,
         "allocate_train_group",

@@ -14,10 +14,17 @@ from ray.actor import ActorHandle
 
 from megatron_rollout.packing import first_fit_decreasing, schedule_micro_batches
 from megatron_rollout.patches import patch, require
+from trainer_hooks.cells.supervision.hardware import Hardware
 from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.push import PushingRank
-from trainer_hooks.frameworks.miles.rollout_manager.cells import Engines, ManagedCells, RayWithActorClass, use_group
+from trainer_hooks.frameworks.miles.rollout_manager.cells import (
+    AsyncGroup,
+    Engines,
+    ManagedCells,
+    RayWithActorClass,
+    use_group,
+)
 from trainer_hooks.frameworks.padding import allow_masked_samples
 from trainer_hooks.frameworks.stored_batch import STORED, Put, read_shards, redirected_puts, store_batch
 from trainer_hooks.frameworks.train_actor import CellData, FrameworkRank, OverCells, cell_actor
@@ -53,6 +60,7 @@ def install(rank: FrameworkRank) -> None:
     read_shards(rank, "miles.backends.training_utils.data")
     hooks.log_once(rank, tracking_utils)
     patch(actor, "get_data_iterator", micro_batches_of_cell, reason="Use the microbatches that the driver scheduled.")
+    patch(actor, "sync_actor_critic_data", lambda *_: None, reason="The roles train one after the other.")
     patch(log_utils, "gather_log_data", gather_over_cells, reason="Average the rollout metrics across cells.")
     patch(log_utils, "dist", OverCells(rank, metrics=True), reason="Sum the training metrics across cells.")
     patch(distributed_utils, "dist", OverCells(rank, metrics=False), reason="Whiten the advantages across cells.")
@@ -62,6 +70,7 @@ class PypiRank(PushingRank):
     """The mixin that makes miles-rl's train actor a rank of a trainer cell."""
 
     install = install
+    _actor_critic_groups = None
 
     def push(self, version: int, engines: Engines, rollout_manager: ActorHandle) -> None:
         """Send the weights as `version + 1`. Miles gets a stand-in for its manager, which may be busy with a rollout."""
@@ -76,11 +85,22 @@ class PypiRank(PushingRank):
 class PypiCells(ManagedCells):
     """Replaces miles-rl's `RayTrainGroup`."""
 
+    shares_gpus = False
+
     def __init__(self, *arguments: Any, actor_cls: type | None = None, **options: Any) -> None:
         from miles.backends.megatron_utils.actor import MegatronTrainRayActor
 
         super().__init__(*arguments, **options)
         self.actor_class = cell_actor(PypiRank, actor_cls or MegatronTrainRayActor)
+
+    def _hardware(self) -> Hardware:
+        """A critic's GPUs lie between the actor's and the servers'. The actor tracks those of the servers."""
+        if self.args.use_critic:
+            group, bundles, gpus = self._pg
+            own = self.size * self.args.num_trainer_cells
+            servers = 2 * own if self.role == "actor" else len(bundles)
+            self._pg = group, [*bundles[:own], *bundles[servers:]], [*gpus[:own], *gpus[servers:]]
+        return super()._hardware()
 
     def start_actors(self, index: int, args: Namespace, places: Placement, made: list[ActorHandle]) -> list[int]:
         args.use_fault_tolerance = False  # The driver replaces the engines.
@@ -92,7 +112,7 @@ class PypiCells(ManagedCells):
         made[:] = group._actor_handles
         calls = [one.init.remote(args, self.role, with_ref=self._options["with_ref"]) for one in made]
         starts: list[int] = actor_group.ray.get(calls)
-        return starts
+        return starts if self.role == "actor" else [self.next_rollout]  # A critic returns nothing.
 
     def store(self, batch: Batch) -> Batch:
         return store_batch(batch, _package)
@@ -131,6 +151,26 @@ class PypiCells(ManagedCells):
         return [[rows[i] for i in one] for one in first_fit_decreasing([lengths[i] for i in rows], cap)]
 
 
+class _PypiGroup(AsyncGroup):
+    """Scripts start and train both roles at once. Here the critic starts second and trains first, as in later Miles."""
+
+    _critic: _PypiGroup | None = None
+
+    async def init(self) -> list[Any]:
+        return await super().init() if self.cells.role == "actor" else []
+
+    async def connect(self, critic: _PypiGroup) -> None:
+        self._critic = critic
+        critic.cells.next_rollout = self.cells.next_rollout
+        critic.cells.create()
+
+    async def train(self, rollout_id: int, rollout_data: object, external_data: None = None) -> list[ray.ObjectRef]:
+        if rollout_id >= self.cells.next_rollout:
+            values = self._critic and await self._critic.train(rollout_id, rollout_data)
+            self._values = await super().train(rollout_id, rollout_data, values)
+        return self._values
+
+
 def _package(batch: Batch, put: Put) -> None:
     """Split `batch` into one shard per sample with Miles' own function."""
     split = rollout.RolloutManager.__ray_actor_class__._split_train_data_by_dp
@@ -151,11 +191,5 @@ def _with_whole_batches(manager: type) -> type:
 
 def use_trainer_cells(_: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
-    require(
-        "miles.ray.train_actor.TrainRayActor",
-        "_get_current_node_ip_and_free_port",
-        params=("start_port",),
-        reason="Each cell reserves its rendezvous port.",
-    )
     derive_actor("miles.ray.placement_group", "RolloutManager", _with_whole_batches)
-    use_group(PypiCells)
+    use_group(PypiCells, _PypiGroup)

@@ -9,7 +9,7 @@ from miles.ray.train import actor_factory
 from miles.utils.ft_utils.indep_dp import IndepDPInfo
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch, require
+from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.launch import derive_actor
 from trainer_hooks.frameworks.miles.actor import MilesRank
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
@@ -41,12 +41,6 @@ class ReleaseCells(ManagedCells, ObjectStoreCells):
 
 def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
-    require(
-        "miles.ray.train_actor.TrainRayActor",
-        "_get_current_node_ip_and_free_port",
-        params=("start_port",),
-        reason="Each cell reserves its rendezvous port.",
-    )
     args.delay_split_train_data_by_dp = True  # Only the driver knows which cells are alive.
     patch(actor_factory, "ray", RayWithActorClass(CellActor), reason="Create the train actors as ranks of cells.")
     derive_actor("miles.ray.placement_group", "RolloutManager", with_stored_samples)

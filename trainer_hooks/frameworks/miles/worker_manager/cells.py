@@ -6,6 +6,8 @@ import os
 from argparse import Namespace
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
 from typing import Any, cast
 
 import ray
@@ -25,6 +27,7 @@ from trainer_hooks.cells.ranks.rank import CONCURRENCY
 from trainer_hooks.cells.supervision.hardware import Hardware, SlotTable
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
+from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
 from trainer_hooks.frameworks.servers.update_loop import repeat_update
@@ -42,7 +45,15 @@ class WorkerCells(ObjectStoreCells):
         self._started: set[int] = set()
         self._numbers: dict[str, int] = {}
         self._version = 0
+        self._critic: WorkerCells | None = None
+        self._values: list[ray.ObjectRef] = []
         self.cells: Any = None
+
+    def call_critic(self, trainer_id: str, name: str, *arguments: object, **options: object) -> object:
+        """Call the critic's controller, which lives in the actor's process, because the two share one `Run`."""
+        if self._critic is None:
+            self._critic = WorkerCells(trainer_id=trainer_id, deployment_identity=None, role="critic", with_ref=False)
+        return getattr(self._critic, name)(*arguments, **options)
 
     def is_initialized(self) -> bool:
         return self.cells is not None
@@ -51,12 +62,13 @@ class WorkerCells(ObjectStoreCells):
         return self._identity
 
     def init(self, args: Namespace) -> list[Any]:
-        object_store.init_instance(args, contribute_segment=False)
+        if self._wanted["role"] == "actor":
+            object_store.init_instance(args, contribute_segment=False)
         places = ray.get(RayWorkerManager.get_handle().all_gpus.remote(), timeout=args.cell_start_timeout)
         super().__init__(args, args.actor_num_nodes, args.actor_num_gpus_per_node, places, **self._wanted)
-        starts = self.create()
+        self.create()
         self._version = self.run.history.version
-        return starts
+        return [self.next_rollout]  # Miles compares the roles', and an actor may have had nothing to save yet.
 
     def _hardware(self) -> Hardware:
         super()._hardware()
@@ -88,10 +100,10 @@ class WorkerCells(ObjectStoreCells):
         starts: list[int] = RayWithThreads().get(calls)
         return starts
 
-    def train(self, rollout_id: int, rollout_data_pack: RolloutDataPack, external_data: None = None) -> list[Any]:
-        if checked := getattr(rollout_data_pack, "weight_versions", None):
+    def train(self, rollout_id: int, rollout_data_pack: RolloutDataPack, external_data: object = None) -> list[Any]:
+        if self._critic is None and (checked := getattr(rollout_data_pack, "weight_versions", None)):
             self.run.log.append("weight_versions", rollout_id=rollout_id, **checked)
-        self.async_train(rollout_id, rollout_data_pack)
+        self._values = self.async_train(rollout_id, rollout_data_pack, self._critic._values if self._critic else None)
         return []
 
     def update_weights(self, info: UpdatableEngines, rollout_id: int | None = None) -> int | None:
@@ -154,11 +166,27 @@ class WorkerCells(ObjectStoreCells):
         self._end()
 
 
+def _use_one_controller() -> None:
+    async def create_role(args: Namespace, *, handle: Any, trainer_id: str, **options: object) -> object:
+        role = "critic" if args.use_critic and handles else "actor"
+        load_own_checkpoint(args, role)  # Only the driver knows the checkpoint of each role.
+        handles.append(handle)
+        if role == "critic":
+            names = ("init", "train", "save_model", "onload", "offload", "clear_memory", "dispose")
+            handle = SimpleNamespace(**{name: partial(handles[0].call_critic, trainer_id, name) for name in names})
+        return await create(args, handle=handle, trainer_id=trainer_id, **options)
+
+    handles: list[Any] = []
+    reason = "The actor and the critic share an event log and their GPUs."
+    create = patch("miles.ray.placement_group", "create_training_model", create_role, reason=reason)
+
+
 def use_trainer_cells(args: Namespace) -> None:
     """Make Miles train in cells. Call this in the driver."""
     args.delay_split_train_data_by_dp = True  # Only the controller knows which cells are alive.
     args.output_dir = os.path.abspath(args.output_dir)  # The controller has another working directory.
     patch(train, "TRAINER_CONTROLLER_WORKER_CLASS", f"{__name__}.WorkerCells", reason="Train in independent cells.")
+    _use_one_controller()
     patch("miles.ray.wiring", "RayWorkerManager", WorkerManager, reason="Do not wait for the GPUs of a lost node.")
     patch(
         "miles.ray.specs.rollout",

@@ -118,11 +118,12 @@ def _pinned(spec: BaseWorkerSpec) -> BaseWorkerSpec:
 class ReportedHardware(SharedHardware):
     """The trainer's view of the GPUs, which reports every change to the worker manager."""
 
+    _lock = threading.Lock()  # The actor and the critic report the same table.
+    _revisions = itertools.count()
+
     def __init__(self, table: SlotTable, started_on: Mapping[int, list[Slot]]) -> None:
         super().__init__(table, started_on)
         self._manager = WorkerManager.get_handle()
-        self._lock = threading.Lock()
-        self._revisions = itertools.count()
         self._reported: list[Slot] = []
         self._call: Any = None
 
