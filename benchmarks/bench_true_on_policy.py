@@ -2,9 +2,11 @@
 
     python benchmarks/bench_true_on_policy.py [--model qwen3-4b] [--profile] [--quick]
 
-`rollout_ratio` is for the `math` workload of bench_rollouts.py, in the engine without HTTP. `training_ratio` is for the
-forward and backward passes of the built-in trainer, against full activation recomputation, which most scripts of slime use.
-`training_ratio_without_recompute` is against keeping the activations. The targets of the first two are 0.85.
+Rollouts run in the engine without HTTP. `rollout_ratio` is for the `math` workload of bench_rollouts.py, with 32 requests,
+and `rollout_ratio_256_requests` for `medium`. Training is the forward and backward passes of the built-in trainer, against
+full activation recomputation, which most scripts of slime use. `training_ratio` is for samples of up to 2k tokens, and
+`training_ratio_8k_tokens` for samples of 8,192. The targets of these four are 0.85. `training_ratio_without_recompute` is
+against keeping the activations.
 
 The last line is JSON. A run on a GPU without --quick also writes it to --output. On a CPU, --quick only rehearses the
 script in Triton's interpreter, and its ratios mean nothing.
@@ -16,15 +18,15 @@ import argparse
 import functools
 import gc
 import json
+import random
 import runpy
 import statistics
 import tempfile
 import warnings
-from dataclasses import replace
 from pathlib import Path
 
 import torch.distributed as dist
-from bench_training import LONGEST, PROMPT, make_batch, print_profile, seconds
+from bench_training import PROMPT, Batch, make_batch, print_profile, seconds
 from result_file import commit, machine
 from rollout_workloads import WORKLOADS, Workload, conversations
 from shapes import SHAPES, write_checkpoint
@@ -60,7 +62,19 @@ def rollout_speed(checkpoint: str, vocab: int, work: Workload, *, exact: bool) -
     return tokens / taken
 
 
-def training_speed(checkpoint: str, vocab: int, samples: int, *, mode: str, profile: bool) -> float:
+def long_batch(samples: int, tokens: int, vocab: int) -> Batch:
+    """Return a batch like `make_batch`, whose samples all have so many tokens."""
+    rng = random.Random(0)
+    response = tokens - PROMPT
+    columns = {"weights": 1 / (samples * response), "advantages": 0.3, "rollout_log_probs": -5.0}
+    return {
+        "tokens": [rng.choices(range(1, vocab), k=tokens) for _ in range(samples)],
+        "response_lengths": [response] * samples,
+        **{name: [[value] * response] * samples for name, value in columns.items()},
+    }
+
+
+def training_speed(checkpoint: str, batch: Batch, *, mode: str, profile: bool) -> float:
     """Return trained tokens per second. `mode` is "exact", "recompute" or "keep"."""
     from trainer_hooks.trainer.step.driver import TrainSpec
     from trainer_hooks.trainer.step.training_rank import TrainerRank
@@ -70,10 +84,10 @@ def training_speed(checkpoint: str, vocab: int, samples: int, *, mode: str, prof
         dtype="bfloat16" if device.on_gpu() else "float32",
         use_dynamic_batch_size=True,
         max_tokens_per_gpu=9216,
-        max_sequence_length=LONGEST + PROMPT,
+        max_sequence_length=max(map(len, batch["tokens"])),
         true_on_policy=mode == "exact",
     )
-    trainer, batch = TrainerRank(spec), make_batch(samples, vocab)
+    trainer = TrainerRank(spec)
     if mode == "recompute":
         vars(trainer.model.config).update(
             recompute_granularity="full", recompute_method="uniform", recompute_num_layers=1
@@ -95,9 +109,13 @@ def main() -> None:
         if not args.quick:
             parser.error("this needs a GPU; --quick rehearses it on a CPU")
         runpy.run_path(str(HERE.parent / "tests/fast/support/true_on_policy.py"))["use_interpreter"]()
-    model, work, samples = args.model, WORKLOADS["math"], 272
+    model = "tiny-cpu" if args.quick else args.model
+    vocab = SHAPES[model]["vocab_size"]
+    workloads = {"": WORKLOADS["math"], "_256_requests": WORKLOADS["medium"]}
+    batches = {"": make_batch(272, vocab), "_8k_tokens": long_batch(8, 8192, vocab)}
     if args.quick:
-        model, work, samples = "tiny-cpu", replace(work, prompts=1, samples=2, prompt_tokens=8, median=2, longest=2), 1
+        workloads = dict.fromkeys(workloads, Workload(prompts=1, samples=2, prompt_tokens=8, median=2, longest=2))
+        batches = {"": make_batch(1, vocab), "_8k_tokens": long_batch(1, PROMPT + 2, vocab)}
 
     warnings.filterwarnings("ignore")
     device.setup_process()  # This must run before megatron-core is imported.
@@ -107,24 +125,31 @@ def main() -> None:
     init_megatron()
     speeds = {}
     with tempfile.TemporaryDirectory() as directory:
-        given = str(write_checkpoint(model, Path(directory))), SHAPES[model]["vocab_size"]
-        parts = {
-            f"rollout {name}": functools.partial(rollout_speed, *given, work, exact=name == "exact")
-            for name in ("exact", "default")
-        }
-        for mode in ("exact", "recompute", "keep"):
-            parts[f"training {mode}"] = functools.partial(
-                training_speed, *given, samples, mode=mode, profile=args.profile
-            )
+        checkpoint = str(write_checkpoint(model, Path(directory)))
+        parts = {}
+        for size, work in workloads.items():
+            for mode in ("exact", "default"):
+                parts[f"rollout{size} {mode}"] = functools.partial(
+                    rollout_speed, checkpoint, vocab, work, exact=mode == "exact"
+                )
+        for size, batch in batches.items():
+            for mode in ("exact", "recompute") if size else ("exact", "recompute", "keep"):
+                parts[f"training{size} {mode}"] = functools.partial(
+                    training_speed, checkpoint, batch, mode=mode, profile=args.profile
+                )
         for name, part in parts.items():
             speeds[name] = part()
             print(f"{name}: {speeds[name]:.1f} tokens/s", flush=True)
             gc.collect()  # Reference cycles keep the model's memory, which the next part needs.
             device.release_cached_memory()
+
+    def ratio(part: str, against: str) -> float:
+        return round(speeds[f"{part} exact"] / speeds[f"{part} {against}"], 3)
+
     result = {
-        "rollout_ratio": round(speeds["rollout exact"] / speeds["rollout default"], 3),
-        "training_ratio": round(speeds["training exact"] / speeds["training recompute"], 3),
-        "training_ratio_without_recompute": round(speeds["training exact"] / speeds["training keep"], 3),
+        **{f"rollout_ratio{size}": ratio(f"rollout{size}", "default") for size in workloads},
+        **{f"training_ratio{size}": ratio(f"training{size}", "recompute") for size in batches},
+        "training_ratio_without_recompute": ratio("training", "keep"),
         "tokens_per_s": {name: round(speed, 1) for name, speed in speeds.items()},
         "model": model,
         "machine": machine(),

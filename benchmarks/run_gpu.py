@@ -113,7 +113,7 @@ STEPS = (
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
     Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
-    # The targets of `rollout_ratio` and `training_ratio` are 0.85.
+    # The targets of `rollout_ratio` and `training_ratio`, also with 256 requests and 8k tokens, are 0.85.
     Step(
         "true-on-policy-speed",
         "benchmarks/bench_true_on_policy.py --profile --output {out}/true-on-policy-h200.json",
