@@ -1,15 +1,22 @@
 """--true-on-policy in front of the frameworks, with the GPU kernels in Triton's interpreter."""
 
 import argparse
+import contextlib
+import importlib
 import json
+import logging
 import os
 import runpy
+import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
+import transformers
 from framework_runs import LIMIT_S, PLAIN_PYTHON
 from launched import train
+from safetensors.torch import save_file
 from worlds import Harness, TrainActor, World, answers, call, distance, weights, without_failures
 
 from megatron_rollout.config import ConfigError
@@ -18,9 +25,10 @@ from trainer_hooks.chaos.random_trials import _SERVER_MODULES
 from trainer_hooks.chaos.testbed import forks
 from trainer_hooks.chaos.testbed.fork_servers import fork_servers
 from trainer_hooks.chaos.testbed.job import make_job
+from trainer_hooks.chaos.testbed.job import options as local_layers
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.frameworks.args import add_launcher_arguments
-from trainer_hooks.frameworks.on_policy import use_exact_training
+from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.log import iter_events
 
 ROOT = Path(__file__).parents[2]
@@ -29,12 +37,18 @@ SUPPORT = ROOT / "tests/fast/support"
 INTERPRETED = f"--custom-megatron-init-path {__name__}.interpret --micro-batch-size 4 --data-pad-size-multiplier 8"
 TP2 = "--tensor-model-parallel-size 2 --sequence-parallel"
 EP2 = "--expert-model-parallel-size 2 --expert-tensor-parallel-size 1"
+CP2 = "--context-parallel-size 2"
 RECOMPUTE = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 SITE = """
 from trainer_hooks.chaos.testbed.forks import hand_over
 hand_over()
 from true_on_policy import use_interpreter
 use_interpreter()
+import os
+from megatron_rollout.config import EngineConfig
+for_device = EngineConfig.for_device
+dtype = lambda: {"dtype": "bfloat16"} if os.environ.get("TESTBED_BFLOAT16") else {}
+EngineConfig.for_device = lambda kind, **given: for_device(kind, **given | dtype())
 """
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 60)
@@ -73,9 +87,9 @@ def interpreted_servers(tmp_path_factory):
         yield
 
 
-def launch(directory, options, rollouts=3, experts=0):
+def launch(directory, options, rollouts=3, experts=0, prepare=lambda job: None):
     """Run the framework's training script. Return all differences of old logprobs, and each logged metric's values."""
-    make_job(directory / "job", rollouts=rollouts, experts=experts)
+    prepare(make_job(directory / "job", rollouts=rollouts, experts=experts))
     sizes = "--rollout-batch-size 2 --global-batch-size 4 --rollout-max-response-len 4"
     train(directory, f"{INTERPRETED} {sizes} --rollout-temperature 0.8 {options}", rollouts)
     differences = []
@@ -88,11 +102,11 @@ def launch(directory, options, rollouts=3, experts=0):
     return torch.cat(differences), lambda name: [steps[step][f"train/{name}"] for step in sorted(steps)]
 
 
-def assert_exact(differences, metric):
-    """Each of the three rollouts has two steps. Only the second one is off-policy."""
-    assert len(differences) >= 3 * 8 and not differences.any()
-    assert metric("train_rollout_logprob_abs_diff") == metric("train_rollout_logprob_max_diff") == [0.0] * 6
-    assert metric("ppo_kl")[0::2] == [0.0] * 3 and all(metric("ppo_kl")[1::2])
+def assert_exact(differences, metric, rollouts=3):
+    """Each rollout has two steps. Only the second one is off-policy."""
+    assert len(differences) >= rollouts * 8 and not differences.any()
+    assert metric("train_rollout_logprob_abs_diff") == metric("train_rollout_logprob_max_diff") == [0.0, 0.0] * rollouts
+    assert metric("ppo_kl")[0::2] == [0.0] * rollouts and all(metric("ppo_kl")[1::2])
 
 
 def gpus(trainer, server):
@@ -122,6 +136,65 @@ def test_cells_of_tp1_stay_exact_for_a_server_of_tp2_when_one_is_killed(tmp_path
     assert audit(iter_events(tmp_path / "events/events.jsonl"), heals=1).problems == []
 
 
+def transformer_engine_spec(args, config, vp_stage):
+    """Replaces the testbed's `--spec` by the layers that the frameworks build without one."""
+    from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
+
+    return get_gpt_decoder_block_spec(config, use_transformer_engine=True, vp_stage=vp_stage)
+
+
+def replace_by_glm4_moe(job):
+    """Write a GLM-4.5 with the job's sizes. As published, its router bias is float32 and far from 0."""
+    dense = json.loads((job / "hf/config.json").read_text())
+    same = "vocab_size hidden_size num_hidden_layers num_attention_heads num_key_value_heads head_dim intermediate_size"
+    same += " max_position_embeddings tie_word_embeddings eos_token_id pad_token_id bos_token_id rms_norm_eps"
+    config = transformers.Glm4MoeConfig(
+        **{name: dense[name] for name in same.split()},
+        rope_parameters=dense["rope_parameters"] | {"partial_rotary_factor": 0.5},
+        n_routed_experts=8,
+        num_experts_per_tok=2,
+        moe_intermediate_size=32,
+        first_k_dense_replace=0,
+        use_qk_norm=True,
+        architectures=["Glm4MoeForCausalLM"],
+    )
+    torch.manual_seed(0)
+    tensors = {}
+    for name, tensor in transformers.Glm4MoeForCausalLM(config).bfloat16().state_dict().items():
+        layer, _, fused = name.partition(".experts.")
+        for expert, matrices in enumerate(tensor if fused else ()):
+            parts = fused.split("_")[:-1]
+            for part, matrix in zip(parts, matrices.chunk(len(parts)), strict=True):
+                tensors[f"{layer}.experts.{expert}.{part}_proj.weight"] = matrix.clone()
+        if not fused:
+            tensors[name] = 3 + 0.01 * torch.randn(8) if name.endswith("correction_bias") else tensor
+    save_file(tensors, job / "hf/model.safetensors", metadata={"format": "pt"})
+    config.save_pretrained(job / "hf")
+
+
+GLM4_MOE = """--rotary-percent 0.5 --num-experts 8 --moe-router-topk 2 --moe-ffn-hidden-size 32 --moe-grouped-gemm
+    --moe-shared-expert-intermediate-size 32 --moe-token-dispatcher-type alltoall --moe-router-dtype fp32
+    --moe-router-pre-softmax --moe-router-score-function sigmoid --moe-router-enable-expert-bias
+    --moe-router-bias-update-rate 0.001 --moe-router-load-balancing-type seq_aux_loss --moe-aux-loss-coeff 0"""
+IN_BFLOAT16 = {
+    "cp2-tp2": (lambda job: None, f"{gpus(4, 1)} {TP2} {CP2} --rollout-top-p 0.9"),
+    "router-bias": (replace_by_glm4_moe, f"{gpus(1, 1)} {GLM4_MOE}"),
+}
+
+
+@pytest.mark.only("slime")
+@pytest.mark.transformer_engine
+@pytest.mark.parametrize("case", IN_BFLOAT16)
+def test_slime_is_exact_in_bfloat16_over_a_weight_update(tmp_path, monkeypatch, interpreted_servers, case):
+    monkeypatch.setenv("TESTBED_BFLOAT16", "1")
+    prepare, options = IN_BFLOAT16[case]
+    options += f" --true-on-policy --transformer-impl transformer_engine --spec {__name__} transformer_engine_spec"
+    differences, metric = launch(tmp_path, options, rollouts=2, prepare=prepare)
+    print(f"{int(differences.count_nonzero())} of {len(differences)} logprobs differ")
+    assert_exact(differences, metric, rollouts=2)
+    assert "although the samples" not in (tmp_path / "log").read_text()
+
+
 @pytest.mark.only("slime")
 def test_without_the_option_the_logprobs_differ(tmp_path, interpreted_servers):
     differences, metric = launch(tmp_path, gpus(1, 1), rollouts=1)
@@ -134,13 +207,30 @@ def test_miles_own_flag_means_the_same(tmp_path, interpreted_servers):
 
 
 class Recording(TrainActor):
+    def init(self, *arguments, **options):
+        start = super().init(*arguments, **options)
+        self.found = {"log_probs": {}, "ref_log_probs": {}, "gradients": {}, "warnings": []}
+        handler = logging.Handler(logging.WARNING)
+        handler.emit = lambda record: self.found["warnings"].append(record.getMessage())
+        logging.getLogger("trainer_hooks.frameworks.on_policy_rank").addHandler(handler)
+        step = self.optimizer.step
+
+        def record_first_gradients():
+            for name, parameter in self.model[0].named_parameters():
+                self.found["gradients"].setdefault(name, parameter.main_grad.numpy().copy())
+            return step()
+
+        self.optimizer.step = record_first_gradients
+        return start
+
     def compute_log_prob(self, iterators, *rest, **options):
         found = super().compute_log_prob(iterators, *rest, **options)
         tokens = iterators[0].rollout_data["tokens"]
-        self.found = {tuple(t.tolist()): p.tolist() for t, p in zip(tokens, found["log_probs"], strict=True)}
+        name = f"{options['store_prefix']}log_probs"
+        self.found[name] = {tuple(t.tolist()): p.tolist() for t, p in zip(tokens, found[name], strict=True)}
         return found
 
-    def logprobs(self):
+    def recorded(self):
         return self.found
 
 
@@ -150,18 +240,136 @@ def exact_arguments(args, *options):
     use_exact_training(FRAMEWORK, args)
 
 
-def train_once(job, options, ranks=1, dp=1, exact=True):
-    """Return the old logprobs by sample, the gradient norms, and the weights before and after one rollout."""
-    with Harness(job, *f"{INTERPRETED} {options} --actor-num-gpus-per-node {ranks}".split()) as host:
+@contextlib.contextmanager
+def started(job, options, ranks=1, exact=True, layers=local_layers, **settings):
+    given = f"{INTERPRETED} {options} --actor-num-gpus-per-node {ranks}".split()
+    with Harness(job, *given, options=layers) as host:
         if exact:
             exact_arguments(host.args)
+        vars(host.args).update(settings)
         host.worlds = [World(Recording, host.args, ranks, host.log, "actor")]
         without_failures(answers(host.worlds))
+        yield host
+
+
+def train_once(job, options, ranks=1, dp=1, exact=True):
+    """Return the old logprobs by sample, the gradient norms, and the weights before and after one rollout."""
+    with started(job, options, ranks, exact) as host:
         (start,) = weights(host.worlds)
         call(host.worlds, "train", 0, host.batch(0, dp_size=dp))
-        logprobs = {tokens: row for found in call(host.worlds, "logprobs")[0] for tokens, row in found.items()}
+        logprobs = {key: row for found in call(host.worlds, "recorded")[0] for key, row in found["log_probs"].items()}
         norms = [m["train/grad_norm"] for m in call(host.worlds, "metrics")[0][0] if "train/grad_norm" in m]
         return logprobs, norms, start, weights(host.worlds)[0]
+
+
+def record(job, options, *rest, **more):
+    """Return what each rank has recorded in one rollout."""
+    with started(job, options, *rest, **more) as host:
+        call(host.worlds, "train", 0, host.batch(0, dp_size=1))
+        return call(host.worlds, "recorded")[0]
+
+
+def with_transformer_engine(*arguments):
+    return importlib.import_module("trial_runs").with_transformer_engine(*arguments)
+
+
+@pytest.mark.parametrize(
+    ("options", "ranks", "layers"),
+    [
+        pytest.param(
+            TP2, 4, with_transformer_engine, marks=[pytest.mark.transformer_engine, pytest.mark.only("slime")]
+        ),
+        pytest.param(
+            "--qkv-format bshd --cp-comm-type all_gather", 2, local_layers, marks=pytest.mark.only("miles-rl")
+        ),
+    ],
+)
+def test_context_parallelism_changes_no_logprob_and_the_option_no_gradient(dense, options, ranks, layers):
+    common = "--make-vocab-size-divisible-by 2 --micro-batch-size 8"
+    exact, plain = (record(dense, f"{common} {CP2} {options}", ranks, flag, layers) for flag in (True, False))
+    (alone,) = record(dense, common, layers=layers)
+    assert len(alone["log_probs"]) == 16
+    for tokens, row in alone["log_probs"].items():
+        assert sorted(exact[0]["log_probs"][tokens] + exact[-1]["log_probs"][tokens]) == sorted(row)
+    errors = [
+        np.linalg.norm(ours["gradients"][name] - gradient) / np.linalg.norm(gradient)
+        for ours, theirs in zip(exact, plain, strict=True)
+        for name, gradient in theirs["gradients"].items()
+    ]
+    print(f"the largest relative error of {len(errors)} gradients is {max(errors):.1e}")
+    assert all(error < 1e-4 for error in errors)
+
+
+LLAMA_3_1 = dict(
+    rope_type="llama3", factor=8.0, low_freq_factor=1.0, high_freq_factor=4.0, original_max_position_embeddings=8192
+)
+SCALED_ROPE = {
+    "llama3": (LLAMA_3_1 | dict(factor=32.0, original_max_position_embeddings=16), "--use-rope-scaling"),
+    "yarn": (dict(rope_type="yarn", factor=4.0, original_max_position_embeddings=64), ""),
+}
+
+
+def job_with_rope(directory, rope):
+    path = make_job(directory, rollouts=1) / "hf/config.json"
+    config = json.loads(path.read_text())
+    path.write_text(json.dumps(config | {"rope_parameters": config["rope_parameters"] | rope}))
+    return directory
+
+
+@pytest.mark.only("slime")
+@pytest.mark.transformer_engine
+@pytest.mark.parametrize(("kind", "kl"), [("yarn", 0.0), ("llama3", 0.0), ("llama3", 0.1)])
+def test_the_trainer_has_the_rope_of_the_checkpoint(tmp_path, kind, kl):
+    """Without a KL term, the reference model runs the trainer's own modules, from which the gradient also comes."""
+    rope, options = SCALED_ROPE[kind]
+    job = job_with_rope(tmp_path, rope)
+    options += f" --make-vocab-size-divisible-by 2 --use-kl-loss --kl-loss-coef {kl} --ref-load {job}/hf"
+    (exact,), (plain,) = (record(job, options, exact=flag, layers=with_transformer_engine) for flag in (True, False))
+    model = transformers.AutoModelForCausalLM.from_pretrained(job / "hf", dtype=torch.float32)
+
+    @torch.no_grad()
+    def error(logprobs):
+        found = []
+        for tokens, row in logprobs.items():
+            ids = torch.tensor(tokens)
+            expected = model(ids[None]).logits[0, :-1].log_softmax(1).gather(1, ids[1:, None])[-len(row) :, 0]
+            found.append((torch.tensor(row) - expected).abs().max())
+        return max(found)
+
+    assert max(error(exact["log_probs"]), error(exact["ref_log_probs"])) < 1e-5 < 1e-3 < error(plain["log_probs"])
+    assert (exact["ref_log_probs"] == exact["log_probs"]) == bool(kl)
+
+
+@pytest.mark.parametrize(
+    ("rope", "options", "warns"),
+    [({}, "", False), (LLAMA_3_1, "--use-rope-scaling", False), (LLAMA_3_1, "", True)]
+    + [(*case, True) for case in SCALED_ROPE.values()],
+)
+def test_without_the_option_a_rope_that_the_trainer_lacks_is_a_warning(tmp_path, caplog, rope, options, warns):
+    warn_about_rope(Harness(job_with_rope(tmp_path, rope), *options.split()).args)
+    assert ("scales RoPE" in caplog.text) == warns
+
+
+@pytest.mark.only("slime")
+@pytest.mark.parametrize(
+    ("options", "current", "steps"), [("", True, 2), ("--use-rollout-logprobs", True, 1), ("", False, 0)]
+)
+def test_a_difference_on_current_weights_is_a_warning(dense, options, current, steps):
+    """The job's rollout logprobs are made up. Without old logprobs, only the first step has the rollout's weights."""
+    (found,) = record(dense, options, samples_are_current=current)
+    assert len(found["warnings"]) == steps and all("current weights" in line for line in found["warnings"])
+
+
+@pytest.mark.parametrize(
+    ("script", "settings", "current"),
+    [("train.py", {}, True), ("train_async.py", {}, False), ("train.py", {"partial_rollout": True}, False)],
+)
+def test_only_synchronous_rollouts_count_as_current(dense, monkeypatch, script, settings, current):
+    args = Harness(dense).args
+    vars(args).update(settings, load_debug_rollout_data=None)
+    monkeypatch.setattr(sys, "argv", [script])
+    exact_arguments(args)
+    assert args.samples_are_current == current
 
 
 @pytest.mark.only("slime")
@@ -186,9 +394,18 @@ def test_layouts_change_no_logprob_and_the_option_no_gradient(request, job, opti
 
 def test_what_is_not_covered_is_rejected_by_name(experts):
     args = Harness(experts).args
-    vars(args).update(context_parallel_size=2, fp8="e4m3", lora_rank=8, use_rollout_routing_replay=True)
+    vars(args).update(
+        context_parallel_size=2, allgather_cp=True, fp8="e4m3", lora_rank=8, use_rollout_routing_replay=True
+    )
     vars(args).update(expert_tensor_parallel_size=2, tensor_model_parallel_size=16)
     with pytest.raises(ConfigError) as error:
         exact_arguments(args)
-    names = "--context-parallel-size --fp8 --lora-rank --use-rollout-routing-replay --expert-tensor-parallel-size 16"
+    names = "--allgather-cp --fp8 --lora-rank --use-rollout-routing-replay --expert-tensor-parallel-size 16"
     assert len(error.value.problems) == 6 and all(name in str(error.value) for name in names.split())
+
+
+def test_a_server_without_an_exact_layout_is_rejected_by_its_option(dense):
+    args = Harness(dense).args
+    args.rollout_num_gpus_per_engine = 32
+    with pytest.raises(ConfigError, match=r"--rollout-num-gpus-per-engine 32: .* 8 would"):
+        exact_arguments(args)

@@ -40,7 +40,7 @@ from trainer_hooks.frameworks.checkpoints.resize import MoreGpus, fit_to_cluster
 from trainer_hooks.frameworks.checkpoints.restart import fatal_loss, grow, restart
 from trainer_hooks.frameworks.checkpoints.resume import _keep_wandb_run, prepare_resume
 from trainer_hooks.frameworks.nccl import check_nccl
-from trainer_hooks.frameworks.on_policy import use_exact_training
+from trainer_hooks.frameworks.on_policy import use_exact_training, warn_about_rope
 from trainer_hooks.frameworks.servers.versions import check_version
 
 logger = logging.getLogger(__name__)
@@ -165,6 +165,8 @@ def install(framework: Framework) -> None:
                 framework.use_servers(args)
         if args.true_on_policy:
             use_exact_training(framework.name, args)
+        elif wants_megatron(args) and has_engines:
+            warn_about_rope(args)
         if args.num_trainer_cells is not None and not getattr(args, "debug_rollout_only", False):
             use_trainer_cells(framework, args)
         if is_tested:

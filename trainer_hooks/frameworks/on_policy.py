@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import logging
+import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,9 @@ from megatron_rollout.config import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
+from trainer_hooks.frameworks.servers.staleness import VersionCheck
+
+logger = logging.getLogger(__name__)
 
 _NO_REPLAY = "the trainer chooses the rollout's experts without it; leave it out"
 _OWN_PATH = "it bypasses the layers' forward pass; leave it out"
@@ -33,10 +38,17 @@ _UNCOVERED = {
     "overlap_param_gather": "the exact forward pass does not wait for the parameters; leave it out",
     "use_megatron_fsdp": "the exact forward pass needs whole parameters; leave it out",
     "overlap_moe_expert_parallel_comm": _OWN_PATH,
+    "hybrid_context_parallel": "all sequences must have the same CP size; leave it out",
     "fine_grained_activation_offloading": "activations are recomputed instead; leave it out",
 }
 #: The options that are covered with one value only.
-_REQUIRED = {"context_parallel_size": 1, "train_backend": "megatron", "cuda_graph_impl": "none"}
+_REQUIRED = {"train_backend": "megatron", "cuda_graph_impl": "none"}
+#: With these, the model is built from the checkpoint's config.
+_OWN_MODELS = {"megatron_to_hf_mode": "bridge", "train_backend": "fsdp"}
+#: The only scaling of RoPE that the frameworks can give Megatron, with --use-rope-scaling.
+_LLAMA_3_1 = dict(
+    rope_type="llama3", factor=8, low_freq_factor=1, high_freq_factor=4, original_max_position_embeddings=8192
+)
 
 
 def _problems(args: Namespace) -> Iterator[str]:
@@ -48,6 +60,8 @@ def _problems(args: Namespace) -> Iterator[str]:
     for name, value in _REQUIRED.items():
         if (found := getattr(args, name, None)) not in (None, value):
             yield f"--true-on-policy needs --{name.replace('_', '-')} {value}, got {found}"
+    if getattr(args, "allgather_cp", False) and args.context_parallel_size > 1:
+        yield "--true-on-policy excludes --allgather-cp: it covers only the zigzag split of sequences; leave it out"
     if args.rollout_attention_backend not in ("auto", "triton"):
         yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
     architecture, tp = read_architecture(args.hf_checkpoint), args.tensor_model_parallel_size
@@ -58,8 +72,11 @@ def _problems(args: Namespace) -> Iterator[str]:
     yield from exact_problems(architecture, tp=tp)
     if args.rollout_backend == "megatron":
         pp = args.rollout_pipeline_model_parallel_size or getattr(args, "sglang_pp_size", None) or 1
-        server_tp, _ = layout(architecture, max(1, args.rollout_num_gpus_per_engine // pp), pp)
-        yield from exact_problems(architecture, tp=server_tp)
+        gpus = args.rollout_num_gpus_per_engine
+        try:
+            layout(architecture, max(1, gpus // pp), pp, exact=True)
+        except ValueError as error:
+            yield f"--true-on-policy with --rollout-num-gpus-per-engine {gpus}: {error}"
 
 
 def use_exact_training(framework: str, args: Namespace) -> None:
@@ -68,3 +85,19 @@ def use_exact_training(framework: str, args: Namespace) -> None:
     args.given_megatron_init_path = args.custom_megatron_init_path
     args.custom_megatron_init_path = "trainer_hooks.frameworks.on_policy_rank.install"
     args.true_on_policy_framework = framework
+    lags = args.max_rollouts_ahead or args.keep_old_actor or "async" in Path(sys.argv[0]).name
+    args.samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
+
+
+def warn_about_rope(args: Namespace) -> None:
+    """Warn if, without the option, the framework's own model will lack the checkpoint's scaling of RoPE."""
+    a = read_architecture(args.hf_checkpoint)
+    rope = dict(a.rope_scaling)
+    has_own_code = any(vars(args).get(name) == value for name, value in _OWN_MODELS.items())
+    if not rope or a.latent or a.attention_layers or has_own_code or vars(args).get("custom_model_provider_path"):
+        return
+    if not (getattr(args, "use_rope_scaling", False) and _LLAMA_3_1.items() <= rope.items()):
+        logger.warning(
+            "--hf-checkpoint scales RoPE in a way that the framework does not pass to Megatron, so the trainer's "
+            "logprobs will differ from the rollout's; --true-on-policy gives the trainer the same RoPE"
+        )

@@ -10,8 +10,7 @@ import importlib
 import logging
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
@@ -21,9 +20,11 @@ from megatron.core import parallel_state as mpu
 from megatron.core.utils import unwrap_model
 from torch import Tensor
 
-from megatron_rollout.device import device
+from megatron_rollout.device import device, to_device
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.model.rope_tables import use_checkpoint_rope
+from megatron_rollout.packing import pad_length, zigzag_indices
 from megatron_rollout.patches import patch, require
 from megatron_rollout.types import GREEDY_BELOW
 from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
@@ -31,6 +32,8 @@ from trainer_hooks.frameworks.rank_process import keep_router_biases_in_float32
 logger = logging.getLogger(__name__)
 
 _METRIC = "train_rollout_logprob_max_diff"
+_DIFFERENCE = "--true-on-policy: logprobs differ from the rollout's by at most %g"
+_UNEXPECTED = ", although the samples come from the current weights; check the weight updates and your hooks"
 
 
 def install(args: Namespace) -> None:
@@ -58,18 +61,18 @@ def _patch_setup(framework: str) -> ModuleType:
         built = setup(args, role, **options)
         if role == "actor":
             architecture = read_architecture(args.hf_checkpoint)
+            # Only a KL term and the frameworks' own checks compare the reference model with the policy.
+            is_compared = bool(args.kl_coef or args.kl_loss_coef or args.ci_test)
+            logprobs = _Logprobs(architecture.vocab_size, exact_reference=is_compared)
             for chunk in unwrap_model(built[0]):
-                make_exact(chunk, architecture)
+                use_checkpoint_rope(chunk, architecture)
+                make_exact(chunk, architecture, is_on=lambda: logprobs.is_on)
             compare_in_job(f"trainer rank {dist.get_rank()}", fingerprint(architecture, args.params_dtype))
-            _Logprobs(architecture.vocab_size).install(framework, model)
+            logprobs.install(framework, model)
         return built
 
     setup = patch(
-        model,
-        "setup_model_and_optimizer",
-        setup_exact_model,
-        reason="Give the policy the rollout's forward pass.",
-        params=("args", "role"),
+        model, "setup_model_and_optimizer", setup_exact_model, reason="Make the policy exact.", params=("args", "role")
     )
     return model
 
@@ -79,17 +82,21 @@ def _around(ordinary: Callable[..., Any], wrapper: Callable[..., Any]) -> Callab
 
 
 class _Logprobs:
-    """Replaces the values of the framework's logprobs, and keeps their gradient."""
+    """Replaces the values of the framework's logprobs, and keeps their gradient. `is_on` says if a pass is exact."""
 
-    def __init__(self, vocab_size: int) -> None:
+    def __init__(self, vocab_size: int, *, exact_reference: bool = True) -> None:
+        self._exact_reference = exact_reference
         self._vocab_size = vocab_size
+        self.is_on = True
         self._latest: list[Tensor] = []
         self._differences: list[Tensor] = []
+        self._has_old_logprobs = False
 
     def install(self, framework: str, model: ModuleType) -> None:
         name = "get_log_probs_and_entropy"
+        actor = importlib.import_module(f"{framework}.backends.megatron_utils.actor")
         ordinary = require(
-            f"{framework}.backends.megatron_utils.actor",
+            actor,
             "get_log_probs_and_entropy",
             reason="Compute logprobs as the rollout does.",
             params=("logits", "args", "unconcat_tokens", "total_lengths", "response_lengths"),
@@ -101,48 +108,43 @@ class _Logprobs:
         loss, step = _around(model.loss_function, self._loss), _around(model.train_one_step, self._step)
         patch(model, "loss_function", loss, reason="Compare the logprobs with the rollout's.")
         patch(model, "train_one_step", step, reason="Report the largest difference from the rollout's logprobs.")
+        forward = _around(actor.forward_only, self._forward_only)
+        patch(actor, "forward_only", forward, reason="Leave the reference model its own kernels.")
+
+    def _forward_only(self, ordinary: Callable[..., Any], *arguments: object, **options: object) -> Any:
+        self.is_on = self._exact_reference or options.get("store_prefix") != "ref_"
+        return ordinary(*arguments, **options)
 
     def _compute(self, ordinary: Callable[..., Any], logits: Tensor, **options: Any) -> Any:
-        self._latest = self._exact(logits.detach(), **options)
+        if not self.is_on:
+            return ordinary(logits, **options)
+        self._latest = self._exact(logits.detach(), options)
         result = ordinary(logits, **options)
         columns = result[1] if isinstance(result, tuple) else result
         pairs = zip(self._latest, columns["log_probs"], strict=True)
         columns["log_probs"] = [exact + (own - own.detach()) if own.requires_grad else exact for exact, own in pairs]
         return result
 
-    def _exact(
-        self,
-        logits: Tensor,
-        *,
-        args: Namespace,
-        unconcat_tokens: Sequence[Tensor],
-        total_lengths: Sequence[int],
-        response_lengths: Sequence[int],
-        top_p_token_ids: Sequence[Any] | None = None,
-        top_p_token_offsets: Sequence[Any] | None = None,
-        **_: object,
-    ) -> list[Tensor]:
-        """Return each response's logprobs from `logits`, which are [1, pack, vocabulary / TP] or have a row per sample."""
+    def _exact(self, logits: Tensor, options: Mapping[str, Any]) -> list[Tensor]:
+        """Return this rank's logprobs of each response. `logits` are [1, pack, vocabulary / TP], or have a row each."""
         from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
         group, flat = mpu.get_tensor_model_parallel_group(), logits.flatten(0, 1)
-        starts = range(0, len(flat), logits.shape[1]) if len(logits) > 1 else accumulate(total_lengths, initial=0)
-        spans = [
-            slice(start + total - response - 1, start + total - 1)
-            for start, total, response in zip(starts, total_lengths, response_lengths, strict=False)
-        ]
+        own = list(_own_tokens(options))
         targets = flat.new_zeros(len(flat), dtype=torch.long)
-        for span, tokens, response in zip(spans, unconcat_tokens, response_lengths, strict=True):
-            targets[span] = tokens[len(tokens) - response :]
+        samples = zip(own, options["unconcat_tokens"], options["response_lengths"], strict=True)
+        for (rows, indices), tokens, response in samples:
+            targets[rows] = tokens[len(tokens) - response :][indices]
         keep = None
-        if top_p_token_ids is not None and top_p_token_offsets is not None:
+        if options.get("top_p_token_ids") is not None:
             keep = torch.ones_like(flat, dtype=torch.bool)
-            for span, ids, offsets in zip(spans, top_p_token_ids, top_p_token_offsets, strict=True):
-                _keep_nuclei(keep[span], ids, offsets, group.rank() * flat.shape[1])
-        temperature = args.rollout_temperature if args.rollout_temperature >= GREEDY_BELOW else 1.0
-        temperatures = flat.new_full((len(flat),), temperature, dtype=torch.float32)
+            nuclei = zip(own, options["top_p_token_ids"], options["top_p_token_offsets"], strict=True)
+            for (rows, indices), ids, offsets in nuclei:
+                _keep_nuclei(keep, rows, indices, ids, offsets, group.rank() * flat.shape[1])
+        asked = options["args"].rollout_temperature
+        temperatures = flat.new_full((len(flat),), asked if asked >= GREEDY_BELOW else 1.0, dtype=torch.float32)
         found = exact_logprobs(flat, targets, temperatures, self._vocab_size, keep=keep, group=group)
-        return [found[span] for span in spans]
+        return [found[rows] for rows, _ in own]
 
     def _loss(
         self, ordinary: Callable[..., Any], args: Namespace, batch: Mapping[str, Any], *rest: object, **options: object
@@ -151,28 +153,56 @@ class _Logprobs:
         result = ordinary(args, batch, *rest, **options)
         trained = batch.get("log_probs") or self._latest  # The old logprobs, as in the framework's mean difference.
         if trained and batch.get("rollout_log_probs"):
+            self._has_old_logprobs = trained is not self._latest
+            masks = [mask[own] for mask, (_, own) in zip(batch["loss_masks"], _own_tokens(batch), strict=True)]
             difference = (torch.cat(trained) - torch.cat(batch["rollout_log_probs"])).abs()
-            self._differences.append(difference.where(torch.cat(batch["loss_masks"]).bool(), 0.0))
+            self._differences.append(difference.where(torch.cat(masks).bool(), 0.0))
         return result
 
-    def _step(self, ordinary: Callable[..., Any], *arguments: object, **options: object) -> Any:
+    def _step(self, ordinary: Callable[..., Any], *arguments: Any, **options: object) -> Any:
+        args, _, step_id, *_ = arguments
+        self.is_on = True
         self._differences = []
         result = ordinary(*arguments, **options)
         if result[0]:  # Only the last pipeline stage has metrics, and only for a step that it has taken.
-            largest = torch.cat([torch.full((1,), -1.0, device=device()), *self._differences]).max()[None]
-            dist.all_reduce(largest, op=dist.ReduceOp.MAX, group=mpu.get_data_parallel_group())
-            if not largest < 0:
-                result[0][_METRIC] = float(largest)
-                if mpu.get_data_parallel_rank() == mpu.get_tensor_model_parallel_rank() == 0:
-                    logger.info("--true-on-policy: logprobs differ from the rollout's by at most %g", float(largest))
+            group = mpu.get_data_parallel_group(with_context_parallel=True)
+            found = torch.cat([torch.full((1,), -1.0, device=device()), *self._differences]).max()[None]
+            dist.all_reduce(found, op=dist.ReduceOp.MAX, group=group)
+            if not (largest := float(found)) < 0:
+                result[0][_METRIC] = largest
+                if group.rank() == mpu.get_tensor_model_parallel_rank() == 0:
+                    is_wrong = largest != 0 and args.samples_are_current and (self._has_old_logprobs or step_id == 0)
+                    level, remark = (logging.WARNING, _UNEXPECTED) if is_wrong else (logging.INFO, "")
+                    logger.log(level, _DIFFERENCE + remark, largest)
         return result
 
 
-def _keep_nuclei(keep: Tensor, ids: Any, offsets: Any, first: int) -> None:
-    """Restrict each row of `keep` that has a top-p nucleus to it. `first` is the token of this rank's first column."""
-    sizes = torch.as_tensor(offsets, dtype=torch.long, device=keep.device)[: len(keep) + 1].diff()
-    rows = torch.repeat_interleave(sizes)
+def _own_tokens(batch: Mapping[str, Any]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield for each sample the rows of this CP rank's logits that predict response tokens, and which these are."""
+    size = mpu.get_context_parallel_world_size()
+    start = 0
+    lengths = batch.get("max_seq_lens") or batch["total_lengths"]
+    for total, response, length in zip(batch["total_lengths"], batch["response_lengths"], lengths, strict=True):
+        positions = torch.arange(length)
+        if size > 1:
+            positions = zigzag_indices([pad_length(length, 2 * size)], size, mpu.get_context_parallel_rank())
+        indices = positions + 1 - (total - response)
+        rows = ((indices >= 0) & (indices < response)).nonzero()[:, 0]
+        yield to_device(start + rows, device()), to_device(indices[rows], device())
+        start += len(positions)
+
+
+def _keep_nuclei(keep: Tensor, rows: Tensor, indices: Tensor, ids: Any, offsets: Any, first: int) -> None:
+    """Restrict the `rows` of `keep` to the top-p nuclei of a response's tokens at `indices`, where they have one.
+
+    `first` is the token of this rank's first column.
+    """
+    sizes = torch.as_tensor(offsets, dtype=torch.long, device=keep.device).diff()
+    recorded = indices < len(sizes)
+    row_of = torch.full_like(sizes, -1)
+    row_of[indices[recorded]] = rows[recorded]
+    rows = row_of.repeat_interleave(sizes)
     columns = torch.as_tensor(ids, dtype=torch.long, device=keep.device)[: len(rows)] - first
-    ours = (columns >= 0) & (columns < keep.shape[1])
-    keep[: len(sizes)] = (sizes == 0)[:, None]
+    ours = (rows >= 0) & (columns >= 0) & (columns < keep.shape[1])
+    keep[row_of[(row_of >= 0) & (sizes > 0)]] = False
     keep[rows[ours], columns[ours]] = True

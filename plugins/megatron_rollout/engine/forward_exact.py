@@ -14,7 +14,7 @@ from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.engine.images import ImageTokens
 from megatron_rollout.engine.step_inputs import padded
-from megatron_rollout.kernels.exact.attention import plan_attention, plan_sizes
+from megatron_rollout.kernels.exact.attention import plan_attention, plan_sizes, prefill_rows
 from megatron_rollout.kernels.exact.norms import add_norm
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import exact_problems
@@ -46,20 +46,17 @@ class InvariantForward(Forward):
         return self.architecture.num_heads // max(self.architecture.num_kv_heads, self._tp.size())
 
     def _capacities(self, tokens: int) -> dict[str, int]:
-        return (
-            super()._capacities(tokens)
-            | {"visible": tokens}
-            | plan_sizes(tokens, self.config.max_requests, self._group)
-        )
+        plan = plan_sizes(tokens, self.config.max_requests, self._group)
+        return super()._capacities(tokens) | plan | {"visible": tokens}
 
     def _arrays(self, batch: Batch, size: int) -> dict[str, np.ndarray]:
         arrays = super()._arrays(batch, size)
         rows = np.arange(len(batch.slots))
         visible = np.arange(len(batch.tokens)) + (batch.cached + 1 - batch.bounds[:-1]).repeat(batch.counts)
         lengths = arrays["lengths"] + batch.lag * (rows < batch.decoding)
-        plan = plan_attention(
-            batch.counts, lengths, rows * self.table_width, group=self._group, decoding=batch.decoding
-        )
+        few = len(rows) if size <= self.config.max_decode_tokens else batch.decoding  # Small steps have one launch.
+        tiling = dict(group=self._group, decoding=few, rows=prefill_rows(self.rope[0]))
+        plan = plan_attention(batch.counts, lengths, rows * self.table_width, **tiling)
         return arrays | plan | {"visible": padded(visible, size)}
 
     def __call__(self, residual: Tensor, images: ImageTokens | None = None) -> Tensor:

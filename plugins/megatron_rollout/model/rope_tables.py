@@ -26,7 +26,7 @@ def set_frequencies(model: Any, a: Architecture) -> None:
     if not kinds and not a.rope_scaling:
         return
     distinct = dict.fromkeys(kinds or [(a.rope_scaling, a.head_dim)])
-    tables = [_frequencies(a, dict(rope), head_dim) for rope, head_dim in distinct]
+    tables = [frequencies(a, dict(rope), head_dim) for rope, head_dim in distinct]
     patch(model.rotary_pos_emb, "inv_freq", torch.cat(tables), reason="Scale RoPE as transformers does.")
     if len(tables) == 1:
         return
@@ -37,7 +37,29 @@ def set_frequencies(model: Any, a: Architecture) -> None:
         layer.self_attention.register_forward_pre_hook(_with_own_angles, with_kwargs=True)
 
 
-def _frequencies(a: Architecture, rope: dict[str, Any], head_dim: int) -> Tensor:
+def use_checkpoint_rope(model: Any, a: Architecture) -> None:
+    """Give a `GPTModel` that a framework has built the scaled RoPE of `a`, with YaRN's factors on the scores.
+
+    The frameworks cannot tell Megatron these parameters. A model with another kind of RoPE, or width, stays as it is.
+    """
+    width = int(a.head_dim * a.rotary_share)
+    rope = getattr(model, "rotary_pos_emb", None)
+    if rope is None or type(rope).__name__ != "RotaryEmbedding" or 2 * len(rope.inv_freq) != width:
+        return
+    set_frequencies(model, a)
+    factor = a.attention_scale * a.head_dim**-0.5 / (model.config.softmax_scale or a.head_dim**-0.5)
+
+    def scale_queries(_: Any, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+        rotated, others = inputs[0].tensor_split([width], -1)
+        return torch.cat((rotated * (factor * a.rotary_scale), others * factor), -1), *inputs[1:]
+
+    if factor != 1 or a.rotary_scale != 1:
+        for name, module in model.named_modules():
+            if name.endswith(".core_attention"):
+                module.register_forward_pre_hook(scale_queries)
+
+
+def frequencies(a: Architecture, rope: dict[str, Any], head_dim: int) -> Tensor:
     """Return the inverse frequencies, [rotary dim / 2], as transformers computes them."""
     from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 

@@ -27,7 +27,7 @@ from megatron_rollout.engine.cache.cache_size import cache_size, default_max_req
 from megatron_rollout.flags import count, field_values, option_group
 from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.exact.coverage import exact_problems
+from megatron_rollout.model.exact.coverage import SLICES, exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
@@ -148,7 +148,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     if not problems:  # Do not download a model for a command that cannot run.
         args.model_path = local_checkpoint(args.model_path)
     if not is_hub_name(args.model_path):
-        problems += model_problems(args.model_path, args.tp_size, args.pp_size, args.context_length)
+        sizes = args.tp_size, args.pp_size, args.context_length
+        problems += model_problems(args.model_path, *sizes, exact=args.true_on_policy)
     if problems:
         raise ConfigError(problems)
     _settle_layout(args, read_architecture(args.model_path))
@@ -168,9 +169,10 @@ def _settle_layout(args: argparse.Namespace, architecture: Architecture) -> None
     if groups != 1 and reason:
         attention_dp.warn_ignored(groups, reason)
         args.attention_dp = 1
-    args.tp_size, args.pp_size = found = layout(architecture, tp, pp)
+    args.tp_size, args.pp_size = found = layout(architecture, tp, pp, exact=args.true_on_policy)
     if asked != found and args.attention_dp == 1:
-        logger.warning("TP %d x PP %d does not divide this model: the server has TP %d x PP %d", *asked, *found)
+        why = "is not exact" if _fits(architecture, tp, pp) else "does not divide this model"
+        logger.warning("TP %d x PP %d %s: the server has TP %d x PP %d", *asked, why, *found)
 
 
 def option_problems(options: Mapping[str, Any]) -> list[str]:
@@ -205,15 +207,15 @@ def _remedy(name: str, known: Iterable[str]) -> str:
     return f"did you mean --{meant}?" if meant else "leave it out"
 
 
-def layout(architecture: Architecture, tp: int, pp: int) -> tuple[int, int]:
-    """Return (TP, PP) for `tp * pp` ranks, trading TP for PP if `tp` does not divide the model.
+def layout(architecture: Architecture, tp: int, pp: int, *, exact: bool = False) -> tuple[int, int]:
+    """Return (TP, PP) for `tp * pp` ranks, trading TP for PP if `tp` does not divide the model or, if `exact`, `SLICES`.
 
     Raises:
         ValueError: No layout fits. The message names the next smaller rank count that does.
     """
     for ranks in range(tp * pp, 0, -1):
         for stages in (n for n in range(pp, ranks + 1) if ranks % n == 0):
-            if _fits(architecture, ranks // stages, stages):
+            if _fits(architecture, ranks // stages, stages) and not (exact and SLICES % (ranks // stages)):
                 if ranks < tp * pp:
                     raise ValueError(f"{tp * pp} GPUs per server do not divide this model; {ranks} would")
                 return ranks // stages, stages
@@ -231,11 +233,11 @@ def _fits(architecture: Architecture, tp: int, pp: int) -> bool:
     return delta is None or not any(delta.layers.issuperset(stage) for stage in architecture.stages(pp))
 
 
-def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None) -> list[str]:
+def model_problems(checkpoint: str, tp: int, pp: int, context_length: int | None, *, exact: bool = False) -> list[str]:
     """Return the reasons why this layout cannot serve the model, judged from its config.json."""
     try:
         architecture = read_architecture(checkpoint)
-        layout(architecture, tp, pp)
+        layout(architecture, tp, pp, exact=exact)
         architecture.check_context("--context-length", context_length)
     except (ValueError, OSError) as error:
         return [str(error)]

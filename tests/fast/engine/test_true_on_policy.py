@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import os
 import random
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tiny_models
@@ -44,7 +46,7 @@ def run():
             words = layout.split("-")
             sizes = {"tp": 1, "pp": 1} | {word[:2]: int(word[2:]) for word in words if word != "sp"}
             sizes["sequence_parallel"] = "sp" in words
-            return pool(sizes["tp"] * sizes["pp"]).run(_interpreted, function, sizes, *arguments)
+            return pool(sizes["tp"] * sizes["pp"] * sizes.get("cp", 1)).run(_interpreted, function, sizes, *arguments)
 
         yield run
 
@@ -117,6 +119,9 @@ def _slow(*values):
     [
         ("qwen3", "tp1", "tp2-sp", 0),
         ("qwen2_moe", "tp2", "pp2", 3),
+        _slow("qwen3", "tp1", "cp2", 0),
+        _slow("qwen3_moe", "tp1", "tp2-sp-cp2", 0),
+        _slow("qwen3", "tp1", "cp4", 1),
         _slow("qwen3", "tp8", "tp2-sp-pp2", 2),
         _slow("qwen3_moe", "tp2-sp-pp2", "tp4", 4),
         _slow("glm4_moe", "tp4", "tp1", 1),
@@ -175,7 +180,9 @@ def _gradient_error(layout, path):
 
 
 @pytest.mark.interpreter
-@pytest.mark.parametrize(("family", "layout"), [("qwen2_moe", "tp2-sp"), _slow("qwen3-tied", "pp2")])
+@pytest.mark.parametrize(
+    ("family", "layout"), [("qwen2_moe", "tp2-sp"), _slow("qwen3-tied", "pp2"), _slow("qwen3", "cp2")]
+)
 def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, layout):
     assert max(run(layout, _gradient_error, checkpoint(family))) < 1e-4
 
@@ -217,14 +224,94 @@ def test_a_trainer_that_would_compute_something_else_is_stopped(run, checkpoint)
     run("tp1", _check_guards, checkpoint("qwen3"))
 
 
+def _check_power(layout, hidden):
+    """Plant another order of sums in one tile at a time. That changes about 2 in 10,000 results in bfloat16."""
+    from triton.runtime.interpreter import InterpreterBuilder, TensorHandle
+
+    from megatron_rollout.model.architecture import Architecture, MoEConfig
+    from megatron_rollout.model.exact.probe import fingerprint
+    from megatron_rollout.model.families import ExpertNames
+
+    experts = MoEConfig(frozenset(), 8, 2, 64, 0, True, False, 1.0, None, ExpertNames()) if hidden == 64 else None
+    a = Architecture(1, hidden, 6144, 32, 4, 128, 151936, 4096, 1e-6, 1e6, False, False, True, experts=experts)
+    fingerprint(a, torch.bfloat16)
+    dot = InterpreterBuilder.create_dot
+
+    def in_halves(self, is_faulty, left, right, total, *rest):
+        if not is_faulty(left.data.shape, right.data.shape):
+            return dot(self, left, right, total, *rest)
+        for half in (slice(0, None, 2), slice(1, None, 2)):
+            halves = TensorHandle(left.data[:, half], left.dtype), TensorHandle(right.data[half], right.dtype)
+            total = dot(self, *halves, total, *rest)
+        return total
+
+    products = "plain products, gated products, sliced products" + ", expert products" * bool(experts)
+    for names, is_faulty in ((products, lambda _, right: right[1] == 16), ("attention", lambda left, _: left[0] == 64)):
+        with (
+            mock.patch.object(InterpreterBuilder, "create_dot", functools.partialmethod(in_halves, is_faulty)),
+            pytest.raises(RuntimeError, match=f"depends on its batch in {names}"),
+        ):
+            fingerprint(a, torch.bfloat16)
+
+
+@pytest.mark.interpreter
+@pytest.mark.parametrize("hidden", [64, _slow(1024), _slow(2560)])
+def test_the_start_up_check_notices_another_order_of_sums(run, hidden):
+    run("tp1", _check_power, hidden)
+
+
+@functools.cache
+def _compiled(model):
+    ended = subprocess.run([sys.executable, SUPPORT / "exact_compiled.py", "90", model], capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr[-3000:]
+    return json.loads(ended.stdout.splitlines()[-1])
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_kernels_compile_for_hopper_with_one_order_of_sums():
     """Three batch sizes and two TP sizes share each kernel that reduces floats, and one tensor core instruction."""
-    ended = subprocess.run([sys.executable, SUPPORT / "exact_compiled.py", "90"], capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stderr[-3000:]
-    binaries = json.loads(ended.stdout.splitlines()[-1])
-    assert [len(binaries[name]) for name in ("_add_norm", "_rotate", "_attend", "_choose")] == [1, 1, 1, 1]
+    binaries = _compiled("mixture")
+    assert [len(binaries[name]) for name in ("_add_norm", "_rotate", "_attend", "_choose")] == [1, 1, 2, 1]
     for name in ("_product", "_expert_product", "_attend"):
         assert all(binary["products"] == ["wgmma.mma_async"] for binary in binaries[name])
     assert all(binary["shared_kb"] <= 227 for found in binaries.values() for binary in found)
+    # A warp has whole rows in both tiles, and the same instructions for them.
+    assert sorted(binary["layouts"] for binary in binaries["_attend"]) == [
+        [[warps, 1, 16, 64, 16], [warps, 1, 16, 128, 16]] for warps in (4, 8)
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_kernels_for_hopper_do_not_spill_and_load_ahead():
+    binaries = _compiled("qwen3-4b")
+    for binary in binaries["_attend"] + binaries["_product"]:
+        assert binary["spilled"] == 0 and min(binary["loads_in_flight"]) >= 2
+        assert not binary["serialized"]
+    assert all(len(binary["loads_in_flight"]) == 1 for binary in binaries["_product"]), "one loop covers all slices"
+
+
+@pytest.mark.parametrize("tp", [1, 2])
+def test_products_of_qwen3_4b_fill_a_hopper_gpu(monkeypatch, tp):
+    from megatron_rollout.kernels.exact import products
+
+    launches = []
+
+    def launch(x, weight, bias, out, activation, slices, tile):
+        parts, tokens, width = out.shape
+        launches.append((parts * math.ceil(width / tile[0]) * math.ceil(tokens / tile[1]), min(tile)))
+
+    monkeypatch.delenv("TRITON_INTERPRET", raising=False)
+    monkeypatch.setattr(products, "_launch", launch)
+    monkeypatch.setattr(products, "tree_sum", len)
+    monkeypatch.setattr(products, "multiprocessors", lambda device: 132)
+    empty = functools.partial(torch.empty, dtype=torch.bfloat16, device="meta")
+    for tokens in range(129, 513):
+        products.product(empty(tokens, 2560), empty(6144 // tp, 2560))
+        products.product(empty(tokens, 2560), empty(2 * 9728 // tp, 2560), activation="swiglu")
+        products.product(empty(tokens, 2560), empty(151936 // tp, 2560))
+        for length in (4096 // tp, 9728 // tp):
+            products.sliced_product(empty(tokens, length), empty(2560, length), 8 // tp)
+    programs, sides = zip(*launches, strict=True)
+    assert len(launches) == 5 * 384 and min(programs) >= 120 and min(sides) >= 64

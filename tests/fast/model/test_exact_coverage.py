@@ -1,7 +1,9 @@
 """--true-on-policy rejects by name whatever it does not know."""
 
 import dataclasses
+import re
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +13,7 @@ from megatron_rollout.model.architecture import AttentionConfig
 from megatron_rollout.model.exact.agreement import compare_in_job
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.args import layout
 
 COVERED = ("llama", "qwen2", "qwen3", "qwen3-tied", "qwen3-yarn", "glm", "glm4", "qwen3_moe", "qwen2_moe", "mixtral")
 
@@ -50,6 +53,26 @@ def test_layouts_and_features_are_rejected_by_name(checkpoints):
         (exact_problems(a.with_attention_dp(2)), "attention DP"),
     ):
         assert len(problems) == 1 and name in problems[0]
+
+
+def test_the_manual_names_the_models_whose_scripts_accept_the_option():
+    docs = Path(__file__).parents[3] / "docs"
+    tables = "".join(path.read_text() for path in docs.glob("reference/scripts_*.md"))
+    accepted = set(re.findall(r"(?m)^\| \S+ \| (\w+) \|.* \| yes \|$", tables))
+    sentence = re.search(r"The mode covers (.*?), including", (docs / "true_on_policy.md").read_text(), re.S)[1]
+    types = {"Qwen2": {"qwen2"}, "Qwen3": {"qwen3", "qwen3_moe"}, "MiMo": {"mimo"}}
+    types |= {"GLM-4": {"glm4"}, "GLM-4.5": {"glm4_moe"}, "Llama": set(), "Mixtral": set()}  # The last have no script.
+    names = re.split(r", | and ", re.sub(r" \(.*\)", "", sentence))
+    assert accepted == set().union(*(types[name] for name in names))
+
+
+def test_a_large_server_trades_tp_for_pp(checkpoints):
+    sizes = dict(num_layers=92, num_heads=96, num_kv_heads=8, ffn_hidden_size=12288)  # Those of GLM-4.5.
+    a = dataclasses.replace(read_architecture(checkpoints["qwen3"]), **sizes)
+    assert layout(a, 32, 1) == (32, 1)
+    assert [layout(a, gpus, 1, exact=True) for gpus in (8, 12, 16, 32)] == [(8, 1), (4, 3), (8, 2), (8, 4)]
+    with pytest.raises(ValueError, match="32 GPUs per server do not divide this model; 24 would"):
+        layout(dataclasses.replace(a, num_layers=3), 32, 1, exact=True)
 
 
 def test_a_field_that_is_added_later_is_rejected_unless_it_has_its_default(checkpoints):

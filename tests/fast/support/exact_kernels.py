@@ -35,6 +35,7 @@ def check_products(new, tokens, width, length):
     new.assert_close(plain, torch.cat((gate, up), 1) + bias)
     new.assert_close(gated, F.silu(gate) * up)
     new.assert_close(sliced, gate)
+    new.assert_close(products.probed_product(x, weight[:width], "", 8, products.tiles(x, plain=False)[-1]), gate)
     for tp, count in zip((1, 2, 4, 8), new.rng.sample((1, 17, tokens // 8, tokens - 1), 4), strict=True):
         rows, rank = new.rng.sample(range(tokens), count), new.rng.randrange(tp)
         shard = products.product(x[rows], weight.chunk(tp)[rank], bias.chunk(tp)[rank])
@@ -77,12 +78,13 @@ def check_attention(new, length, width):
         counts, ends = np.array([len(span) for span in spans]), np.array([span.stop for span in spans])
         rows = [position for span in spans for position in span]
         bounds = ends + slack * (np.arange(len(spans)) < decoding)
-        plan = attention.plan_attention(counts, bounds, 0 * ends, group=len(heads), decoding=decoding)
+        tiling = dict(group=len(heads), decoding=decoding, rows=attention.prefill_rows(q))
+        plan = attention.plan_attention(counts, bounds, 0 * ends, **tiling)
         inputs = {
             name: new.ints(array) for name, array in (plan | {"table": table, "visible": np.add(rows, 1)}).items()
         }
         decoded = int(counts[:decoding].sum())
-        return rows, attention.attend(q[rows][:, heads], keys, values, inputs, width**-0.5, decoded), plan
+        return rows, attention.attend(q[rows][:, heads], (keys, values), inputs, width**-0.5, decoded), plan
 
     _, whole, _ = attend([range(length)], [0, 1, 2, 3])
     k, v = (x[table].flatten(0, 1)[:length].transpose(0, 1).float().expand(4, -1, -1) for x in (keys, values))

@@ -20,6 +20,7 @@ def use_interpreter(*_: Any) -> None:
     JITFunction.run = lambda self, *args, **named: interpreted(self.fn).run(*args, **named)
     JITFunction.__call__ = lambda self, *args, **named: interpreted(self.fn)(*args, **named)
     _mend_interpreter()
+    _add_bfloat16()
 
 
 def _mend_interpreter() -> None:
@@ -63,3 +64,37 @@ def _mend_interpreter() -> None:
         return interpreter._LangPatchScope()  # There is nothing to restore.
 
     interpreter._patch_lang = patched_once
+
+
+def _add_bfloat16() -> None:
+    """Round to nearest even, and compute in float32. By itself, the interpreter truncates and multiplies bit patterns."""
+    import numpy as np
+    import triton.language as tl
+    from triton.runtime.interpreter import InterpreterBuilder as Builder
+    from triton.runtime.interpreter import TensorHandle
+
+    cast, dot, binary = Builder.cast_impl, Builder.create_dot, Builder.binary_op
+
+    def wide(x: Any) -> Any:
+        if x.data.dtype != np.uint16 or x.dtype.scalar != tl.bfloat16:
+            return x
+        return TensorHandle((x.data.astype(np.uint32) << 16).view(np.float32), tl.float32)
+
+    def narrow(values: Any) -> Any:
+        bits = np.ascontiguousarray(values, dtype=np.float32).view(np.uint32)
+        rounded = np.where(np.isnan(values), 0x7FC0, (bits + 0x7FFF + (bits >> 16 & 1)) >> 16)
+        return TensorHandle(rounded.astype(np.uint16), tl.bfloat16)
+
+    def cast_impl(self: Any, x: Any, kind: Any) -> Any:
+        return narrow(wide(x).data) if kind.scalar == tl.bfloat16 else cast(self, wide(x), kind)
+
+    def binary_op(self: Any, x: Any, y: Any, function: Any) -> Any:
+        if (widened := wide(x)) is x:
+            return binary(self, x, y, function)
+        out = binary(self, widened, wide(y), function)
+        return out if out.data.dtype == bool else narrow(out.data)
+
+    Builder.cast_impl = cast_impl
+    Builder.binary_op = binary_op
+    Builder.create_dot = lambda self, a, b, *rest: dot(self, wide(a), wide(b), *rest)
+    Builder.get_bf16 = lambda self, value: narrow(np.array([value], dtype=np.float32))

@@ -203,7 +203,6 @@ def test_missing_reward_function_is_rejected(
         (["--rollout-data-parallel-size", "2"], "--num-rollout-cells"),
         (["--num-gpus-per-actor", "1.5"], "must be in (0, 1], got 1.5"),
         (["--true-on-policy"], "--true-on-policy needs a GPU"),
-        (["--true-on-policy", "--context-parallel-size", "2"], "does not cover context parallelism"),
         (["--num-gpus-per-actor", "0.5"], "--colocate or --refit-transport disk"),
         (["--num-gpus-per-actor", "0.5", "--colocate", "--tensor-model-parallel-size", "2"], "here one has 2"),
         (["--rollout-context-parallel-size", "2"], "--rollout-context-parallel-size"),

@@ -1,5 +1,7 @@
 """Estimate the rollout memory of example scripts, and render docs/reference/scripts_FRAMEWORK.md."""
 
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from megatron_rollout.config import EngineConfig
@@ -46,13 +48,17 @@ class Memory:
 
 @dataclass(frozen=True)
 class Example:
-    """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked."""
+    """One script. `problems` lists unsupported features, and `failure` says why the script could not be checked.
+
+    `inexact` lists the further problems with --true-on-policy.
+    """
 
     script: str
     model_type: str
     problems: list[str]
     failure: str = ""
     memory: Memory | None = None
+    inexact: Sequence[str] = ()
 
 
 def estimate_memory(args):
@@ -103,7 +109,8 @@ def render(examples, framework, commit):
 # {framework} example scripts with Megatron rollouts
 
 With `--rollout-backend megatron` added, the options of **{len(accepted)} of {len(examples)}** scripts are accepted.
-Of the {len(serving)} that start rollout servers, the estimate below fits {fitting}.
+Of the {len(serving)} that start rollout servers, the estimate below fits {fitting},
+and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true-on-policy`](../true_on_policy.md).
 
 `tests/hosts/support/scripts.py` generates this page for commit `{commit[:12]}`. It passes each script's options through the
 launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
@@ -120,7 +127,8 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 
 """
     header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
-    text += _table(header, [[one.script, one.model_type, *_memory_columns(one.memory)] for one in accepted])
+    rows = [[one.script, one.model_type, *_memory_columns(one.memory), _exact_column(one)] for one in accepted]
+    text += _table([*header, "`--true-on-policy`"], rows)
     on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
     if slower := [(script, *memory.slowdowns) for script, memory in on_largest.items() if memory.slowdowns[0]]:
         text += f"""
@@ -150,6 +158,17 @@ def _reason(problems):
     for problem in problems:
         by_option.setdefault(problem.partition(": ")[0], problem)
     return "; ".join(by_option.values())
+
+
+def _exact_column(example):
+    """Keep of each problem what it names, without the remedy."""
+    if example.memory is None:
+        return ""
+    names = (
+        re.sub(r"^(--true-on-policy|true_on_policy) (does not cover |excludes )?|[:;] .*", "", p)
+        for p in example.inexact
+    )
+    return f"no: {'; '.join(names)}" if example.inexact else "yes"
 
 
 def _quoted(remedy):

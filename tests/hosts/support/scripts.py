@@ -34,7 +34,7 @@ if __name__ == "__main__":
 
 from script_tables import Example, estimate_memory, render  # noqa: E402
 
-from megatron_rollout.config import ConfigError  # noqa: E402
+from megatron_rollout.config import ConfigError, EngineConfig  # noqa: E402
 from megatron_rollout.model.families import FAMILIES  # noqa: E402
 from megatron_rollout.serve.args import model_problems  # noqa: E402
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module  # noqa: E402
@@ -271,6 +271,23 @@ def parse(words: list[str], model: dict[str, Any], directory: Path) -> argparse.
     at = words.index("--hf-checkpoint") + 1
     sys.argv = ["train.py", *words[:at], str(directory / "model"), *words[at + 1 :], "--rollout-backend", "megatron"]
     install(LAUNCHER.FRAMEWORK)
+    return _parse_args()
+
+
+def exact_problems(directory: str) -> list[str]:
+    """Repeat the last `parse` with --true-on-policy, and return why the launcher or the servers reject that."""
+    sys.argv = [*sys.argv, "--true-on-policy"]
+    try:
+        args = _parse_args()
+        if not args.debug_train_only:
+            cache = str(getattr(args, "sglang_kv_cache_dtype", "auto"))
+            EngineConfig.for_device("cuda", true_on_policy=True, kv_cache_dtype=cache if "fp8" in cache else None)
+    except ConfigError as error:
+        return [_short(line, directory) for line in error.problems]
+    return []
+
+
+def _parse_args() -> argparse.Namespace:
     return framework_module("utils.arguments").parse_args(lambda parser: parser.set_defaults(**SGLANG) or parser)
 
 
@@ -303,7 +320,7 @@ def examine(path: Path, words: list[str], checkout: Path) -> Example:
             ours = model_problems(f"{directory}/model", 1, 1, None) if model["model_type"] else []
             problems = [_short(line, directory) for line in ours]
             return Example(script, model["model_type"], problems, "" if problems else _describe(error))
-        return Example(script, model["model_type"], [], memory=estimate_memory(args))
+        return Example(script, model["model_type"], [], "", estimate_memory(args), exact_problems(directory))
 
 
 def _raise_error(_: argparse.ArgumentParser, message: str) -> None:

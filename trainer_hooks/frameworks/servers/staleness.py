@@ -51,7 +51,7 @@ class VersionCheck:
         versions_of: Callable[[Any], Iterable[object]] = lambda sample: sample.weight_versions,
     ) -> None:
         self._versions_of = versions_of
-        self._within_rollout = (
+        self.within_rollout = (
             args.rollout_function_path in OWN_ROLLOUTS
             and str(getattr(args, "given_data_source_path", args.data_source_path)).startswith(_OWN_DATA_SOURCES)
             and not any(getattr(args, name, None) for name in _KEEP_SAMPLES)
@@ -74,7 +74,7 @@ class VersionCheck:
         self._labels_agree |= any(is_allowed(version, max(first, 1), last) for version in seen)
         self._allows_initial |= "0" in seen and not has_restarted
         newest = None
-        if self._within_rollout and self._labels_agree:
+        if self.within_rollout and self._labels_agree:
             oldest = first
             # Later weights are not stale. The audit reports a version that no server was sent.
             newest = max([last, *(int(version) for version in seen if version.isdecimal())])

@@ -2,8 +2,8 @@
 
 Three rules give that, and a change must keep them:
 
-- A floating-point reduction has one order. Its kernel is compiled once per model: sizes that follow the batch or the
-  parallel layout are arguments on which Triton does not specialize.
+- A floating-point reduction has one order. Sizes that follow the batch or the parallel layout are arguments on which
+  Triton does not specialize. Attention's larger tile only has more warps, each of which does the same.
 - Matrix products may change their tiles, but not the instruction or the order along the inner dimension.
 - No multiplication is fused with an addition, since the compiler would choose differently from kernel to kernel.
 """

@@ -1,4 +1,4 @@
-"""Paged attention with split-KV at fixed positions. Decode, prefill and training run the same compiled kernel.
+"""Paged attention with split-KV at fixed positions. Decode, prefill and training run the same instructions on each row.
 
 Every `SPLIT` keys, counted from the start of the sequence, get an online softmax of their own, and these are merged from
 left to right. It makes no difference whether one program does all of that, or one program per split and then `_merge`.
@@ -6,9 +6,8 @@ left to right. It makes no difference whether one program does all of that, or o
 
 from __future__ import annotations
 
-import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
@@ -17,14 +16,20 @@ import triton.language as tl
 from torch import Tensor
 
 from megatron_rollout.config import INVARIANT_TILE
-from megatron_rollout.kernels.exact.products import shared_memory
+from megatron_rollout.kernels.exact.products import multiprocessors, shared_memory
 
 SPLIT = 512
-#: The query heads in one work item, over all its tokens.
+#: The query heads in one work item, over all its tokens. Four warps compute that many.
 ROWS = 64
 #: The most partial results in a step. Requests that do not fit are not split, which only costs time.
 MOST_PARTS = 4096
 _NO_SCORE = tl.constexpr(-1e30)
+
+
+@triton.jit
+def _nothing(ROWS: tl.constexpr, WIDTH: tl.constexpr):
+    """Return the state of a softmax over no keys: the weighted values, the sum of the weights, and the largest score."""
+    return tl.zeros([ROWS, WIDTH], tl.float32), tl.zeros([ROWS], tl.float32), tl.full([ROWS], _NO_SCORE, tl.float32)
 
 
 @triton.jit
@@ -41,14 +46,24 @@ def _normalized(acc, total):
 
 @triton.jit
 def _softmax(
-    acc, total, largest, q, visible, K, V, BLOCKS, start, stop, scale, block_size, k_block, k_place,
-    D: tl.constexpr, TILE: tl.constexpr, MASKED: tl.constexpr,
+    done, running, q, visible, K, V, BLOCKS, start, stop, scale, block_size, k_block,
+    D: tl.constexpr, TILE: tl.constexpr, SPLIT: tl.constexpr, MASKED: tl.constexpr,
 ):  # fmt: skip
-    """Continue the online softmax over the tiles from `start` to `stop`. A tile that a row cannot see changes nothing."""
+    """Continue the `running` softmax over the tiles from `start` to `stop`, and merge earlier splits into `done`.
+
+    A tile that a row cannot see changes nothing, and neither does merging a split without keys.
+    """
+    acc, total, largest = running
     places, dims = tl.arange(0, TILE), tl.arange(0, q.shape[1])[None]
-    within = (places * k_place)[:, None] * D + dims
+    within = places[:, None] * D + dims
+    block = tl.load(BLOCKS + start // block_size, mask=start < stop, other=0)
     for first in range(start, stop, TILE):
-        at = (tl.load(BLOCKS + first // block_size).to(tl.int64) * k_block + first % block_size * k_place) * D
+        if first % SPLIT == 0:  # At the end of the loop, Triton 3.6 would read `acc` without waiting for its product.
+            done = _merged(*done, acc, total, largest)
+            acc, total, largest = _nothing(q.shape[0], q.shape[1])
+        at = (block.to(tl.int64) * k_block + first % block_size) * D
+        # The table is read one tile ahead. Otherwise that load would take a stage of the pipeline from the keys.
+        block = tl.load(BLOCKS + (first + TILE) // block_size, mask=first + TILE < stop, other=0)
         if MASKED or q.shape[1] != D:
             real = (first + places < stop)[:, None] & (dims < D)
             k, v = tl.load(K + at + within, mask=real, other=0.0), tl.load(V + at + within, mask=real, other=0.0)
@@ -62,63 +77,65 @@ def _softmax(
         acc = tl.dot(weights.to(v.dtype), v, acc * decay[:, None], input_precision="ieee")
         total = total * decay + tl.sum(weights, 1)
         largest = new
-    return acc, total, largest
+    return done, (acc, total, largest)
 
 
-@triton.jit(do_not_specialize=["heads", "group", "block_size", "k_block", "k_place", "k_head"])
+@triton.jit
+def _rows(COUNTS, heads, ROWS: tl.constexpr):
+    """Return each row's token, and its place in [tokens, heads], both counted from the item's first token."""
+    group = tl.load(COUNTS + 4, volatile=True)  # This keeps the compiler from holding the results during the loops.
+    member = tl.arange(0, ROWS) // group
+    return member, member * heads + tl.program_id(0) * group + tl.arange(0, ROWS) % group
+
+
+@triton.jit(do_not_specialize=["kind", "heads", "block_size", "k_block", "k_head"])
 def _attend(
-    Q, K, V, OUT, PARTS, SUMS, TABLE, VISIBLE, COUNTS, ITEMS, scale, heads, group, block_size, k_block, k_place, k_head,
+    Q, K, V, OUT, PARTS, SUMS, TABLE, VISIBLE, COUNTS, ITEMS, kind, scale, heads, block_size, k_block, k_head,
     D: tl.constexpr, D_PAD: tl.constexpr, TILE: tl.constexpr, SPLIT: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
-    """The cache's strides count heads."""
-    kv_head = tl.program_id(0)
-    member, head = tl.arange(0, ROWS) // group, kv_head * group + tl.arange(0, ROWS) % group
+    """Compute the decoding items if `kind` is 0, and the others if it is 1. The cache's strides count heads."""
     dims = tl.arange(0, D_PAD)[None]
-    keys, values = K + kv_head.to(tl.int64) * k_head * D, V + kv_head.to(tl.int64) * k_head * D
-    no_acc, no_total = tl.zeros([ROWS, D_PAD], tl.float32), tl.zeros([ROWS], tl.float32)
-    no_score = tl.full([ROWS], _NO_SCORE, tl.float32)
-    for index in range(tl.program_id(1), tl.load(COUNTS), tl.num_programs(1)):
+    kv_head = tl.program_id(0).to(tl.int64) * k_head * D
+    for index in range(tl.load(COUNTS + kind) + tl.program_id(1), tl.load(COUNTS + kind + 1), tl.num_programs(1)):
         item = ITEMS + index * 6
         blocks, token, count, part = TABLE + tl.load(item), tl.load(item + 1), tl.load(item + 2), tl.load(item + 5)
-        real = member < count
-        inside = real[:, None] & (dims < D)
-        at = ((token + member).to(tl.int64) * heads + head)[:, None] * D + dims
-        q, visible = tl.load(Q + at, mask=inside, other=0.0), tl.load(VISIBLE + token + member, mask=real, other=0)
-        seen_by_all = tl.load(VISIBLE + token) // TILE * TILE
+        at = token.to(tl.int64) * heads * D
+        member, row = _rows(COUNTS, heads, ROWS)
+        q = tl.load(Q + at + row[:, None] * D + dims, mask=(member < count)[:, None] & (dims < D), other=0.0)
+        visible = tl.load(VISIBLE + token + member, mask=member < count, other=0)
+        start = tl.load(item + 3)
         end = tl.minimum(tl.load(item + 4), tl.load(VISIBLE + token + count - 1))
-        acc, total, largest = no_acc, no_total, no_score
-        for start in range(tl.load(item + 3), end, SPLIT):
-            stop = tl.minimum(start + SPLIT, end)
-            middle = tl.minimum(tl.maximum(seen_by_all, start), stop)
-            own_acc, own_total, own_largest = _softmax(
-                no_acc, no_total, no_score, q, visible, keys, values, blocks, start, middle, scale,
-                block_size, k_block, k_place, D, TILE, False,
-            )  # fmt: skip
-            own_acc, own_total, own_largest = _softmax(
-                own_acc, own_total, own_largest, q, visible, keys, values, blocks, middle, stop, scale,
-                block_size, k_block, k_place, D, TILE, True,
-            )  # fmt: skip
-            acc, total, largest = _merged(acc, total, largest, own_acc, own_total, own_largest)
+        seen_by_all = tl.minimum(tl.maximum(tl.load(VISIBLE + token) // TILE * TILE, start), end)
+        done, running = _softmax(
+            _nothing(ROWS, D_PAD), _nothing(ROWS, D_PAD), q, visible, K + kv_head, V + kv_head, blocks,
+            start, seen_by_all, scale, block_size, k_block, D, TILE, SPLIT, False,
+        )  # fmt: skip
+        done, running = _softmax(
+            done, running, q, visible, K + kv_head, V + kv_head, blocks,
+            seen_by_all, end, scale, block_size, k_block, D, TILE, SPLIT, True,
+        )  # fmt: skip
+        acc, total, largest = _merged(*done, *running)
+        member, row = _rows(COUNTS, heads, ROWS)
+        inside = (member < count)[:, None] & (dims < D)
         if part < 0:
-            tl.store(OUT + at, _normalized(acc, total).to(OUT.dtype.element_ty), mask=inside)
+            tl.store(OUT + at + row[:, None] * D + dims, _normalized(acc, total).to(OUT.dtype.element_ty), mask=inside)
         else:
-            row = (part + member) * heads + head
+            row += part * heads
             tl.store(PARTS + row[:, None] * D + dims, acc, mask=inside)
-            tl.store(SUMS + 2 * row, total, mask=real)
-            tl.store(SUMS + 2 * row + 1, largest, mask=real)
+            tl.store(SUMS + 2 * row, total, mask=member < count)
+            tl.store(SUMS + 2 * row + 1, largest, mask=member < count)
 
 
 @triton.jit(do_not_specialize=["heads"])
 def _merge(PARTS, SUMS, OUT, COUNTS, MERGES, heads, D: tl.constexpr, D_PAD: tl.constexpr, AT_ONCE: tl.constexpr):
-    if tl.program_id(0) >= tl.load(COUNTS + 1):
+    if tl.program_id(0) >= tl.load(COUNTS + 3):
         return
     merge = MERGES + tl.program_id(0) * 4
     first, stride = tl.load(merge + 1), tl.load(merge + 3)
     head, dims = tl.program_id(1) * AT_ONCE + tl.arange(0, AT_ONCE), tl.arange(0, D_PAD)[None]
     real = head < heads
     inside = real[:, None] & (dims < D)
-    acc, total = tl.zeros([AT_ONCE, D_PAD], tl.float32), tl.zeros([AT_ONCE], tl.float32)
-    largest = tl.full([AT_ONCE], _NO_SCORE, tl.float32)
+    acc, total, largest = _nothing(AT_ONCE, D_PAD)
     for split in tl.range(0, tl.load(merge + 2), num_stages=6):
         row = (first + split * stride) * heads + head
         acc, total, largest = _merged(
@@ -129,16 +146,26 @@ def _merge(PARTS, SUMS, OUT, COUNTS, MERGES, heads, D: tl.constexpr, D_PAD: tl.c
     tl.store(at, _normalized(acc, total).to(OUT.dtype.element_ty), mask=inside)
 
 
+def prefill_rows(like: Tensor) -> int:
+    """Return the query heads in a work item that does not decode, for queries of this dtype and device.
+
+    Twice the rows halve the reads of the keys. Only on Hopper's tensor cores do twice the warps add in the same order.
+    """
+    if like.is_cuda and (like.element_size() != 2 or torch.cuda.get_device_capability(like.device)[0] != 9):
+        return ROWS
+    return 2 * ROWS
+
+
 def plan_sizes(tokens: int, requests: int, group: int) -> dict[str, int]:
     """Return the most integers in each array of `plan_attention`."""
     items = tokens // (ROWS // group) + requests + MOST_PARTS
-    return {"exact_counts": 2, "exact_merges": 4 * (MOST_PARTS // 2), "exact_items": 6 * items}
+    return {"exact_counts": 5, "exact_merges": 4 * (MOST_PARTS // 2), "exact_items": 6 * items}
 
 
 def plan_attention(
-    counts: np.ndarray, lengths: np.ndarray, offsets: np.ndarray, *, group: int, decoding: int = 0
+    counts: np.ndarray, lengths: np.ndarray, offsets: np.ndarray, *, group: int, decoding: int = 0, rows: int = ROWS
 ) -> dict[str, np.ndarray]:
-    """Cut the attention of a step into work items, the most expensive first.
+    """Cut the attention of a step into work items. Those that decode come first, and then the most expensive.
 
     Args:
         counts: [requests], their tokens in this step.
@@ -146,16 +173,18 @@ def plan_attention(
         offsets: [requests], where their blocks begin in the flat block table.
         group: The query heads per KV head.
         decoding: The number of leading requests that get one item per split, because they have few tokens.
+        rows: The `prefill_rows` of the other requests' items.
 
     Returns:
         `exact_items` [items, 6]: table offset, first token, tokens, first key, end of the keys, and the index of the first
         partial result or -1. `exact_merges` [tokens with partial results, 4]: the token, and the first index, the number
-        and the stride of these. `exact_counts`: the lengths of both.
+        and the stride of these. `exact_counts`: 0, the number of decoding items, the lengths of both, and `group`.
     """
-    queries = ROWS // group
-    request, piece = _spread(-(-counts // queries))
-    skipped = piece * queries
-    token, count = (counts.cumsum() - counts)[request] + skipped, np.minimum(queries, counts[request] - skipped)
+    queries = np.where(np.arange(len(counts)) < decoding, ROWS, rows) // group
+    request, piece = _spread((counts + queries - 1) // queries)
+    skipped = piece * queries[request]
+    token = (counts.cumsum() - counts)[request] + skipped
+    count = np.minimum(queries[request], counts[request] - skipped)
     end = (lengths - counts)[request] + skipped + count
     order = (-end).argsort(kind="stable")
     request, token, count, end = request[order], token[order], count[order], end[order]
@@ -169,10 +198,12 @@ def plan_attention(
     stop = np.where(split[of], np.minimum((number + 1) * SPLIT, end[of]), end[of])
     part = np.where(split[of], first_part[of] + number * count[of], -1)
     items = np.stack((offsets[request[of]], token[of], count[of], number * SPLIT, stop, part), 1)
-    items = items[(number * SPLIT - stop).argsort(kind="stable")]
+    prefills = request[of] >= decoding
+    items = items[np.lexsort((number * SPLIT - stop, prefills))]
     of, member = _spread(split * count)
     merges = np.stack((token[of] + member, first_part[of] + member, splits[of], count[of]), 1)
-    return {"exact_counts": np.array([len(items), len(merges)]), "exact_merges": merges, "exact_items": items}
+    sizes = np.array([0, len(items) - prefills.sum(), len(items), len(merges), group])
+    return {"exact_counts": sizes, "exact_merges": merges, "exact_items": items}
 
 
 def _spread(sizes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -181,34 +212,44 @@ def _spread(sizes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return index, np.arange(len(index)) - (sizes.cumsum() - sizes)[index]
 
 
-@functools.cache
-def _multiprocessors(device: torch.device) -> int:
-    return torch.cuda.get_device_properties(device).multi_processor_count if device.type == "cuda" else 0
-
-
-def attend(q: Tensor, keys: Tensor, values: Tensor, plan: Mapping[str, Tensor], scale: float, decoded: int) -> Tensor:
+def attend(
+    q: Tensor, cache: Sequence[Tensor], plan: Mapping[str, Tensor], scale: float, decoded: int, precise: bool = False
+) -> Tensor:
     """Return the causal attention of `q` [tokens, heads, width], with zeros for tokens that the plan leaves out.
 
     Args:
         q: Contiguous queries.
-        keys, values: [blocks, block size, KV heads, width]. `INVARIANT_TILE` must divide the block size.
+        cache: Keys and values, [blocks, block size, KV heads, width], in which each head of a block is contiguous.
+            `INVARIANT_TILE` must divide the block size.
         plan: The arrays of `plan_attention`, the flat block `table`, and each token's number of `visible` keys.
         scale: The factor on the scores.
-        decoded: An upper bound on the tokens of the decoding requests.
+        decoded: An upper bound on the tokens of the decoding requests. If it covers all tokens, all requests decode.
+        precise: Return float32.
     """
-    (tokens, heads, width), (_, block_size, kv_heads, _) = q.shape, keys.shape
-    group, padded, out = heads // kv_heads, max(16, triton.next_power_of_2(width)), torch.zeros_like(q)
+    tokens, heads, width = q.shape
+    _, block_size, kv_heads, _ = cache[0].shape
+    k_block, _, k_head, _ = (stride // width for stride in cache[0].stride())
+    padded = max(16, triton.next_power_of_2(width))
+    out = torch.zeros_like(q, dtype=torch.float32 if precise else None)
     parts = q.new_empty(MOST_PARTS if decoded else 1, heads, width, dtype=torch.float32)
     sums = parts.new_empty(len(parts), heads, 2)
-    programs = min(max(4 * _multiprocessors(q.device) // kv_heads, 1, tokens // (ROWS // group)), 65535)
     roomy = q.element_size() == 2 and shared_memory(q.device) > 160 * 1024
-    _attend[(kv_heads, programs)](
-        q, keys, values, out, parts, sums, plan["table"], plan["visible"], plan["exact_counts"], plan["exact_items"],
-        scale * math.log2(math.e), heads, group, block_size, *(stride // width for stride in keys.stride()[:3]),
-        D=width, D_PAD=padded, TILE=INVARIANT_TILE, SPLIT=SPLIT, ROWS=ROWS,
-        num_warps=4, num_stages=3 if roomy else 1, enable_fp_fusion=False,
-    )  # fmt: skip
+
+    def launch(kind: int, rows: int) -> None:
+        programs = min(
+            max(4 * multiprocessors(q.device) // kv_heads, 1, tokens // (rows // (heads // kv_heads))), 65535
+        )
+        _attend[(kv_heads, programs)](
+            q, *cache, out, parts, sums, plan["table"], plan["visible"], plan["exact_counts"], plan["exact_items"],
+            kind, scale * math.log2(math.e), heads, block_size, k_block, k_head,
+            D=width, D_PAD=padded, TILE=INVARIANT_TILE, SPLIT=SPLIT, ROWS=rows,
+            num_warps=rows // 16, num_stages=3 if roomy else 1, enable_fp_fusion=False,
+        )  # fmt: skip
+
+    if decoded < tokens:
+        launch(1, prefill_rows(q))
     if decoded:
+        launch(0, ROWS)
         _merge[(min(decoded, MOST_PARTS // 2), triton.cdiv(heads, 4))](
             parts, sums, out, plan["exact_counts"], plan["exact_merges"], heads,
             D=width, D_PAD=padded, AT_ONCE=4, enable_fp_fusion=False,

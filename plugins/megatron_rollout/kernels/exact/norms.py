@@ -83,7 +83,7 @@ def _norm_weight(Q_NORM, K_NORM, is_query, dims, D: tl.constexpr):
 
 def rotate_and_cache(
     qkv: Tensor,
-    cache: tuple[Tensor, Tensor],
+    cache: tuple[Tensor, ...],
     rope: tuple[Tensor, Tensor],
     positions: Tensor,
     places: Tensor,

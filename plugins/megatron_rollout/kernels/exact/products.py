@@ -16,29 +16,31 @@ from torch import Tensor
 from megatron_rollout.kernels.moe import _PAIRS, _count, _place
 
 _INNER = tl.constexpr(64)
-#: With at most this many tokens, each slice of a product gets programs of its own, so that all SMs read weights.
-_FEW_TOKENS = 64
+#: The rows of the weight and the tokens that one program multiplies.
+type Tile = tuple[int, int]
+
+
+@triton.jit
+def _columns(rows, start, LENGTH: tl.constexpr):
+    """Load the `_INNER` columns from `start` of the `rows`, with zeros beyond LENGTH."""
+    k = tl.arange(0, _INNER)[None]
+    if (_INNER - 1) & LENGTH:  # The last tile is not full.
+        out = tl.load(rows[:, None] + k + start, mask=k < LENGTH - start, other=0.0)
+    else:
+        out = tl.load(rows[:, None] + k + start)
+    return out
 
 
 @triton.jit
 def _dots(x, w, LENGTH: tl.constexpr, UP: tl.constexpr):
     """Multiply the rows at `w` by those at `x`, giving [outputs, tokens]. With UP, apply SwiGLU with the rows at w + UP."""
-    k = tl.arange(0, _INNER)[None]
-    x, w = x[:, None] + k, w[:, None] + k
     out = tl.zeros([w.shape[0], x.shape[0]], tl.float32)
     up = out
     for start in range(0, LENGTH, _INNER):
-        if (_INNER - 1) & LENGTH:  # The last tile is not full.
-            inputs = tl.trans(tl.load(x + start, mask=k < LENGTH - start, other=0.0))
-            out = tl.dot(tl.load(w + start, mask=k < LENGTH - start, other=0.0), inputs, out, input_precision="ieee")
-            if UP:
-                second = tl.load(w + UP + start, mask=k < LENGTH - start, other=0.0)
-                up = tl.dot(second, inputs, up, input_precision="ieee")
-        else:
-            inputs = tl.trans(tl.load(x + start))
-            out = tl.dot(tl.load(w + start), inputs, out, input_precision="ieee")
-            if UP:
-                up = tl.dot(tl.load(w + UP + start), inputs, up, input_precision="ieee")
+        inputs = tl.trans(_columns(x, start, LENGTH))
+        out = tl.dot(_columns(w, start, LENGTH), inputs, out, input_precision="ieee")
+        if UP:
+            up = tl.dot(_columns(w + UP, start, LENGTH), inputs, up, input_precision="ieee")
     if UP:
         out = out * tl.sigmoid(out) * up
     return out
@@ -50,14 +52,32 @@ def _add(a, b):
 
 
 @triton.jit
-def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr):
-    """Add the products of COUNT consecutive slices of LENGTH in pairs, rounding each product and each sum."""
-    if COUNT == 1:
-        out = _dots(x, w, LENGTH, 0).to(x.dtype.element_ty)
-    else:
-        HALF: tl.constexpr = COUNT // 2
-        out = _add(_tree(x, w, LENGTH, HALF), _tree(x + HALF * LENGTH, w + HALF * LENGTH, LENGTH, HALF))
-    return out
+def _tree(x, w, LENGTH: tl.constexpr, COUNT: tl.constexpr, DTYPE: tl.constexpr):
+    """Add the products of COUNT consecutive slices of LENGTH in pairs, rounding each product and each sum to DTYPE.
+
+    One loop covers all slices, so that its loads run ahead across their boundaries. `latest`, `two` and `four` are the
+    subtrees that wait for their right halves.
+    """
+    STEPS: tl.constexpr = (LENGTH + _INNER - 1) // _INNER
+    out = tl.zeros([w.shape[0], x.shape[0]], tl.float32)
+    latest = out.to(DTYPE)
+    two = latest
+    four = latest
+    for step in range(COUNT * STEPS):
+        number = step // STEPS
+        start = (step - number * STEPS) * _INNER
+        inputs = tl.trans(_columns(x + number * LENGTH, start, LENGTH))
+        out = tl.dot(_columns(w + number * LENGTH, start, LENGTH), inputs, out, input_precision="ieee")
+        if start + _INNER >= LENGTH:
+            latest = _add(latest, out.to(DTYPE)) if number % 2 == 1 else out.to(DTYPE)
+            if number % 4 == 1:
+                two = latest
+            elif number % 4 == 3:
+                two = _add(two, latest)
+            if number == 3:
+                four = two
+            out = tl.zeros_like(out)
+    return latest if COUNT == 2 else two if COUNT == 4 else _add(four, two)
 
 
 @triton.jit(do_not_specialize=["tokens"])
@@ -76,7 +96,7 @@ def _product(
     x = X + tl.minimum(token, tokens - 1) * LENGTH + part * (SLICES * SLICE)
     w = WEIGHT + tl.minimum(column, WIDTH - 1).to(tl.int64) * LENGTH + part * (SLICES * SLICE)
     if SLICES > 1:
-        out = _tree(x, w, SLICE, SLICES)
+        out = _tree(x, w, SLICE, SLICES, OUT.dtype.element_ty)
     else:
         out = _dots(x, w, SLICE, WIDTH * LENGTH if ACTIVATION == "swiglu" else 0)
     if BIAS is not None:
@@ -93,25 +113,51 @@ def shared_memory(device: torch.device) -> int:
     return torch.cuda.get_device_properties(device).shared_memory_per_block_optin if device.type == "cuda" else 1 << 20
 
 
-def _tiles(tokens: int, x: Tensor, *, weights: int = 1, tree: bool = False) -> dict[str, int]:
-    """Return the launch options for `tokens` rows like `x`, when a program reads tiles of several `weights` at once."""
+@functools.cache
+def multiprocessors(device: torch.device) -> int:
+    """Return the number of SMs, which is 0 without a GPU."""
+    return torch.cuda.get_device_properties(device).multi_processor_count if device.type == "cuda" else 0
+
+
+def tiles(x: Tensor, *, plain: bool) -> list[Tile]:
+    """Return all tiles for inputs like `x`, the smallest first. Only a `plain` product has a single accumulator."""
     if triton.knobs.runtime.interpret:  # The interpreter's time follows the number of programs.
-        return dict(OUTPUTS=128, TOKENS=16 if tokens <= 16 else 128)
-    if tokens <= 128 or x.dtype == torch.float32:
-        outputs, rows, warps, stages = 64, min(64, max(16, triton.next_power_of_2(tokens))), 4, 6 // weights
-    else:
-        roomy = weights == 1 and not tree and tokens > 1024 and shared_memory(x.device) > 160 * 1024
-        outputs, rows, warps, stages = 128, 256 if roomy else 128, 8, 4
-    fitting = shared_memory(x.device) // ((weights * outputs + rows) * _INNER.value * x.element_size())
-    return dict(OUTPUTS=outputs, TOKENS=rows, num_warps=warps, num_stages=min(stages, fitting))
+        return [(128, 16), (128, 128)]
+    found = [(64, 16), (64, 32), (64, 64)]
+    if x.element_size() == 2:
+        found += [(128, 64), (128, 128)]
+        found += [(128, 256)] * (plain and shared_memory(x.device) > 160 * 1024)
+    return found
 
 
-def _launch(x: Tensor, weight: Tensor, bias: Tensor | None, out: Tensor, activation: str, slices: int) -> None:
+def _programs(tile: Tile, width: int, tokens: int) -> int:
+    return triton.cdiv(width, tile[0]) * triton.cdiv(tokens, tile[1])
+
+
+def _best_tile(x: Tensor, tokens: int, width: int, *, plain: bool = False) -> Tile:
+    """Return the largest tile that gives nine in ten SMs a program, or else the smallest that wastes no reads."""
+    possible = tiles(x, plain=plain and tokens > 1024)
+    least = next(tile for tile in possible if tile[1] >= min(tokens, 64))
+    larger = possible[possible.index(least) :] if tokens > 128 else []
+    enough = 0.9 * multiprocessors(x.device)
+    return max((tile for tile in larger if _programs(tile, width, tokens) >= enough), default=least)
+
+
+def _options(tile: Tile, x: Tensor, weights: int) -> dict[str, int]:
+    """Return the launch options of a program that reads tiles of several `weights` at once."""
+    outputs, tokens = tile
+    fitting = shared_memory(x.device) // ((weights * outputs + tokens) * _INNER.value * x.element_size())
+    stages = min(6 // weights if outputs == 64 else 4, fitting)
+    return dict(OUTPUTS=outputs, TOKENS=tokens, num_warps=outputs // 16, num_stages=stages, enable_fp_fusion=False)
+
+
+def _launch(
+    x: Tensor, weight: Tensor, bias: Tensor | None, out: Tensor, activation: str, slices: int, tile: Tile
+) -> None:
     (parts, tokens, width), length = out.shape, x.shape[1]
-    tiles = _tiles(tokens, x, weights=len(weight) // width, tree=slices > parts)
-    _product[(triton.cdiv(tokens, tiles["TOKENS"]) * triton.cdiv(width, tiles["OUTPUTS"]), parts)](
+    _product[(_programs(tile, width, tokens), parts)](
         x.contiguous(), weight.contiguous(), bias, out, tokens, WIDTH=width, LENGTH=length, SLICE=length // slices,
-        SLICES=slices // parts, ACTIVATION=activation, enable_fp_fusion=False, **tiles,
+        SLICES=slices // parts, ACTIVATION=activation, **_options(tile, x, len(weight) // width),
     )  # fmt: skip
 
 
@@ -125,15 +171,26 @@ def product(
     """
     if out is None:
         out = x.new_empty(len(x), len(weight) // (2 if activation == "swiglu" else 1))
-    _launch(x, weight, bias, out[None], activation, 1)
+    _launch(x, weight, bias, out[None], activation, 1, _best_tile(x, *out.shape, plain=activation != "swiglu"))
     return out
 
 
 def sliced_product(x: Tensor, weight: Tensor, slices: int) -> Tensor:
     """Return x · weightᵀ as the `tree_sum` of the products of equal `slices` of the inner dimension."""
-    parts = x.new_empty(slices if len(x) <= _FEW_TOKENS else 1, len(x), len(weight))
-    _launch(x, weight, None, parts, "", slices)
-    return tree_sum(parts)
+    tile = _best_tile(x, len(x), slices * len(weight))
+    parts = 1  # The slices are spread over programs until there are two for each SM.
+    while parts < slices and parts * _programs(tile, len(weight), len(x)) < 2 * multiprocessors(x.device):
+        parts *= 2
+    out = x.new_empty(parts, len(x), len(weight))
+    _launch(x, weight, None, out, "", slices, tile)
+    return tree_sum(out)
+
+
+def probed_product(x: Tensor, weight: Tensor, activation: str, slices: int, tile: Tile) -> Tensor:
+    """Return `product` or `sliced_product` in float32, with one of the `tiles` instead of the best."""
+    out = x.new_empty(1, len(x), len(weight) // (2 if activation == "swiglu" else 1), dtype=torch.float32)
+    _launch(x, weight, None, out, activation, slices, tile)
+    return out[0]
 
 
 @triton.jit
@@ -183,7 +240,9 @@ def _expert_product(
     tl.store(OUT + pair[None] * WIDTH + column[:, None], out, mask=(row < end)[None] & (column < WIDTH)[:, None])
 
 
-def expert_outputs(x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: int, among: int) -> Tensor:
+def expert_outputs(
+    x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: int, among: int, probed: Tile | None = None
+) -> Tensor:
     """Return the unweighted output of each token's experts, [tokens, k, hidden]. It is undefined for absent experts.
 
     Args:
@@ -192,14 +251,14 @@ def expert_outputs(x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: i
         fc1, fc2: [experts, 2 F, hidden] with the gate rows first, and [experts, hidden, F].
         first: The index of the first of these experts.
         among: The number of experts over which `chosen` is spread.
+        probed: One of the `tiles` to use instead of the best. The result is then float32.
     """
     (here, hidden, size), pairs = fc2.shape, chosen.numel()
-    between, out = x.new_empty(pairs, size), x.new_empty(*chosen.shape, hidden)
+    between, out = x.new_empty(pairs, size), x.new_empty(*chosen.shape, hidden, dtype=torch.float32 if probed else None)
     if not pairs:
         return out
     pad = triton.next_power_of_2(here + 1)
-    tiles = _tiles(2 * pairs // among, x, weights=2)
-    rows = tiles["TOKENS"]
+    outputs, rows = tile = probed or _best_tile(x, 2 * pairs // among, here * size)
     ends, tile_ends, following = torch.empty((3, pad), dtype=torch.int32, device=x.device)
     pair = torch.empty(pairs, dtype=torch.int32, device=x.device)
     times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))
@@ -209,9 +268,9 @@ def expert_outputs(x: Tensor, chosen: Tensor, fc1: Tensor, fc2: Tensor, first: i
     _place[(triton.cdiv(pairs, 256),)](chosen, following, pair, pairs, first, EXPERTS=here, PAIRS=256)
     for source, weight, target, each in ((x.contiguous(), fc1, between, chosen.shape[1]), (between, fc2, out, 1)):
         width = target.shape[-1]
-        _expert_product[(min(pairs, pairs // rows + here) * triton.cdiv(width, tiles["OUTPUTS"]),)](
+        _expert_product[(min(pairs, pairs // rows + here) * triton.cdiv(width, outputs),)](
             source, weight, target, pair, ends, tile_ends, WIDTH=width, LENGTH=source.shape[1], CHOSEN=each,
-            GATED=int(target is between), PAD=pad, enable_fp_fusion=False, **tiles,
+            GATED=int(target is between), PAD=pad, **_options(tile, x, 2),
         )  # fmt: skip
     return out
 

@@ -15,15 +15,16 @@ import torch
 from torch import Tensor
 
 from megatron_rollout.config import INVARIANT_TILE
-from megatron_rollout.kernels.exact.attention import attend, plan_attention
+from megatron_rollout.kernels.exact.attention import attend, plan_attention, prefill_rows
 from megatron_rollout.kernels.exact.norms import add_norm, rotate_and_cache
 from megatron_rollout.kernels.exact.products import expert_outputs, product, sliced_product, weighted_sum
 from megatron_rollout.kernels.moe import choose
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES
-from megatron_rollout.model.exact.ranks import Ranks
+from megatron_rollout.model.exact.ranks import Group, Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
-from megatron_rollout.model.rope_tables import _frequencies
+from megatron_rollout.model.rope_tables import frequencies
+from megatron_rollout.packing import zigzag_indices
 
 #: The most tokens that pass through an MLP at once, which bounds the memory for a long prompt.
 _MLP_TOKENS = 32768
@@ -32,7 +33,7 @@ _MLP_TOKENS = 32768
 def inverse_frequencies(a: Architecture) -> Tensor:
     """Return the inverse RoPE frequencies as float64 on the CPU."""
     if a.rope_scaling:
-        return _frequencies(a, dict(a.rope_scaling), a.head_dim).double()
+        return frequencies(a, dict(a.rope_scaling), a.head_dim).double()
     width = int(a.head_dim * a.rotary_share)
     return torch.tensor([a.rope_theta ** (-i / width) for i in range(0, width, 2)], dtype=torch.float64)
 
@@ -48,7 +49,8 @@ class Step:
     """Where the tokens of a forward pass stand.
 
     Attributes:
-        inputs: The `plan` of `attend`, and the `positions` and `places` of `rotate_and_cache`.
+        inputs: The `plan` of `attend`, and the `positions` and `places` of `rotate_and_cache`. With CP, `places`
+            only counts this rank's tokens, and `gathered_places` has those of all ranks' tokens in the cache.
         rope: The result of `rope_tables`.
         decoded: An upper bound on the tokens of decoding requests.
         batch: The number of padded sequences whose tokens alternate, as in megatron-core's [sequence, batch].
@@ -62,17 +64,28 @@ class Step:
     blocks: int = 0
 
     @classmethod
-    def of_sequences(cls, a: Architecture, lengths: Sequence[int], group: int, like: Tensor, batch: int = 1) -> Step:
-        """Describe whole sequences, each of which starts a new block. `group` is the query heads per KV head."""
+    def of_sequences(
+        cls, a: Architecture, lengths: Sequence[int], group: int, like: Tensor, batch: int = 1, cp: Group = None
+    ) -> Step:
+        """Describe whole sequences, each of which starts a new block. `group` is the query heads per KV head.
+
+        With `cp`, the `lengths` span all its ranks, and this rank's chunks attend like the pieces of a prefill.
+        """
         counts = np.array(lengths)
         *firsts, blocks = accumulate((-(-length // INVARIANT_TILE) for length in lengths), initial=0)
+        offsets = np.array(firsts)
         positions = np.concatenate([np.arange(length) for length in lengths])
-        arrays = plan_attention(counts, counts, np.array(firsts), group=group) | {
-            "table": np.arange(blocks),
-            "positions": positions,
-            "visible": positions + 1,
-            "places": positions + np.repeat(firsts, counts) * INVARIANT_TILE,
-        }
+        places = positions + offsets.repeat(counts) * INVARIANT_TILE
+        arrays = {"table": np.arange(blocks), "places": places}
+        if cp is not None:
+            held = [zigzag_indices(lengths, cp.size(), rank).numpy() for rank in range(cp.size())]
+            positions = positions[held[cp.rank()]]
+            arrays |= {"places": np.arange(len(positions)), "gathered_places": places[np.concatenate(held)]}
+            counts = counts.repeat(2) // (2 * cp.size())
+            offsets = offsets.repeat(2)
+        arrays |= {"positions": positions, "visible": positions + 1}
+        ends = arrays["visible"][counts.cumsum() - 1]
+        arrays |= plan_attention(counts, ends, offsets, group=group, rows=prefill_rows(like))
         inputs = {name: torch.from_numpy(array.astype(np.int32)).to(like.device) for name, array in arrays.items()}
         return cls(inputs, rope_tables(a, max(lengths), like), batch=batch, blocks=blocks)
 
@@ -92,7 +105,7 @@ class ExactLayer:
         return a.num_heads // size, max(1, a.num_kv_heads // size)
 
     def __call__(
-        self, residual: Tensor, update: Tensor | None, step: Step, cache: tuple[Tensor, Tensor] | None = None
+        self, residual: Tensor, update: Tensor | None, step: Step, cache: tuple[Tensor, ...] | None = None
     ) -> tuple[Tensor, Tensor | None]:
         """Add the previous layer's `update` and this layer's attention to `residual`, in place.
 
@@ -117,17 +130,17 @@ class ExactLayer:
     def _project(self, x: Tensor, weight: Tensor) -> Tensor:
         return self.ranks.sum(sliced_product(x, weight, len(self.ranks.slices)))
 
-    def _attention(self, qkv: Tensor, step: Step, cache: tuple[Tensor, Tensor] | None) -> Tensor:
+    def _attention(self, qkv: Tensor, step: Step, cache: tuple[Tensor, ...] | None) -> Tensor:
         a, (heads, kv_heads) = self.architecture, self.heads
         if qkv.shape[1] != (heads + 2 * kv_heads) * a.head_dim:
             qkv = self._own_heads(qkv)
         if cache is None:
-            keys, values = qkv.new_empty(2, step.blocks, kv_heads, INVARIANT_TILE, a.head_dim).transpose(2, 3)
-            cache = keys, values
+            cache = qkv.new_empty(2, step.blocks, kv_heads, INVARIANT_TILE, a.head_dim).transpose(2, 3).unbind()
         qkv = qkv.unflatten(0, (-1, step.batch)).transpose(0, 1).flatten(0, 1).contiguous()
+        own = None if self.ranks.cp is None else qkv.new_empty(len(qkv), 2, 1, kv_heads, a.head_dim)
         q = rotate_and_cache(
             qkv,
-            cache,
+            cache if own is None else own.unbind(1),  # With CP, each token first gets a block of its own.
             step.rope,
             step.inputs["positions"],
             step.inputs["places"],
@@ -136,7 +149,11 @@ class ExactLayer:
             interleaved=a.family.interleaved_rope,
             query_scale=a.rotary_scale,
         )
-        out = attend(q, *cache, step.inputs, a.attention_scale * a.head_dim**-0.5, step.decoded)
+        if own is not None:
+            places = step.inputs["gathered_places"]
+            for whole, gathered in zip(cache, self.ranks.all_gather(own, self.ranks.cp).unbind(1), strict=True):
+                whole[places // INVARIANT_TILE, places % INVARIANT_TILE] = gathered[:, 0]
+        out = attend(q, cache, step.inputs, a.attention_scale * a.head_dim**-0.5, step.decoded)
         return out.view(step.batch, -1, heads * a.head_dim).transpose(0, 1).flatten(0, 1)
 
     def _own_heads(self, qkv: Tensor) -> Tensor:

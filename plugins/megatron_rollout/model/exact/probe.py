@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+import numpy as np
 import torch
 import triton
 from torch import Tensor
@@ -12,8 +15,9 @@ from torch import Tensor
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.kernels.exact import attention
 from megatron_rollout.kernels.exact.logprobs import exact_logprobs
-from megatron_rollout.kernels.exact.products import product
+from megatron_rollout.kernels.exact.products import expert_outputs, probed_product, product, tiles
 from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.exact.coverage import SLICES
 from megatron_rollout.model.exact.layer import ExactLayer, Step, rope_tables
 from megatron_rollout.model.exact.ranks import Ranks
 from megatron_rollout.model.exact.weights import Experts, Mlp, Weights
@@ -23,14 +27,13 @@ def _digest(*tensors: Tensor) -> str:
     return hashlib.sha256(b"".join((t.float() + 0.0).cpu().numpy().tobytes() for t in tensors)).hexdigest()[:16]
 
 
-def _layer(a: Architecture, dtype: torch.dtype) -> tuple[ExactLayer, Tensor, Tensor]:
+def _fixed(generator: torch.Generator, dtype: torch.dtype, *shape: int, scale: float | None = None) -> Tensor:
+    numbers = torch.randint(-(2**15), 2**15, shape, generator=generator, device="cpu").double() / 2**14
+    return (numbers * (scale or shape[-1] ** -0.5)).to(device(), dtype)
+
+
+def _layer(a: Architecture, fixed: Callable[..., Tensor]) -> tuple[ExactLayer, Tensor, Tensor]:
     """Return a narrow layer with the model's hidden size and head size, an input for it, and an output layer."""
-    generator = torch.Generator().manual_seed(0)
-
-    def fixed(*shape: int, scale: float | None = None) -> Tensor:
-        numbers = torch.randint(-(2**15), 2**15, shape, generator=generator, device="cpu").double() / 2**14
-        return (numbers * (scale or shape[-1] ** -0.5)).to(device(), dtype)
-
     hidden, head = a.hidden_size, a.head_dim
     mlp: Mlp | Experts = Mlp(fixed(256, hidden), fixed(hidden, 128))
     if (e := a.experts) is not None:
@@ -46,20 +49,46 @@ def _layer(a: Architecture, dtype: torch.dtype) -> tuple[ExactLayer, Tensor, Ten
     return layer, fixed(tokens, hidden, scale=1.0), fixed(200, hidden)
 
 
+def _unequal_products(fixed: Callable[..., Tensor], *, experts: bool) -> Iterator[str]:
+    """Yield the products whose result depends on their tile. Rounding to 16 bits would hide nearly all differences."""
+    tokens, length = (256, 1024) if on_gpu() else (32, 64)
+    x = fixed(tokens, length, scale=1.0)
+    weight = fixed(256, length)
+    kinds = {"plain": ("", 1), "gated": ("swiglu", 1), "sliced": ("", SLICES)}
+    kernels = {name: functools.partial(probed_product, x, weight, *kind) for name, kind in kinds.items()}
+    if experts:
+        chosen = x.new_zeros(tokens, 1, dtype=torch.long)
+        kernels["expert"] = functools.partial(expert_outputs, x, chosen, weight[None], fixed(1, length, 128), 0, 1)
+    for name, kernel in kernels.items():
+        first, *others = (kernel(tile) for tile in tiles(x, plain=name == "plain"))
+        if not all(torch.equal(first, other) for other in others):
+            yield f"{name} products"
+
+
+def _decoding(step: Step, count: int) -> Step:
+    """Return the step that decodes the last `count` tokens of `step`, which has one sequence."""
+    lengths = np.array([len(step.inputs["positions"])])
+    plan = attention.plan_attention(np.array([count]), lengths, np.array([0]), group=8, decoding=1)
+    inputs = {name: torch.from_numpy(array).to(device(), torch.int32) for name, array in plan.items()}
+    inputs |= {name: step.inputs[name][-count:].clone() for name in ("positions", "places", "visible")}
+    return replace(step, inputs={**step.inputs, **inputs}, decoded=count)
+
+
 @torch.no_grad()
 def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
     """Return digests of what this process computes for the fixed batch, and what could make them differ.
 
     Raises:
-        RuntimeError: On this GPU, decoding the batch's last token gives other bits than running the whole batch.
+        RuntimeError: On this GPU, two tiles of a kernel, or decoding and prefill, give other bits.
     """
     from megatron_rollout import __version__
 
-    layer, x, head = _layer(a, dtype)
+    fixed = functools.partial(_fixed, torch.Generator().manual_seed(0), dtype)
+    layer, x, head = _layer(a, fixed)
     step = Step.of_sequences(a, [len(x)], 8, x)
-    keys, values = x.new_zeros(2, step.blocks, 1, attention.INVARIANT_TILE, a.head_dim).transpose(2, 3)
-    last, out = x[-1:].clone(), x.clone()
-    out += layer(out, None, step, (keys, values))[0]
+    cache = x.new_zeros(2, step.blocks, 1, attention.INVARIANT_TILE, a.head_dim).transpose(2, 3).unbind()
+    out = x.clone()
+    out += layer(out, None, step, cache)[0]
     found = {
         "model": f"{a.num_layers} x {a.hidden_size} x {a.vocab_size}",
         "megatron-rollout": __version__,
@@ -74,14 +103,21 @@ def fingerprint(a: Architecture, dtype: torch.dtype) -> dict[str, str]:
     temperature = torch.full((len(x),), 0.7, device=x.device)
     found["logprobs"] = _digest(exact_logprobs(product(x, head), targets, temperature, len(head)))
 
-    one = torch.ones(1, dtype=torch.int32, device="cpu").numpy()
-    plan = attention.plan_attention(one, one * len(x), one * 0, group=8, decoding=1)
-    inputs = {name: torch.from_numpy(array).to(x.device, torch.int32) for name, array in plan.items()}
-    inputs |= {name: step.inputs[name][-1:].clone() for name in ("positions", "places", "visible")}
-    last += layer(last, None, replace(step, inputs={**step.inputs, **inputs}, decoded=1), (keys, values))[0]
-    if not torch.equal(last, out[-1:]):
+    unequal = list(_unequal_products(fixed, experts=a.experts is not None))
+    count = len(x) // 4
+    decoding = _decoding(step, count)
+    q = fixed(len(x), 8, a.head_dim)
+    whole = attention.attend(q, cache, step.inputs, 1.0, 0, precise=True)
+    decoded = attention.attend(q[-count:].clone(), cache, decoding.inputs, 1.0, count, precise=True)
+    if not torch.equal(decoded, whole[-count:]):
+        unequal.append("attention")
+    last = x[-count:].clone()
+    last += layer(last, None, decoding, cache)[0]
+    if not torch.equal(last, out[-count:]):
+        unequal.append("a whole layer")
+    if unequal:
         raise RuntimeError(
             f"--true-on-policy: on the GPU {found['GPU']} with Triton {found['Triton']}, a token's result depends on its "
-            "batch; remove the option"
+            f"batch in {', '.join(unequal)}; remove the option"
         )
     return found

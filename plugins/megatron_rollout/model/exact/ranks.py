@@ -11,6 +11,7 @@ from torch import Tensor
 from megatron_rollout.kernels.exact.products import tree_sum
 from megatron_rollout.model.exact.coverage import SLICES
 
+type Group = dist.ProcessGroup | None
 #: Up to this many elements, one all-gather of everything takes less time than two collectives of less data.
 _SMALL = 1 << 18
 
@@ -23,11 +24,13 @@ class Ranks:
         tp: The tensor-parallel group, or None for one rank.
         sequence_parallel: Whether each of its ranks holds a part of the tokens between the products.
         ep: The expert-parallel group, whose ranks have different tokens. Without it, `tp` shards the experts.
+        cp: The context-parallel group, or None for one rank. Each of its ranks holds two chunks of every sequence.
     """
 
-    tp: dist.ProcessGroup | None = None
+    tp: Group = None
     sequence_parallel: bool = False
-    ep: dist.ProcessGroup | None = None
+    ep: Group = None
+    cp: Group = None
 
     @property
     def size(self) -> int:
@@ -43,10 +46,10 @@ class Ranks:
         each = SLICES // self.size
         return range(self.rank * each, (self.rank + 1) * each)
 
-    def all_gather(self, x: Tensor) -> Tensor:
-        """Concatenate the TP ranks' `x` along the first dimension."""
-        out = x.new_empty(self.size * len(x), *x.shape[1:])
-        dist.all_gather_into_tensor(out, x.contiguous(), group=self.tp)
+    def all_gather(self, x: Tensor, group: Group = None) -> Tensor:
+        """Concatenate the `x` of the ranks of `group`, by default the TP ranks, along the first dimension."""
+        out = x.new_empty((group.size() if group else self.size) * len(x), *x.shape[1:])
+        dist.all_gather_into_tensor(out, x.contiguous(), group=group or self.tp)
         return out
 
     def all_tokens(self, x: Tensor) -> Tensor:

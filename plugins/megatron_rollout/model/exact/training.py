@@ -31,25 +31,35 @@ _TOLERANCE = 0.1
 
 def exact_layer(layer: Any, architecture: Architecture, tp: Any) -> ExactLayer:
     """Return the exact version of a megatron-core decoder layer whose TP group is `tp`."""
-    ranks = Ranks(tp, layer.config.sequence_parallel, getattr(layer.mlp, "ep_group", None))
+    cp = layer.self_attention.pg_collection.cp if layer.config.context_parallel_size > 1 else None
+    ranks = Ranks(tp, layer.config.sequence_parallel, getattr(layer.mlp, "ep_group", None), cp)
     return ExactLayer(architecture, read_weights(layer, architecture), ranks)
 
 
-def make_exact(model: Any, architecture: Architecture) -> None:
-    """Patch an unwrapped `GPTModel`, or one of its pipeline chunks. Raise ConfigError if it is not covered."""
+def make_exact(model: Any, architecture: Architecture, *, is_on: Callable[[], bool] = lambda: True) -> None:
+    """Patch an unwrapped `GPTModel`, or one of its pipeline chunks. Raise ConfigError if it is not covered.
+
+    While `is_on` returns false, the model runs its own forward pass.
+    """
+
+    def switched(ordinary: Callable[..., Any], exact: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda *given, **named: (exact if is_on() else ordinary)(*given, **named)
+
     check_class(model, "the model")
     tp, decoder = model.decoder.pg_collection.tp, model.decoder
     raise_if(exact_problems(architecture, tp=tp.size()))
     raise_if(f"--true-on-policy {problem}" for problem in _problems(model, architecture))
     for layer in decoder.layers:
-        patch(layer, "forward", _Layer(layer, exact_layer(layer, architecture, tp)), reason="Run the exact layer.")
+        exact = _Layer(layer, exact_layer(layer, architecture, tp))
+        patch(layer, "forward", switched(layer.forward, exact), reason="Run the exact layer.")
     if (norm := decoder.final_layernorm) is not None:
         check_class(norm, "the final norm")
         exact_norm = functools.partial(_final_norm, norm.forward, norm.weight, architecture.norm_eps)
-        patch(norm, "forward", exact_norm, reason="Run the exact final norm.")
+        patch(norm, "forward", switched(norm.forward, exact_norm), reason="Run the exact final norm.")
     if model.post_process:
         check_class(head := model.output_layer, "the output layer")
-        patch(head, "_forward_impl", functools.partial(_logits, head._forward_impl, tp), reason="Compute exact logits.")
+        exact_logits = functools.partial(_logits, head._forward_impl, tp)
+        patch(head, "_forward_impl", switched(head._forward_impl, exact_logits), reason="Compute exact logits.")
     config = copy.copy(decoder.config)
     config.recompute_granularity = None
     patch(decoder, "config", config, reason="The exact layers recompute their activations themselves.")
@@ -57,8 +67,6 @@ def make_exact(model: Any, architecture: Architecture) -> None:
 
 def _problems(model: Any, a: Architecture) -> Iterator[str]:
     config = model.config
-    if config.context_parallel_size > 1:
-        yield "does not cover context parallelism; set --context-parallel-size 1"
     found = getattr(getattr(model, "rotary_pos_emb", None), "inv_freq", None)
     wanted = inverse_frequencies(a)
     if found is None or found.shape != wanted.shape or not torch.allclose(found.cpu().double(), wanted, 1e-4, 0.0):
@@ -133,8 +141,9 @@ class _Layer:
     def _step(self, x: Tensor, packing: Any) -> Step:
         """Describe the sequences of `x` [tokens, batch, hidden]. A pack keeps the result for its other layers."""
         layer, (heads, kv_heads) = self._exact, self._exact.heads
-        describe = functools.partial(Step.of_sequences, layer.architecture, group=heads // kv_heads, like=x)
-        tokens = len(x) * (layer.ranks.size if layer.ranks.sequence_parallel else 1)
+        cp = layer.ranks.cp
+        describe = functools.partial(Step.of_sequences, layer.architecture, group=heads // kv_heads, like=x, cp=cp)
+        tokens = len(x) * (layer.ranks.size if layer.ranks.sequence_parallel else 1) * (cp.size() if cp else 1)
         if packing is None or packing.qkv_format != "thd":
             return describe([tokens] * x.shape[1], batch=x.shape[1])
         if not hasattr(packing, "exact_step"):
