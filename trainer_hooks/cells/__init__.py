@@ -3,6 +3,7 @@
 In reading order:
     supervision/          starts, monitors, kills and replaces cells; begin with `fleet`
     membership            heals and quorums
+    connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits
     stragglers, integrity slow cells; diverged weights and non-finite gradients
     refit                 weight updates of the rollout cells

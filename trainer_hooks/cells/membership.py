@@ -7,22 +7,40 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
+from trainer_hooks.cells.connectivity import StallWatch, largest_connected
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect
+from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect, finished_calls, outcome
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
-from trainer_hooks.cells.supervision.health import _HELD_UP, DeathCause, DeathKind, death_of, first_line
-from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
+from trainer_hooks.cells.supervision.health import (
+    _HELD_UP,
+    DeathCause,
+    DeathKind,
+    death_of,
+    first_line,
+    is_interrupted,
+    is_link_error,
+)
+from trainer_hooks.cells.supervision.restarts import _OF_LINKS, _is_gpu_fault
 from trainer_hooks.cells.supervision.writes import await_writes
 
 logger = logging.getLogger(__name__)
 
 #: How often forming a quorum or healing a cell may fail before a cell is killed.
 _TRIES = 3
+#: Failures of a quorum's links after which its cells are probed in pairs, and after which it shrinks in any case.
+_PROBE_AFTER = 2
+_SHRINK_AFTER = 4
+
+
+def last_result(cell: Cell, actor: Any) -> Any:
+    """Ask a rank again for the result of its last attempt. It answers once its earlier work has ended."""
+    return actor.last_result.remote()
 
 
 class Membership(Fleet):
@@ -72,6 +90,8 @@ class Membership(Fleet):
         self._linked = False
         self._relaying: WeakSet[Cell] = WeakSet()  # Cells whose first rank has the handles of the others.
         self._deadlocked_at: float | None = None
+        self._awaited: Sequence[Cell] = ()
+        self._watches: list[StallWatch] = []
         self._save_stalled_at = -math.inf
         self._heals = itertools.count(1)
         self._served: Counter[int] = Counter()
@@ -115,6 +135,10 @@ class Membership(Fleet):
 
     def inspect(self) -> None:
         """Abort the cross-cell groups if the members only hold each other up. Those that hang then show themselves."""
+        for cell in self._awaited:
+            cell.cost_s += self.timeouts.heartbeat_s
+        for watch in list(self._watches):
+            watch.check(self._clock(), self.timeouts.collective_s)
         activities = {cell.heartbeat.activity for cell in self.members if cell.heartbeat is not None and cell.alive}
         if _HELD_UP not in activities or "working" in activities:
             self._deadlocked_at = None
@@ -123,6 +147,15 @@ class Membership(Fleet):
         elif self._clock() - self._deadlocked_at > self.timeouts.progress_s:
             self._deadlocked_at = None
             self._abort(f"the cells have only waited for each other for {self.timeouts.progress_s:g} s")
+
+    @contextmanager
+    def _waiting_for(self, cells: Sequence[Cell]) -> Iterator[None]:
+        """Add the time to the `cost_s` of these cells, because the run does nothing else meanwhile."""
+        self._awaited = cells
+        try:
+            yield
+        finally:
+            self._awaited = ()
 
     def holds_state(self, cell: Cell, source: Cell | None = None, **transfer: Any) -> None:
         """Admit a cell to the next quorum. `source` is the cell that it healed from, if any."""
@@ -135,24 +168,19 @@ class Membership(Fleet):
         """Heal all empty cells in parallel, each from a different live cell. Call this only between steps."""
         while (waiting := self.those(State.EMPTY)) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
-            with Threads(len(waiting)) as pool:
+            with self._waiting_for(waiting), Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
 
     def _heal(self, cell: Cell, source: Cell) -> None:
         """Transfer the state in a process group of two, so that a failure does not break the quorum."""
-        number, began = next(self._heals), time.monotonic()
+        began = time.monotonic()
         self._served[source.index] += 1
         self.on_heal(cell, source)
 
-        def transfer(side: Cell, actor: Any) -> Any:
-            return (actor.receive_heal if side is cell else actor.send_heal).remote(self.store, number)
+        def transfer(receives: int, actor: Any, number: int) -> Any:
+            return (actor.receive_heal if receives else actor.send_heal).remote(self.store, number)
 
-        def free(failed: Cell, cause: str) -> None:
-            for actor in (*cell.actors, *source.actors):
-                actor.abort_heal.remote(f"cell {failed.index}: {cause}", number)
-
-        limit = self.timeouts.configure_s + self.timeouts.heal_s
-        moved, errors = self.by_cell([cell, source], transfer, limit, failed=free)
+        moved, errors = self._in_pair([source, cell], transfer)
         if not errors:
             nbytes = sum(moved[cell.index])
             seconds = time.monotonic() - began
@@ -166,8 +194,32 @@ class Membership(Fleet):
         logger.warning("cell %d did not heal from cell %d: %s", cell.index, source.index, cause)
         self._note("heal_failed", cell, source=source.index, cause=cause)
         cell.misses += 1
-        if cell.misses >= _TRIES:
+        stalled = source.alive and time.monotonic() - began > self.timeouts.collective_s
+        if stalled or cell.misses >= _TRIES:
             self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))
+
+    def _in_pair(
+        self, pair: Sequence[Cell], call: Callable[[int, Any, int], Any]
+    ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
+        """Run `call(position in the pair, actor, number of the group)` on two cells that form a group of their own."""
+        number = next(self._heals)
+
+        def abort(reason: str) -> None:
+            for actor in (*pair[0].actors, *pair[1].actors):
+                actor.abort_heal.remote(reason, number)
+
+        limit_s = self.timeouts.configure_s + self.timeouts.heal_s
+        return self._exchange(pair, lambda cell, actor: call(pair.index(cell), actor, number), limit_s, abort)
+
+    def _exchange(
+        self, cells: Sequence[Cell], call: Call, timeout_s: float, abort: Callable[[str], None]
+    ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
+        """Like `by_cell` for cells that wait for each other. They are aborted if one fails, or if all are stalled."""
+        self._watches.append(watch := StallWatch(cells, abort))
+        try:
+            return self.by_cell(cells, call, timeout_s, lambda cell, cause: abort(f"cell {cell.index}: {cause}"))
+        finally:
+            self._watches.remove(watch)
 
     def gather(self, *, wait: bool | None = None, soon: bool = False) -> None:
         """Heal the replacements that have started.
@@ -188,7 +240,8 @@ class Membership(Fleet):
                 missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
                 if not (missing and (self.wait if wait is None else wait)):
                     return
-                self.changed.wait(0.5)
+                with self._waiting_for(missing):
+                    self.changed.wait(0.5)
 
     @property
     def quorum(self) -> dict[str, Any]:
@@ -212,31 +265,72 @@ class Membership(Fleet):
                 self.members, self._linked = live, True
             if changed:
                 self.log.append("quorum", role=self.role, **self.quorum)
-            failed = self._form_link()
-            if not failed:
+            if not (errors := self._form_link()):
                 return
             failures += 1
-            first, cause = failed[0]  # The later failures are consequences of the first.
-            if failures >= _TRIES and all(cell.alive for cell, _ in failed):
-                self.mark_dead(first, DeathCause(DeathKind.EXCEPTION, f"forming a quorum: {cause}"))
+            own = [index for index, error in errors.items() if not is_link_error(error)]
+            first = (own or list(errors))[0]
+            cause = f"forming a quorum: {first_line(errors[first])}"
+            if not own and len(live) > 1:
+                failures = self._isolate(failures, cause)
+            elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
+                self.mark_dead(self.cells[first], DeathCause(DeathKind.EXCEPTION, cause))
 
-    def _form_link(self) -> list[tuple[Cell, str]]:
-        """Form new cross-cell process groups. Return (cell, cause) of each failure, earliest first."""
-        failed = []
+    def _form_link(self) -> dict[int, Exception]:
+        """Form new cross-cell process groups, and return the errors by cell."""
         rank = {cell: rank for rank, cell in enumerate(self.members)}
-        place = self.store, self._link
 
-        def free(cell: Cell, cause: str) -> None:
-            failed.append((cell, cause))
-            self._abort(f"cell {cell.index}: {cause}")
+        def configure(cell: Cell, actor: Any) -> Any:
+            return actor.configure.remote(self.store, self._link, rank[cell], len(rank))
 
-        self.by_cell(
-            self.members,
-            lambda cell, actor: actor.configure.remote(*place, rank[cell], len(rank)),
-            self.timeouts.configure_s + self.timeouts.heartbeat_s,
-            failed=free,
-        )
-        return failed
+        limit_s = self.timeouts.configure_s + self.timeouts.heartbeat_s
+        with self._waiting_for(self.members):
+            return self._exchange(self.members, configure, limit_s, self._abort)[1]
+
+    def _isolate(self, failures: int, cause: str) -> int:
+        """Go on with the part of the quorum that works, if its links have failed repeatedly although all its cells live.
+
+        Returns:
+            `failures`, or 0 if the quorum has shrunk.
+        """
+        members = sorted(self.members, key=lambda cell: cell.ready_at)
+        if failures < _PROBE_AFTER or not all(cell.alive for cell in members):
+            return failures
+        with self._waiting_for(members), Threads(len(members)) as pool:
+            kept = largest_connected(members, lambda pairs: list(pool.map(self._connects, pairs)))
+        # If all pairs work or none does, the cause may be an outage of the whole network.
+        names_no_cell = len(kept) == len(members) or (len(kept) == 1 and len(members) > 2)
+        if (names_no_cell and failures < _SHRINK_AFTER) or not all(cell.alive for cell in members):
+            return failures
+        if len(kept) == len(members):
+            kept = members[: (len(members) + 1) // 2]
+        detail = f"its link to cell {kept[0].index} keeps failing ({cause})"
+        for cell in members:
+            if cell not in kept and not self.needed_for(cell.index):
+                self.mark_dead(cell, DeathCause(DeathKind.CUT_OFF, detail))
+        return 0
+
+    def _connects(self, pair: Sequence[Cell]) -> bool:
+        _, errors = self._in_pair(pair, lambda rank, actor, number: actor.probe_link.remote(self.store, number, rank))
+        return not errors or any(map(is_interrupted, errors.values()))
+
+    def exclude_unreachable(self) -> bool:
+        """Exclude the live cells' GPUs if replacements cannot reach them from any hardware. Return whether so.
+
+        Two sides cannot tell which of them is cut off, so it may be the one that has gone on. The state can then leave
+        it only through a checkpoint, from which the caller must restart the run.
+        """
+        causes = [self.cells[index].cause for index, trial in self._trials.items() if trial.fails_on_spare]
+        places = {cell: self.hardware.slots_of(cell.index) for cell in self.live}
+        sides = {frozenset(slot.node for slot in slots) for slots in places.values()}
+        if len(sides) != 1 or not any(cause and cause.kind in _OF_LINKS for cause in causes):
+            return False
+        if any(self.hardware.known_faulty(cell.index) for cell in places):  # The last restart has found no others.
+            return False
+        evidence = "cut off: replacements could reach it neither from their own GPUs nor from spare ones"
+        for cell, slots in places.items():
+            self.report_exclusion(cell, self.describe(cell), slots, evidence)
+        return True
 
     def disconnect(self) -> None:
         """Make the next quorum form new process groups even if its members are unchanged."""
@@ -259,7 +353,10 @@ class Membership(Fleet):
     def by_cell(
         self, cells: Sequence[Cell], call: Call, timeout_s: float, failed: Failed = lambda cell, cause: None
     ) -> tuple[dict[int, list[Any]], dict[int, Exception]]:
-        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error})."""
+        """Run a call on all ranks of `cells`. Return ({cell: results by rank}, {cell: first error}).
+
+        If a connection breaks, this returns only once the cell answers again or is dead.
+        """
 
         def request(cell: Cell) -> Requests:
             return {rank: call(cell, actor) for rank, actor in enumerate(cell.actors)}
@@ -267,22 +364,30 @@ class Membership(Fleet):
         results, errors = {}, {}
         for cell, answers in collect(cells, request, timeout_s, failed=failed, died=self.mark_dead).items():
             if raised := [answer for answer in answers if isinstance(answer, Exception)]:
-                errors[cell.index] = next((e for e in raised if death_of(e) is None), raised[0])
+                own = (error for error in dict.fromkeys(raised) if not (is_interrupted(error) or death_of(error)))
+                errors[cell.index] = next(own, raised[0])
+                if is_interrupted(errors[cell.index]):
+                    self.died(cell)
             else:
                 results[cell.index] = answers
         return results, errors
 
-    def work(self, cells: Sequence[Cell], call: Call, timeout_s: float) -> dict[int, list[Any]]:
+    def work(
+        self, cells: Sequence[Cell], call: Call, timeout_s: float, *, again: Call | None = None
+    ) -> dict[int, list[Any]]:
         """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
         An error that is not a death is raised, because it would recur on every cell. A GPU fault counts as a death while
-        another cell works.
+        another cell works. A cell whose connection breaks gets the call `again`, by default the same one.
         """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
             if cell.index not in failed:
                 continue
             error = failed[cell.index]
+            if is_interrupted(error):
+                results |= self.work([cell], again or call, timeout_s) if cell.alive else {}
+                continue
             if _is_gpu_fault(first_line(error)) and any(other.index not in failed for other in self.live):
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error)))
                 continue
@@ -295,7 +400,11 @@ class Membership(Fleet):
 
     def died(self, cell: Cell) -> bool:
         """Ping every rank after a failed call, and return whether the cell is dead."""
-        self.by_cell([cell], lambda _, actor: actor.beat.remote(), self.timeouts.attempt_s)
+
+        def ping(cell: Cell) -> Requests:
+            return {rank: actor.beat.remote() for rank, actor in enumerate(cell.actors)}
+
+        collect([cell], ping, self.timeouts.attempt_s, failed=lambda *_: None, died=self.mark_dead, repeat=True)
         self.settle()
         return not cell.alive
 
@@ -314,7 +423,12 @@ class Membership(Fleet):
         raise NoLiveCells(f"no {self.role} cell holds the run's state any more")
 
     def save_on_one(
-        self, begin: Callable[[Cell], Sequence[Any]], directories: Sequence[str], *, prefer: Cell | None = None
+        self,
+        begin: Callable[[Cell], Sequence[Any]],
+        directories: Sequence[str],
+        *,
+        prefer: Cell | None = None,
+        settle: Call = last_result,
     ) -> tuple[Cell, list[Any]]:
         """Let one live cell write to `directories`, or the next if it dies. Return (cell, results by rank).
 
@@ -325,6 +439,7 @@ class Membership(Fleet):
         Args:
             begin: Starts the save on a cell, and returns one call per rank.
             prefer: The cell to use while it lives.
+            settle: Ends a save whose connection has broken, and which may still be running. The save is then repeated.
 
         Raises:
             NoLiveCells: No cell is left.
@@ -335,12 +450,19 @@ class Membership(Fleet):
                 return max(self.timeouts.save_stall_s, self.timeouts.attempt_s)
             return self.timeouts.save_stall_s
 
+        interrupted = None
         while live := self.live:
             cell = prefer if prefer is not None and prefer in live else live[0]
-            calls = dict(zip(cell.actors, begin(cell), strict=True))
-            if not await_writes(calls.values(), directories, limit_s):
+            started = [settle(cell, actor) for actor in cell.actors] if cell is interrupted else begin(cell)
+            calls = dict(zip(cell.actors, started, strict=True))
+            if not await_writes(started, directories, limit_s):
                 self.mark_dead(cell, DeathCause(DeathKind.STALLED_SAVE, f"it wrote nothing for {limit_s():g} s"))
                 self._save_stalled_at = self._clock()
+            elif any(is_interrupted(outcome(call)) for call in finished_calls(list(started), 0.0)):
+                self.died(cell)
+                interrupted = prefer = cell
+            elif cell is interrupted:
+                interrupted = None
             elif found := self.work([cell], lambda _, actor: calls[actor], self.timeouts.progress_s):  # noqa: B023
                 return cell, found[cell.index]
         raise NoLiveCells(f"no {self.role} cell holds the run's state any more")

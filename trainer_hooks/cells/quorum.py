@@ -2,12 +2,13 @@
 
 A rank that holds a step's gradient votes and waits (`Ballot.vote`). The driver requests each rank's vote
 (`Ballot.next`), decides (`Arbiter.decide`) and sends the decision with its next request. Because every vote is the
-reply to a call, none can be stale or duplicated, and a dead rank shows up as a failed call.
+reply to a numbered question, none can be stale or duplicated, and a dead rank shows up as a failed call.
 """
 
 from __future__ import annotations
 
 import queue
+import threading
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -81,6 +82,7 @@ class Vote:
         fingerprint: A hash of the rank's weights before the step. It is equal for the same rank of all cells.
         nonfinite: Whether the rank's own gradients were non-finite before the cross-cell all-reduce.
         compute_s: Seconds spent on this step, excluding waits for other cells.
+        link_failed: Whether `cause` is the failure of a cross-cell operation.
     """
 
     position: Position | None
@@ -91,6 +93,7 @@ class Vote:
     fingerprint: int | None = None
     nonfinite: bool = False
     compute_s: float = 0.0
+    link_failed: bool = False
 
     def objection(self, expected: Position | None) -> str:
         """Return why this vote prevents a commit of the step at `expected`, or "" if it does not."""
@@ -101,12 +104,14 @@ class Ballot:
     """Passes votes and decisions between a rank's training thread and the threads that serve the driver."""
 
     def __init__(self) -> None:
-        self._votes: queue.Queue[Vote] = queue.Queue()
+        self._votes: list[Vote] = []
+        self._turns = 0
+        self._changed = threading.Condition()
         self._decisions: queue.Queue[bool] = queue.Queue()
 
     def vote(self, vote: Vote, timeout_s: float) -> bool:
         """Cast a vote and return whether the step is committed. Raises TimeoutError if no decision arrives."""
-        self._votes.put(vote)
+        self._cast(vote)
         try:
             return self._decisions.get(timeout=timeout_s)
         except queue.Empty:
@@ -114,22 +119,30 @@ class Ballot:
 
     def end(self, vote: Vote) -> None:
         """Cast the closing vote after the work has finished or failed."""
-        self._votes.put(vote)
+        self._cast(vote)
 
-    def next(self, commit: bool | None, timeout_s: float) -> Vote:
+    def _cast(self, vote: Vote) -> None:
+        with self._changed:
+            self._votes.append(vote)
+            self._changed.notify_all()
+
+    def next(self, commit: bool | None, timeout_s: float, turn: int | None = None) -> Vote:
         """Deliver the decision on the previous vote, if any, and wait for the next vote.
 
         Once the work has ended, every call returns the closing vote. Raises TimeoutError if no vote arrives.
+
+        Args:
+            turn: The number of earlier questions. A question that is repeated gets the same vote, and delivers nothing.
         """
-        if commit is not None:
-            self._decisions.put(commit)
-        try:
-            vote = self._votes.get(timeout=timeout_s)
-        except queue.Empty:
-            raise TimeoutError(f"no vote within {timeout_s:g} s") from None
-        if vote.position is None:
-            self._votes.put(vote)
-        return vote
+        votes = self._votes
+        with self._changed:
+            asked = self._turns if turn is None else turn
+            if asked >= self._turns and commit is not None:
+                self._decisions.put(commit)
+            self._turns = max(self._turns, asked + 1)
+            if not self._changed.wait_for(lambda: votes[asked:] or (votes and votes[-1].position is None), timeout_s):
+                raise TimeoutError(f"no vote within {timeout_s:g} s")
+            return votes[min(asked, len(votes) - 1)]
 
 
 class Arbiter:

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from trainer_hooks.cells.integrity import NonFiniteGradients, diverged
-from trainer_hooks.cells.membership import Membership
+from trainer_hooks.cells.membership import Membership, last_result
 from trainer_hooks.cells.quorum import Arbiter, Attempt, NoLiveCells, Step, Vote
 from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
@@ -110,6 +110,8 @@ class TrainGroup(Membership):
         self._nonfinite: NonFiniteGradients[Cell] = NonFiniteGradients()
         self._rotation = 0
         self._attempts = 0
+        self._turn = 0  # The number of questions for votes in this attempt.
+        self._link_failures = 0
         super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
@@ -160,7 +162,8 @@ class TrainGroup(Membership):
                 self.form_quorum()
                 shares = self.split(data)
             self.on_split()
-            taken, answers, cause = self._attempt(left, shares, work, first=steps[0].step_index)
+            with self._waiting_for(self.members):
+                taken, answers, cause = self._attempt(left, shares, work, first=steps[0].step_index)
             del left[:taken]
             if taken:
                 seen.clear()
@@ -169,6 +172,9 @@ class TrainGroup(Membership):
                 return answers
             self._rotation += self._nonfinite.rotate_shares
             self.disconnect()
+            if self._link_failures:
+                self._link_failures = self._isolate(self._link_failures, cause)
+                continue
             kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
             seen[kind] += not self._nonfinite.rotate_shares  # The next attempt may still find a faulty GPU.
             if seen[kind] >= _SAME_CAUSE:
@@ -180,6 +186,7 @@ class TrainGroup(Membership):
     ) -> tuple[int, dict[int, list[Any]], str]:
         """Run one attempt. Return (number of committed steps, results if all were committed, cause of the discard)."""
         self._attempts += 1
+        self._turn = 0
         members = self.members
         quorum = self.quorum_id, [cell.index for cell in members]
         running = {a: work(a, shares[cell.index][1], self._attempts) for cell in members for a in cell.actors}
@@ -193,14 +200,18 @@ class TrainGroup(Membership):
         for taken, step in enumerate(steps):
             samples = {c.index: list(shares[c.index][0].samples[step.step_index - first]) for c in members}
             causes = self._check_integrity(step, votes, causes)
-            for member, cast in votes.items():
-                seconds[member] += max((vote.compute_s for vote in cast), default=0.0)
+            for member, cast in votes.items():  # The others also count the time in which a peer waited for other cells.
+                seconds[member] += min((vote.compute_s for vote in cast), default=0.0)
             for cell, trained in samples.items():
                 if not causes[cell]:
                     self.log.append("trained", **attempt.to_dict(), cell=cell, samples=trained)
+            # After any other failure, the driver aborts the links itself.
+            only_links = {vote.link_failed for cast in votes.values() for vote in cast if vote.cause} == {True}
+            cut = only_links and len(members) > 1 and all(cell.alive for cell in members)
+            self._link_failures = self._link_failures + 1 if cut else 0
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
-                self._kill_on_gpu_faults(members, causes)
+                self._kill_on_gpu_faults(votes, causes)
                 return taken, {}, cause
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
@@ -210,7 +221,7 @@ class TrainGroup(Membership):
             extra = {} if gradient is None else {"gradient": list(gradient)}
             everything = [sample for trained in samples.values() for sample in trained]
             self.log.append("committed", **done.to_dict(), samples=everything, **extra)
-        answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s)
+        answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s, again=last_result)
         if not answers:
             raise NoLiveCells(f"{attempt} was committed, and then every cell died")
         if whole_batch:  # Otherwise the times cover only part of the shares.
@@ -290,9 +301,12 @@ class TrainGroup(Membership):
         retry = {cell.index: "a gradient is not finite" for cell in suspects}
         return causes | retry | {cell.index: str(death) for cell, death in deaths.items()}
 
-    def _kill_on_gpu_faults(self, members: Sequence[Cell], causes: Mapping[int, str]) -> None:
+    def _kill_on_gpu_faults(self, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str]) -> None:
         """Replace the cells that have lost their GPU, unless all have. Their processes would fail every attempt."""
-        broken = [cell for cell in members if _is_gpu_fault(causes[cell.index])]
+        # The error of an aborted link quotes that of the cell which has failed.
+        broken = [
+            cell for cell in votes if any(_is_gpu_fault(one.cause) and not one.link_failed for one in votes[cell])
+        ]
         if any(cell not in broken for cell in self.live):
             for cell in broken:
                 self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, causes[cell.index]))
@@ -320,9 +334,9 @@ class TrainGroup(Membership):
         def request(cell: Cell) -> Requests:
             leader = cell.actors[0]
             if len(cell.actors) == 1:
-                return {0: leader.next_vote.remote(self._attempts, commit)}
+                return {0: leader.next_vote.remote(self._attempts, commit, self._turn)}
             ranks = None if cell in self._relaying else cell.actors
-            return {None: leader.cell_votes.remote(self._attempts, commit, position, ranks)}
+            return {None: leader.cell_votes.remote(self._attempts, commit, position, ranks, self._turn)}
 
         def failed(cell: Cell, cause: str) -> None:
             causes[cell.index] = cause
@@ -336,7 +350,9 @@ class TrainGroup(Membership):
             died=self.mark_dead,
             objection=lambda vote: vote.objection(position),
             request_rest=lambda cell: {None: cell.actors[0].remaining_votes.remote(position)},
+            repeat=True,
         )
+        self._turn += 1
         votes = {cell: [vote for vote in found if isinstance(vote, Vote)] for cell, found in answers.items()}
         self._relaying.update(cell for cell, cast in votes.items() if len(cast) > 1)
         return votes, causes | {cell.index: "" for cell in members if cell.index not in causes}

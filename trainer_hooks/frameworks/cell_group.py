@@ -10,6 +10,7 @@ import atexit
 import copy
 import functools
 import logging
+import time
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -28,10 +29,12 @@ from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_tr
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
+from trainer_hooks.cells.supervision.exclusions import SpareTrial
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
 from trainer_hooks.cells.supervision.remote_exits import StartingRanks
+from trainer_hooks.cells.supervision.restarts import StartLimit
 from trainer_hooks.cells.supervision.spares import WarmSpares
 from trainer_hooks.cells.train_group import Share, TrainGroup
 from trainer_hooks.frameworks.actor_start import RayWithThreads, starting
@@ -84,6 +87,7 @@ class FrameworkCells:
             save_stall_s=getattr(args, "cell_save_timeout", args.cell_start_timeout),
         )
         RayWithThreads.limit_s = self.timeouts.start_s
+        self._start_limit = StartLimit(self.timeouts.collective_s, self.timeouts.start_s)
         self._first_rollouts: dict[int, list[int]] = {}
         self._started_before: set[int] = set()
         self._places: dict[int, list[Slot]] = {}
@@ -113,6 +117,7 @@ class FrameworkCells:
             wait=args.on_cell_failure == "wait",
             rebalance=not args.deterministic,
             hardware=self._hardware(),
+            trials=self._trials(),
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.groups[self.role] = self.cells
@@ -155,6 +160,12 @@ class FrameworkCells:
         self.run.slots = self.run.slots or self._slots
         return SharedHardware(self._slots, self._places)
 
+    def _trials(self) -> dict[int, SpareTrial]:
+        if (table := self.run.slots) is None:
+            return {}
+        cells = range(self.args.num_trainer_cells)
+        return {cell: SpareTrial(table, range(cell * self.size, (cell + 1) * self.size)) for cell in cells}
+
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
         if not getattr(self.args, "colocate", False):
@@ -177,6 +188,7 @@ class FrameworkCells:
         places = self._place(index)
         slots = self._places.get(index, ())
         ranks = StartingRanks()
+        began = time.monotonic()
 
         def check() -> None:
             if self._ending:
@@ -184,6 +196,8 @@ class FrameworkCells:
             ranks.identify()
             if self._lost_place(index):
                 raise RuntimeError("its node was lost")
+            if self.args.max_cell_restarts and (late := self._start_limit.check(index, time.monotonic() - began)):
+                raise TimeoutError(late)
 
         try:
             with starting(ranks.actors, check, self._spares, self.size, slots):
@@ -191,6 +205,7 @@ class FrameworkCells:
         except BaseException:
             ranks.kill([slot.node for slot in slots], self.timeouts.start_s)
             raise
+        self._start_limit.observe(time.monotonic() - began)
         if not is_replacement:
             self._first_rollouts[index] = first_rollouts
         return ranks.actors

@@ -73,11 +73,13 @@ class Run:
         """Wrap a role's checkpoint. Yield whether the run will restart from it, so that it must be synchronous.
 
         Raises:
-            MoreGpus: The requested GPUs have arrived, and all roles have saved.
+            MoreGpus: All roles have saved, and the requested GPUs have arrived or a cell that is cut off must move.
         """
         is_first = role == "actor" or rollout_id < args.num_critic_only_steps
-        if is_first and self._growth is not None and rollout_id + 1 < args.num_rollout and self._growth.granted():
-            self._grows_after = rollout_id
+        if is_first and rollout_id + 1 < args.num_rollout:
+            granted = self._growth is not None and self._growth.granted()
+            if granted or any(group.exclude_unreachable() for group in self.groups.values()):
+                self._grows_after = rollout_id
         yield self._grows_after == rollout_id
         if self._grows_after == rollout_id and (role == "critic" or "critic" not in self.groups):
             raise MoreGpus(f"the run can resume on more GPUs after rollout {rollout_id}")

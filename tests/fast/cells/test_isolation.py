@@ -1,7 +1,8 @@
-"""What counts as evidence of a death and of its cause."""
+"""The parts of the policy for faults that last: budgets, limits, the search for a cut-off cell, and what is evidence."""
 
 import os
 import pickle
+import random
 import socket
 
 import pytest
@@ -10,7 +11,66 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import local_pids, own_host
+from trainer_hooks.cells.connectivity import largest_connected
+from trainer_hooks.cells.quorum import Ballot, Vote
 from trainer_hooks.cells.supervision.health import DeathKind, death_of
+from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_the_largest_connected_part_is_found_in_few_rounds(seed):
+    rng = random.Random(seed)
+    cells = range(rng.choice((3, 4, 7, 16, 64)))
+    cut_off = rng.sample(cells, rng.randint(0, min(3, (len(cells) - 1) // 2)))
+    side = {cell: 0 for cell in cells} | {cell: rng.choice((1, 2 + cell)) for cell in cut_off}
+    rounds = []
+
+    def connect(pairs):
+        assert len({cell for pair in pairs for cell in pair}) == 2 * len(pairs)
+        rounds.append(pairs)
+        return [side[one] == side[other] for one, other in pairs]
+
+    assert set(largest_connected(cells, connect)) == set(cells) - set(cut_off)
+    assert len(rounds) <= 14
+
+
+def test_of_two_cells_that_cannot_connect_the_first_goes_on():
+    assert largest_connected("ab", lambda pairs: [False] * len(pairs)) == ["a"]
+
+
+def test_two_stalls_give_a_cell_up_and_its_tries_cost_a_tenth_of_the_time():
+    restarts = Restarts()
+
+    def fail(cost_s, others_out=0):
+        return restarts.note_failure(RestartPolicy(), 0, cost_s=cost_s, timed_out=False, others_out=others_out)
+
+    assert [fail(1.0), fail(300.0), fail(300.0), fail(300.0, 1)] == [(False, 0), (False, 1), (True, 3000), (True, 6000)]
+    restarts.note_useful_work()
+    assert fail(300.0) == (False, 0)
+
+
+def test_a_start_is_bounded_by_earlier_ones_and_gets_longer_after_a_timeout():
+    limit = StartLimit(margin_s=20.0, longest_s=700.0)
+    assert not limit.check(0, 699.0)
+    limit.observe(60.0)
+    found = [bool(limit.check(0, seconds)) for seconds in (200.0, 201.0, 400.0, 401.0, 700.0, 701.0)]
+    assert found == [False, True] * 3 and limit.check(1, 201.0)
+
+
+def test_a_repeated_question_gets_the_same_vote_and_delivers_no_second_decision():
+    ballot = Ballot()
+    ballot.end(first := Vote((0, 0)))
+    ballot.end(second := Vote((0, 1)))
+    assert [ballot.next(commit, 1.0, turn) for turn, commit in [(0, None), (1, True), (1, True)]] == [
+        first,
+        second,
+        second,
+    ]
+    assert ballot._decisions.qsize() == 1
+
+
+def test_a_broken_connection_proves_no_death():
+    assert death_of(ray.exceptions.ActorUnavailableError("reset", None)) is None
 
 
 def test_a_process_under_the_same_host_name_is_local_only_in_the_same_namespace():

@@ -6,9 +6,13 @@
 import functools
 import itertools
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 from ray.exceptions import RayTaskError
+from simulation.lasting import CASES, simulate_case
 from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.world import simulate
@@ -24,7 +28,7 @@ from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
 #: These have found rare faults. A change of the plans gives them other schedules.
-FOUND = (1468, 2359, 2568, 2787, 5211, 5823, 6295)
+FOUND = (141, 903, 1002)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -45,7 +49,22 @@ def test_a_seed_replays_exactly():
     assert first == again[::-1] and len(set(first)) == 8
 
 
-def save_with_a_deadline(cells, begin, directories, prefer=None):
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
+def test_a_fault_of_twelve_hours_costs_little_and_ends_at_full_size(name):
+    outcome = simulate_case(name)
+    assert outcome.violation == "" and outcome.throughput >= 0.8
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+def test_the_simulation_finds_every_planted_bug():
+    script = Path(__file__).parents[3] / "benchmarks/simulate.py"
+    done = subprocess.run([sys.executable, script, "--planted"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def save_with_a_deadline(cells, begin, directories, **_):
     """Give a save a fixed time on each cell in turn."""
     calls_of = functools.cache(lambda cell: dict(zip(cell.actors, begin(cell), strict=True)))
     return cells.on_one(lambda actor: calls_of(cells.live[0])[actor], cells.timeouts.save_stall_s)
@@ -85,7 +104,7 @@ REVERTED = {
     "spare a rank that reports a server's death": (
         (calls, "death_of", death_behind),
         {"server_killed"},
-        "healthy cell . is killed: exit",
+        "taken for a crash",
     ),
     "replace a cell after a CUDA error": (
         (TrainGroup, "_kill_on_gpu_faults", lambda *_: None),

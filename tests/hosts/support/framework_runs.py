@@ -52,8 +52,10 @@ def job_processes() -> list[psutil.Process]:
 
 
 @contextlib.contextmanager
-def running(job: Path, log: Path, *options: str, program: str = "train_host") -> Iterator[subprocess.Popen[str]]:
-    """Run the testbed's `program` on `job`, with its output in `log`.
+def running(
+    job: Path, log: Path, *options: str, program: str = "train_host", module: str = ""
+) -> Iterator[subprocess.Popen[str]]:
+    """Run the testbed's `program`, or else `module`, on `job`, with its output in `log`.
 
     Leftover processes are killed on exit, because Miles' router outlives a failed run.
     """
@@ -62,7 +64,14 @@ def running(job: Path, log: Path, *options: str, program: str = "train_host") ->
     this = psutil.Process()
     others = set(this.children(recursive=True))
     checkout = Path(next(iter(importlib.import_module(FRAMEWORK).__path__))).parent
-    command = [sys.executable, "-m", f"trainer_hooks.chaos.testbed.{program}", str(job), str(checkout), *options]
+    command = [
+        sys.executable,
+        "-m",
+        module or f"trainer_hooks.chaos.testbed.{program}",
+        str(job),
+        str(checkout),
+        *options,
+    ]
     with log.open("w") as output:
         run = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, text=True, env=environment)
     try:

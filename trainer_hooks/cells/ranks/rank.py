@@ -9,7 +9,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import ray
@@ -32,7 +33,10 @@ from trainer_hooks.faults import sketch
 T = TypeVar("T")
 
 #: The Ray concurrency groups of a rank's actor. Heartbeats, aborts and votes are served while it trains.
-CONCURRENCY = {"health": 6}
+#: A call whose connection has broken keeps its thread until the next vote.
+CONCURRENCY = {"health": 16}
+#: The size of the all-reduce that tests a link.
+_PROBE_ELEMENTS = 1 << 18
 
 
 class CellRank(CellProcess):
@@ -43,6 +47,7 @@ class CellRank(CellProcess):
     result: Any = None
     _watched_models: tuple[torch.nn.Module, ...] = ()
     _lockstep = False
+    _last_result: object = None
     _early_stop: EarlyStop | None = None
 
     # Methods that the trainer implements.
@@ -190,6 +195,7 @@ class CellRank(CellProcess):
             fingerprint=self.weight_fingerprint(),
             nonfinite=self._nonfinite,
             compute_s=time.monotonic() - self._compute_began,
+            link_failed=isinstance(self._error, GroupError),
         )
         self.result, self._deciding = None, True
         try:
@@ -222,18 +228,19 @@ class CellRank(CellProcess):
         self._begin_step()
         if self._lockstep:
             self._early_stop = EarlyStop(store, dist.get_rank(), dist.get_world_size(), self.timeouts.attempt_s)
-        cause = ""
+        last_vote = Vote(None)
         try:
             with stop_points(stop_if_lost) if self._lockstep else nullcontext():
-                return work()
+                self._last_result = result = work()
+                return result
         except Discarded:
             return None
         except BaseException as error:
-            cause = first_line(error)
+            last_vote = Vote(None, first_line(error), link_failed=isinstance(error, GroupError))
             raise
         finally:
             self._early_stop = None
-            ballot.end(Vote(None, cause, self.applied))
+            ballot.end(replace(last_vote, applied=self.applied))
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
@@ -254,13 +261,18 @@ class CellRank(CellProcess):
         return super().identity()
 
     @ray.method(concurrency_group="health")
-    def next_vote(self, number: int, commit: bool | None = None) -> Vote:
+    def next_vote(self, number: int, commit: bool | None = None, turn: int | None = None) -> Vote:
         """Deliver the decision on the previous vote, if any, and return this rank's next vote in attempt `number`."""
-        return self._ballot_of(number).next(commit, self.timeouts.attempt_s)
+        return self._ballot_of(number).next(commit, self.timeouts.attempt_s, turn)
 
     @ray.method(concurrency_group="health")
     def cell_votes(
-        self, number: int, commit: bool | None, position: Position | None, ranks: Sequence[Any] | None
+        self,
+        number: int,
+        commit: bool | None,
+        position: Position | None,
+        ranks: Sequence[Any] | None,
+        turn: int | None = None,
     ) -> CellVotes:
         """Call `next_vote` on all ranks of this cell, and return their votes as `Relay.votes` does.
 
@@ -270,7 +282,7 @@ class CellRank(CellProcess):
         """
         if ranks is not None:
             self._relay = Relay(ranks)
-        self._relay.request_votes(number, commit)
+        self._relay.request_votes(number, commit, turn)
         return self._relay.votes(position, self.timeouts.attempt_s)
 
     @ray.method(concurrency_group="health")
@@ -293,6 +305,10 @@ class CellRank(CellProcess):
             return self.progress, "waiting", _CROSS_CELL
         waiting = self._deciding or self._healing.waiting
         return self.progress, "waiting" if waiting else "working", phases[0]
+
+    def last_result(self) -> object:
+        """Return the result of the last attempt again, once all earlier work has ended."""
+        return self._last_result
 
     def configure(self, store: str, number: int, cell_rank: int, cells: int) -> None:
         """Join cross-cell group `number` as member `cell_rank` of `cells`."""
@@ -334,6 +350,16 @@ class CellRank(CellProcess):
 
         return self.heal(store, number, 1, receive)
 
+    def probe_link(self, store: str, number: int, rank: int) -> None:
+        """Run a small all-reduce with one other cell, in the group of heals. Raises GroupError."""
+
+        def work() -> None:
+            with self.phase("probe"), closing(self._healing):
+                self._healing.configure(store, number, rank, 2)
+                self._healing.all_reduce([torch.zeros(_PROBE_ELEMENTS)])
+
+        self.in_order(work)
+
     @ray.method(concurrency_group="health")
     def abort_heal(self, reason: str, number: int) -> None:
         """Abort heal `number`, because its other side has failed."""
@@ -343,14 +369,11 @@ class CellRank(CellProcess):
         """Run `transfer` in a separate group of two, so that its failure does not affect the quorum."""
 
         def work() -> int:
-            try:
-                with self.phase("heal"):
-                    synchronize()  # An offloaded optimizer writes the weights on its own stream.
-                    self._healing.configure(store, number, rank, 2)
-                    fault_point("heal_source" if rank == 0 else "heal_destination")
-                    return transfer(self._healing)
-            finally:
-                self._healing.close()
+            with closing(self._healing), self.phase("heal"):
+                synchronize()  # An offloaded optimizer writes the weights on its own stream.
+                self._healing.configure(store, number, rank, 2)
+                fault_point("heal_source" if rank == 0 else "heal_destination")
+                return transfer(self._healing)
 
         return self.in_order(work)
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from trainer_hooks.cells.quorum import Position, Vote
-from trainer_hooks.cells.supervision.calls import finished_calls, outcome
-from trainer_hooks.cells.supervision.health import DeathCause, death_of, first_line
+from trainer_hooks.cells.supervision.calls import REPEAT_S, finished_calls, outcome
+from trainer_hooks.cells.supervision.health import DeathCause, death_of, first_line, is_interrupted
 
 #: The vote of each rank, or why it died.
 CellVotes = dict[int, Vote | DeathCause]
@@ -20,10 +20,12 @@ class Relay:
     def __init__(self, ranks: Sequence[Any]) -> None:
         self._ranks = ranks
         self._pending: dict[Any, int] = {}
+        self._question: tuple[object, ...] = ()
 
-    def request_votes(self, attempt: int, commit: bool | None) -> None:
+    def request_votes(self, attempt: int, commit: bool | None, turn: int | None = None) -> None:
         """Send the previous decision to every rank, and request its next vote."""
-        self._pending = {actor.next_vote.remote(attempt, commit): rank for rank, actor in enumerate(self._ranks)}
+        self._question = attempt, commit, turn
+        self._pending = {actor.next_vote.remote(*self._question): rank for rank, actor in enumerate(self._ranks)}
 
     def votes(self, position: Position | None, timeout_s: float) -> CellVotes:
         """Return the outstanding votes on the step at `position`.
@@ -33,12 +35,17 @@ class Relay:
         """
         deadline, objected = time.monotonic() + timeout_s, False
         found: CellVotes = {}
-        while self._pending and not objected and (left := deadline - time.monotonic()) > 0:
-            for call in finished_calls(list(self._pending), left):
-                answer = outcome(call)
+        pending = self._pending  # If the driver repeats its question, that call gets its own.
+        while pending is self._pending and pending and not objected and (left := deadline - time.monotonic()) > 0:
+            for call in finished_calls(list(pending), left):
+                rank = pending.pop(call)
+                if is_interrupted(answer := outcome(call)):
+                    time.sleep(REPEAT_S)
+                    pending[self._ranks[rank].next_vote.remote(*self._question)] = rank
+                    continue
                 if isinstance(answer, Exception):
                     answer = death_of(answer) or Vote(None, first_line(answer))
-                found[self._pending.pop(call)] = answer
+                found[rank] = answer
                 objected |= isinstance(answer, DeathCause) or bool(answer.objection(position))
         return found
 

@@ -11,7 +11,14 @@ from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.quorum import Vote
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of, first_line
+from trainer_hooks.cells.supervision.health import (
+    DeathCause,
+    DeathKind,
+    death_of,
+    first_line,
+    is_interrupted,
+    is_link_error,
+)
 
 #: Seconds after a rank's exception at which the unfinished ranks of its cell count as blocked.
 _GRACE_S = 10.0
@@ -19,6 +26,8 @@ _GRACE_S = 10.0
 _FETCH_S = 60.0
 #: Seconds per pending call for which replies are batched, because each `ray.wait` takes time for every pending call.
 _BATCH_S = 1e-4
+#: Seconds before a call is repeated whose connection has broken. The heartbeats bound how long that goes on.
+REPEAT_S = 0.5
 
 #: Starts a remote call, given (cell, actor of one of its ranks).
 Call = Callable[[Cell, Any], Any]
@@ -37,6 +46,7 @@ def collect(
     died: Callable[[Cell, DeathCause], None],
     objection: Callable[[Any], str] = lambda answer: "",
     request_rest: Callable[[Cell], Requests] = lambda cell: {},
+    repeat: bool = False,
 ) -> dict[Cell, list[Any]]:
     """Start `request(cell)` for all cells, and return each rank's result or exception.
 
@@ -46,6 +56,7 @@ def collect(
             killing a cell takes time, and has finished when this function returns.
         objection: Returns why a result counts as a failure, or "".
         request_rest: Called when all calls to a cell have returned without an answer from each of its ranks.
+        repeat: The request is idempotent, so start it again if its connection breaks.
     """
     deadline = time.monotonic() + timeout_s
     replies = [_Replies(cell, dict(request(cell)), deadline, failed, objection) for cell in cells]
@@ -56,7 +67,12 @@ def collect(
             owners = {call: (one, rank) for one in waiting for rank, call in one.pending.items()}
             for call in finished_calls(list(owners), min(one.until for one in waiting) - now):
                 one, rank = owners[call]
-                one.receive(rank)
+                reply = outcome(one.pending.pop(rank))
+                if repeat and is_interrupted(reply) and now < one.until:
+                    time.sleep(REPEAT_S)
+                    one.pending[rank] = request(one.cell)[rank]
+                else:
+                    one.receive(rank, reply)
             for one in waiting:
                 if one.missing and not one.pending:
                     one.pending.update(request_rest(one.cell))
@@ -106,8 +122,7 @@ class _Replies:
     def missing(self) -> list[int]:
         return [rank for rank in range(len(self.cell.actors)) if rank not in self.answers]
 
-    def receive(self, rank: int | None) -> None:
-        reply = outcome(self.pending.pop(rank))
+    def receive(self, rank: int | None, reply: Any) -> None:
         if rank is not None:
             reply = {rank: reply}
         elif isinstance(reply, Exception):
@@ -152,4 +167,4 @@ def _strands_peers(answer: Any) -> bool:
     """
     if isinstance(answer, Vote):
         return answer.position is None
-    return not any(kind.__name__ == "GroupError" for kind in type(answer).__mro__)  # Importing it would load torch.
+    return not (is_link_error(answer) or is_interrupted(answer))

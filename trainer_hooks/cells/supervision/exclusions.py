@@ -1,10 +1,14 @@
-"""Move the cells of one fleet off faulty hardware, without letting a software problem use up all spares."""
+"""Move cells and servers off faulty hardware, without letting a software problem use up all spares."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trainer_hooks.cells.supervision.hardware import Hardware
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, SlotTable, is_placed
+
+#: How many spares a cell may try before it has worked again, and how often it is given up on one before the next.
+_SPARES = 2
+_TRIES_ON_SPARE = 2
 
 
 class Exclusions:
@@ -39,3 +43,60 @@ class Exclusions:
     def note_useful_work(self, cell: int) -> None:
         self.unproven.discard(cell)
         self._moved_in_part.discard(cell)
+
+
+class SpareTrial:
+    """Tries a cell or server on other GPUs if its failures prove nothing, as an outage could cause them too.
+
+    It keeps its GPUs and its retries until a spare is free. If it works there at once, that is the evidence against the
+    GPUs that it has left.
+
+    Args:
+        span: The slots of `table` that move together.
+    """
+
+    def __init__(self, table: SlotTable, span: range) -> None:
+        self._table = table
+        self._span = span
+        self._spare: list[Slot] | None = None
+        #: Where and why it was given up: on its current GPUs, and the last time on each place that it has left.
+        self._failures: list[tuple[list[Slot], str]] = []
+        self._left: list[tuple[list[Slot], str]] = []
+
+    @property
+    def fails_on_spare(self) -> bool:
+        """Whether it has moved, and keeps failing all the same."""
+        return bool(self._left) and len(self._failures) >= _TRIES_ON_SPARE
+
+    def note_given_up(self, slots: Sequence[Slot], cause: str) -> None:
+        self._failures.append((list(slots), cause))
+
+    def move(self) -> bool:
+        """Ask for a spare if one is due. Return True once the table has other GPUs than those of the last failure."""
+        slots = self._table.get(self._span.start, len(self._span))
+        if not self._failures or slots is None:
+            return False
+        if slots == self._failures[-1][0]:  # Otherwise its node was lost, or those who share its GPUs have moved.
+            if len(self._left) == _SPARES or (self._left and not self.fails_on_spare):
+                return False
+            self._spare = self._spare or self._table.reserve(slots)
+            if not is_placed(self._spare):
+                return False
+            self._table.occupy(self._span, self._spare)
+            self._spare = None
+            self._left.append(self._failures[-1])
+        self._failures.clear()
+        return True
+
+    def note_useful_work(self, *, at_once: bool) -> list[tuple[list[Slot], str]]:
+        """End the trial. Return the places that have proved faulty, each with the evidence."""
+        left = self._left
+        if self._spare is not None:
+            self._table.release(self._spare)
+        self._spare = None
+        self._left = []
+        self._failures.clear()
+        for slots, _ in () if at_once else left:
+            self._table.release(slots)
+        evidence = "It kept failing there, and worked at once on other GPUs"
+        return [(slots, f"{cause}. {evidence}") for slots, cause in left if at_once]

@@ -4,7 +4,8 @@
                    |          |
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
-A cell that was given up is retried after a long backoff, unless there is evidence against its hardware.
+A cell that was given up is retried after a long backoff, unless there is evidence against its hardware. It also
+tries spare GPUs, if the fleet has `trials`.
 A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
 `Cell` object, so a late report about an old one has no effect. Any thread may report a death.
 """
@@ -15,7 +16,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -23,14 +24,14 @@ from typing import Any
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.supervision.exclusions import Exclusions
-from trainer_hooks.cells.supervision.hardware import Hardware, _gpus_of
+from trainer_hooks.cells.supervision.exclusions import Exclusions, SpareTrial
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, _gpus_of, describe_gpus, has_lost_node
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
 from trainer_hooks.cells.supervision.restarts import Restarts as Restarts
-from trainer_hooks.cells.supervision.restarts import _points_to_hardware, _ranks_named
+from trainer_hooks.cells.supervision.restarts import _may_be_hardware, _points_to_hardware, _ranks_named
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -60,6 +61,8 @@ class Cell:
         faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
         suspect: Whether its death points to its hardware.
         remote: Its processes on other machines.
+        cost_s: How long the other cells have waited for it since its last useful work.
+        timed_out: Whether its start ran into a limit.
     """
 
     index: int
@@ -77,6 +80,8 @@ class Cell:
     faulty_ranks: Sequence[int] = ()
     suspect: bool = False
     remote: RemoteExits = field(default_factory=RemoteExits)
+    cost_s: float = 0.0
+    timed_out: bool = False
 
     @property
     def alive(self) -> bool:
@@ -103,6 +108,7 @@ class Fleet:
         restarts: How dead cells are replaced. None disables replacement.
         clock: A monotonic clock in seconds.
         hardware: Reports lost nodes and finds spares.
+        trials: By cell, what moves it to other GPUs if it keeps failing without evidence against its own.
     """
 
     def __init__(
@@ -118,6 +124,7 @@ class Fleet:
         restarts: RestartPolicy | None = None,
         clock: Callable[[], float] = time.monotonic,
         hardware: Hardware | None = None,
+        trials: Mapping[int, SpareTrial] | None = None,
     ) -> None:
         ray_utils.forbid_automatic_start()
         self.side = side
@@ -137,6 +144,7 @@ class Fleet:
         self._lingering: list[Cell] = []
         self._blocked_since: dict[int, float] = {}
         self._exclusions = Exclusions(self.hardware)
+        self._trials = trials or {}
         self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
         self._starts = RayThreads()
         self._closed = threading.Event()
@@ -208,8 +216,13 @@ class Fleet:
             return cell.alive
 
     def was_useful(self, cell: Cell) -> None:
-        """Reset the restart backoff after the cell has done useful work."""
-        self.restarts[cell.index].note_useful_work()
+        """Reset the restart backoff after the cell has done useful work, and exclude the GPUs on which it could not."""
+        restarts = self.restarts[cell.index]
+        if trial := self._trials.get(cell.index):
+            for slots, evidence in trial.note_useful_work(at_once=not restarts.has_failed):
+                self.report_exclusion(cell, describe_gpus(slots), slots, evidence)
+        cell.cost_s = 0.0
+        restarts.note_useful_work()
         self._exclusions.note_useful_work(cell.index)
 
     def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
@@ -310,30 +323,26 @@ class Fleet:
         """Schedule the next incarnation of a killed cell, or give it up."""
         index = cell.index
         step = self._step()
-        policy = self._policy
-        faulty = bool(cell.faulty_ranks)
+        slots = self.hardware.slots_of(index)
+        cell.suspect &= not has_lost_node(slots)  # The heartbeats may have noticed that before Ray did.
+        evidence = str(cell.cause) if cell.faulty_ranks else ""
         with self.changed:
             if self.cells[index] is not cell:
                 return
             if cell.state is State.DEAD:
-                restarts = self.restarts[index]
-                restarts.forget_through(step - policy.window_steps)
-                if cell.suspect:
-                    restarts.strikes.append(step)
-                    restarts.named_ranks |= _ranks_named(cell.cause)
-                # A cell that never worked on its spare either may have a software problem, and would use up all spares.
-                struck_out = self.replaces and len(restarts.strikes) > policy.max_restarts
-                if struck_out and not faulty and index not in self._exclusions.unproven:
-                    faulty = True
-                    cell.faulty_ranks = sorted(restarts.named_ranks)
-                if len(restarts.at_steps) < policy.max_restarts and not faulty:
-                    cell.retry_at = self._clock() + policy.delay_s(restarts.failures)
-                    restarts.at_steps.append(step)
-                    restarts.failures += 1
+                if self.restarts[index].gpus != _gpus_of(slots):  # Failures on other GPUs say nothing about these.
+                    self.restarts[index] = Restarts(gpus=_gpus_of(slots))
+                evidence = evidence or self._strike(cell, step)
+                given_up, delay_s = self.restarts[index].note_failure(
+                    self._policy, step, cost_s=cell.cost_s, timed_out=cell.timed_out, others_out=len(self._retry_at)
+                )
+                if not (given_up or evidence):
+                    cell.retry_at = self._clock() + delay_s
                     return
-                if self.replaces and not faulty:
-                    self._retry_at[index] = self._clock() + policy.retry_delay_s(restarts.retries)
-                    restarts.retries += 1
+                if self.replaces and not evidence:
+                    self._retry_at[index] = self._clock() + delay_s
+                    if index in self._trials and _may_be_hardware(cell.cause):
+                        self._trials[index].note_given_up(slots, str(cell.cause))
                 self._set(cell, State.GIVEN_UP)
             given_up = cell.state is State.GIVEN_UP
             retry_at = self._retry_at.get(index)
@@ -342,17 +351,29 @@ class Fleet:
             plan = "" if retry_at is None else f" It will be retried in {retry_at - self._clock():.0f} s."
             self._announce(cell, f"is given up.{plan}")
             self._note("cell_given_up", cell, cause=str(cell.cause))
-            if faulty:
-                self._exclude(cell)
+            if evidence:
+                named = [slot for rank, slot in enumerate(slots) if not cell.faulty_ranks or rank in cell.faulty_ranks]
+                self.report_exclusion(cell, self.describe(cell, cell.faulty_ranks), named, evidence)
+                self._request_spare(cell)
 
-    def _exclude(self, cell: Cell) -> None:
-        """Name the GPUs of a cell that was given up, and request spare ones."""
-        gpus = self.describe(cell, cell.faulty_ranks)
-        logger.warning("%s cell %d no longer uses %s. Check this hardware.", self._name, cell.index, gpus)
-        slots = self.hardware.slots_of(cell.index)
-        places = _gpus_of(slot for rank, slot in enumerate(slots) if not cell.faulty_ranks or rank in cell.faulty_ranks)
-        self._note("gpus_excluded", cell, gpus=gpus, cause=str(cell.cause), places=places)
-        self._request_spare(cell)
+    def _strike(self, cell: Cell, step: int) -> str:
+        """Count a death that points to the cell's GPUs. Return the evidence once it is enough to exclude them, or ""."""
+        restarts = self.restarts[cell.index]
+        restarts.forget_through(step - self._policy.window_steps)
+        if cell.suspect:
+            restarts.strikes.append(step)
+            restarts.named_ranks |= _ranks_named(cell.cause)
+        struck_out = self.replaces and len(restarts.strikes) > self._policy.max_restarts
+        # A cell that never worked on its spare either may have a software problem, and would use up all spares.
+        if not struck_out or cell.index in self._exclusions.unproven:
+            return ""
+        cell.faulty_ranks = sorted(restarts.named_ranks)
+        return f"{cell.cause}. It died {len(restarts.strikes)} times there while other cells worked"
+
+    def report_exclusion(self, cell: Cell, gpus: str, slots: Sequence[Slot], evidence: str) -> None:
+        """Tell the operator and the event log that the run no longer uses `slots`, which `gpus` describes."""
+        self._announce(cell, f"no longer uses {gpus} ({evidence}). Check this hardware.")
+        self._note("gpus_excluded", cell, gpus=gpus, cause=evidence, places=_gpus_of(slots))
 
     def _request_spare(self, cell: Cell) -> None:
         with self.changed:
@@ -394,6 +415,7 @@ class Fleet:
         with self.changed:
             if self._closed.is_set() or cell.state is not State.STARTING:
                 return
+            cell.timed_out = isinstance(error, TimeoutError)
             self._set_dead(cell, cause)
         try:
             self._report_death(cell, cause)
@@ -445,6 +467,7 @@ class Fleet:
         for cell in list(self._lingering):
             if self._overdue(cell):  # A process that survives SIGKILL is usually stuck in the GPU driver.
                 cell.faulty_ranks = range(len(cell.actors))
+                cell.cause = DeathCause(DeathKind.HANG, f"a process survives SIGKILL, after {cell.cause}")
             if self._overdue(cell) or self._kill(cell, 0.0):
                 self._lingering.remove(cell)
                 self._decide(cell)
@@ -453,7 +476,12 @@ class Fleet:
         for index, at in list(self._retry_at.items()):
             with self.changed:
                 cell = self.cells[index]
-                if at > self._clock() or cell.state is not State.GIVEN_UP:
+                if cell.state is not State.GIVEN_UP:
+                    continue
+                if index in self._trials and self._trials[index].move():
+                    self._announce(cell, "tries other GPUs.")
+                    self.restarts[index] = Restarts()
+                elif at > self._clock():
                     continue
                 self._restart_now(cell)
             self._note("cell_resumed", cell)

@@ -150,6 +150,8 @@ class SlotTable(Hardware):
         self._slots = _locate(slots, live_nodes())
         #: By cell, the slots that it has left, by their index in the table.
         self._excluded: dict[int, dict[int, Slot]] = {}
+        #: Places that the run has left without evidence against them. They are the first spares.
+        self._idle: list[list[Slot]] = []
         self._probes: dict[tuple[Any, int, str], Any] = {}
 
     @property
@@ -200,28 +202,46 @@ class SlotTable(Hardware):
         return True
 
     def _request_spare(self, cell: int, ranks: Iterable[int]) -> None:
+        first = self._span(cell).start
+        self._excluded[cell] = old = {first + rank: self._slots[first + rank] for rank in ranks}
+        self.occupy(old, self.reserve(list(old.values())))
+
+    def reserve(self, like: Sequence[Slot]) -> list[Slot]:
+        """Return other places of the same shape. Ray may not have the hardware for them yet."""
         import ray
 
-        first = self._span(cell).start
-        old = {first + rank: self._slots[first + rank] for rank in ranks}
-        specs = {(slot.group.id, slot.bundle): slot.group.bundle_specs[slot.bundle] for slot in old.values()}
-        strategy = "STRICT_PACK" if len({slot.node for slot in old.values()}) == 1 else "PACK"
+        with self._lock:
+            if idle := next((slots for slots in self._idle if len(slots) == len(like)), None):
+                self._idle.remove(idle)
+                return idle
+        specs = {(slot.group.id, slot.bundle): slot.group.bundle_specs[slot.bundle] for slot in like}
+        strategy = "STRICT_PACK" if len({slot.node for slot in like}) == 1 else "PACK"
         spare = ray.util.placement_group(list(specs.values()), strategy)
-        self._excluded[cell] = old
-        for index, slot in old.items():
-            self._slots[index] = Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu)
+        return [Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu) for slot in like]
+
+    def occupy(self, indices: Iterable[int], slots: Sequence[Slot]) -> None:
+        """Put places into the table. `refresh` finds their nodes."""
+        with self._lock:
+            for index, slot in zip(indices, slots, strict=True):
+                self._slots[index] = slot
+
+    def release(self, slots: list[Slot]) -> None:
+        """Withdraw a request for spares, or keep places that the run has used for a later `reserve`."""
+        import ray
+
+        if slots[0].address:
+            self._idle.append(slots)
+        else:
+            ray.util.remove_placement_group(slots[0].group)
 
     def readmit(self, cell: int) -> Sequence[Slot] | None:
-        import ray
-
         with self._lock:
             old = self._excluded.pop(cell, {})
             spares = [self._slots[index] for index in old]
             if all(slot.node for slot in spares):
                 return None
-            ray.util.remove_placement_group(spares[0].group)
-            for index, slot in old.items():
-                self._slots[index] = slot
+            self.release(spares)
+            self.occupy(old, list(old.values()))
             self._faulty.difference_update(_gpus_of(old.values()))
             return list(old.values())
 
@@ -293,6 +313,20 @@ def live_nodes() -> dict[str, str]:
     import ray
 
     return {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+
+
+def has_lost_node(slots: Sequence[Slot]) -> bool:
+    """Return whether Ray's node table lacks the node of one of these places."""
+    import ray
+
+    return bool(slots) and ray.is_initialized() and not {slot.node for slot in slots} <= live_nodes().keys()
+
+
+def is_placed(slots: Sequence[Slot]) -> bool:
+    """Return whether Ray has found a node for each of these places."""
+    import ray
+
+    return all(ray.util.placement_group_table(slot.group)["bundles_to_node_id"].get(slot.bundle) for slot in slots)
 
 
 def near_driver() -> Any:

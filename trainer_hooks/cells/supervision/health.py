@@ -76,6 +76,7 @@ class DeathKind(Enum):
     FAILED_COMMIT = "failed_commit"
     DIVERGED = "diverged"
     NON_FINITE = "non_finite_gradients"
+    CUT_OFF = "cut_off"
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,7 @@ class DeathCause:
 
 
 def death_of(error: BaseException) -> DeathCause | None:
-    """Return the cause of death that `error` indicates, or None if a live process raised it. A timeout is a hang."""
+    """Return the cause of death that `error` indicates, or None if it proves none. A timeout is a hang."""
     import ray
 
     text = first_line(error)
@@ -99,7 +100,7 @@ def death_of(error: BaseException) -> DeathCause | None:
         return DeathCause(DeathKind.HANG, text)
     if isinstance(error, ray.exceptions.RayTaskError):  # The process passes on an error, maybe another actor's death.
         return None
-    exited = isinstance(error, ray.exceptions.RayActorError)
+    exited = isinstance(error, ray.exceptions.RayActorError) and not is_interrupted(error)
     why = str(error).lower() if exited else ""
     # Only Ray's memory monitor uses this phrase. Other messages merely list OOM as a possible cause.
     if isinstance(error, ray.exceptions.OutOfMemoryError) or "running low on memory" in why:
@@ -107,6 +108,19 @@ def death_of(error: BaseException) -> DeathCause | None:
     if isinstance(error, ray.exceptions.NodeDiedError) or (exited and _was_on_lost_node(error)):
         return DeathCause(DeathKind.NODE_LOST, text)
     return DeathCause(DeathKind.EXIT, text) if exited else None
+
+
+def is_interrupted(answer: object) -> bool:
+    """Return whether a call has lost its connection. The actor may be alive, and the call may have run."""
+    import ray
+
+    passed_on = isinstance(answer, ray.exceptions.RayTaskError)
+    return isinstance(answer, ray.exceptions.ActorUnavailableError) and not passed_on
+
+
+def is_link_error(answer: object) -> bool:
+    """Return whether this is a `GroupError`, without importing that class and torch with it."""
+    return any(kind.__name__ == "GroupError" for kind in type(answer).__mro__)
 
 
 def _was_on_lost_node(error: BaseException) -> bool:
@@ -262,6 +276,11 @@ class Heartbeat:
     def activity(self) -> str:
         """What the cell did at its latest heartbeats: "idle", "working", "waiting" or "held up"."""
         return self._pulse.activity
+
+    @property
+    def beat(self) -> Beat | None:
+        """The cell's latest heartbeat, or None if it has missed that."""
+        return _of_cell(self._beats) if self.responsive else None
 
     def check(self, *, last: bool = False) -> DeathCause | None:
         """Read one rank's heartbeat and request the next. Return why the cell is dead, or None.

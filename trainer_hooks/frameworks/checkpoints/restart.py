@@ -84,7 +84,7 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
 
 def grow() -> NoReturn:
     """Run the command of a reduced run again, so that it resumes on more GPUs. This does not count as a restart."""
-    print("Ray has more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
+    print("The run can use more GPUs now. Restarting from the checkpoint that was just saved.", file=sys.stderr)
     _replace_process([sys.executable, *sys.orig_argv[1:]], {})
 
 

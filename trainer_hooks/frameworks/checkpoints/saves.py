@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.checkpoints import directories as checkpoint_dirs
 
 if TYPE_CHECKING:
     from ray import ObjectRef
+    from ray.actor import ActorHandle
 
 logger = logging.getLogger(__name__)
 
@@ -66,11 +67,14 @@ class Saver:
                 options["keep_checkpoint"] = True
             return [actor.save_model.remote(rollout_id, **options) for actor in cell.actors]
 
+        def settle(cell: Cell, actor: ActorHandle) -> ObjectRef:
+            return actor.save_model.remote(rollout_id, force_sync=True, keep_checkpoint=True)
+
         previous = self._pending
         began = time.monotonic()
         # Only its own cell can finalize a save. If that happened after a later save, the tracker would move backward.
         writer = None if previous is None else previous.cell
-        cell, results = self._cells.save_on_one(begin, self._directories(rollout_id), prefer=writer)
+        cell, results = self._cells.save_on_one(begin, self._directories(rollout_id), prefer=writer, settle=settle)
         self._pending = None
         if previous is not None and not self._record(previous) and previous.cell is not cell:
             self._report_loss(previous)

@@ -18,6 +18,7 @@ class RolloutServer:
     Attributes:
         handle: Its first actor, or None if it is out of service.
         gpu_offset: Its first GPU, counted from the first rollout GPU.
+        has_failed: Whether it has failed on its current GPUs since it last served from one update to the next.
     """
 
     number: int
@@ -25,6 +26,7 @@ class RolloutServer:
     gpu_count: int
     gpu_offset: int
     parallel_config: Mapping[str, int] | None = None
+    has_failed: bool = False
 
 
 class LogEntry(NamedTuple):

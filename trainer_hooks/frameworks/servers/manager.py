@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from argparse import Namespace
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
@@ -33,9 +34,10 @@ class WatchingManager:
 
     def __init__(self, args: Namespace, *more: object, **named: object) -> None:
         CellProcess().begin_process()  # The router is a child process and must not outlive the manager.
+        began = time.monotonic()
         with recording_routers() as routers:
             super().__init__(args, *more, **named)  # type: ignore[call-arg]
-        self._service = ServerService(self, self._layout, routers, self._restarts_servers)  # type: ignore[arg-type]
+        self._service = ServerService(self, self._layout, routers, self._restarts_servers, began)  # type: ignore[arg-type]
 
     def dispose(self) -> None:
         self._service.close()

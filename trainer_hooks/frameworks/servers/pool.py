@@ -8,11 +8,13 @@ import threading
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable
+from typing import Any
 
 import ray
 from ray.actor import ActorHandle
 
-from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
+from trainer_hooks.cells.supervision.exclusions import SpareTrial
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, _gpus_of, describe_gpus
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -49,6 +51,8 @@ class ServerPool:
         self._placing = threading.Lock()
         self.given_up: set[object] = set()
         self._places: dict[int, list[Slot] | None] = {}
+        #: The trial of each server that was given up, until it works again, and the event that began it.
+        self._trials: dict[int, tuple[SpareTrial, dict[str, Any]]] = {}
         self._received = 0
         self._deaths = 0
         self._deaths_before_try = 0
@@ -105,13 +109,50 @@ class ServerPool:
                     self._deaths += 1
                 elif kind == "cell_given_up":
                     self.given_up.add(fields["cell"])
+                    self._try_elsewhere(fields)
                 elif kind == "cell_restarted":
                     self.given_up.discard(fields["cell"])
+
+    def _try_elsewhere(self, given_up: dict[str, Any]) -> None:
+        if self._slots is None or not self._args.max_cell_restarts:
+            return
+        span = self._span_to_move(given_up["cell"])
+        with self._placing:
+            trial, _ = self._trials.setdefault(given_up["cell"], (SpareTrial(self._slots, span), given_up))
+            trial.note_given_up(self._slots.slots[span.start : span.stop], given_up["cause"])
+
+    def _span_to_move(self, number: int) -> range:
+        """Return a server's slots. A colocated server can move only with its trainer cell."""
+        args = self._args
+        first, count = self._gpu_spans[number]
+        if args.colocate and first < (trainers := args.actor_num_nodes * args.actor_num_gpus_per_node):
+            count = trainers // args.num_trainer_cells
+            first -= first % count
+        return range(first, first + count)
+
+    def end_update(self, version: int) -> None:
+        """See `ServerControl.end_update`. A server that has taken the weights on spare GPUs convicts its earlier ones."""
+        for server in self.engines() if self._trials else ():
+            if server.handle is None or server.number not in self._trials:
+                continue
+            with self._placing:
+                trial, event = self._trials.pop(server.number)
+            for slots, evidence in trial.note_useful_work(at_once=not server.has_failed):
+                gpus = describe_gpus(slots)
+                logger.warning(
+                    "Rollout server %d no longer uses %s (%s). Check this hardware.", server.number, gpus, evidence
+                )
+                self._log.append("gpus_excluded", **event | {"cause": evidence}, gpus=gpus, places=_gpus_of(slots))
+        self.control.end_update(version)
 
     def _follow_hardware(self, force: bool) -> None:
         if (slots := self._slots) is None or self._args.rollout_external:
             return
         with self._placing:
+            for number, (trial, _) in self._trials.items():
+                # Unless another server works, an outage would move every trainer cell.
+                if number in self.given_up and (len(self.given_up) < len(self._gpu_spans) or not self._args.colocate):
+                    trial.move()
             slots.refresh(force=force)
             places = {number: slots.get(first, count) for number, (first, count) in enumerate(self._gpu_spans)}
             if places != self._places:

@@ -48,6 +48,7 @@ class ServerService:
     Args:
         routers: The routers that the manager has started, by port.
         restarts: Whether the policy's servers are restarted here. Otherwise that is left to the framework.
+        began: When the manager began to start the servers.
 
     Attributes:
         policy: The supervisor of the servers that receive the trainer's weights, if there are any.
@@ -57,12 +58,18 @@ class ServerService:
     """
 
     def __init__(
-        self, manager: RolloutManager, layout: GroupLayout, routers: Mapping[int, RouterProcess], restarts: bool
+        self,
+        manager: RolloutManager,
+        layout: GroupLayout,
+        routers: Mapping[int, RouterProcess],
+        restarts: bool,
+        began: float | None = None,
     ) -> None:
         self.stopped = threading.Event()
         self.on_leave: Callable[[str], None] = lambda url: None
         self.on_join: Callable[[str], None] = lambda url: None
         self._manager = manager
+        self._began = began
         self._args = manager.args
         self._changed = threading.Condition()
         self._due = threading.Event()
@@ -267,8 +274,9 @@ class ServerService:
             return []
         with self._changed:
             handles = [_leader(server) for server in self.policy.servers] or model.engines  # Those are external.
+            failed = [one.restarts.has_failed for one in self.policy.servers] or [False] * len(handles)
         configs = getattr(model, "engine_parallel_configs", [None] * len(handles))
-        rows = zip(handles, model.engine_gpu_counts, model.engine_gpu_offsets, configs, strict=True)
+        rows = zip(handles, model.engine_gpu_counts, model.engine_gpu_offsets, configs, failed, strict=True)
         return [RolloutServer(number, *row) for number, row in enumerate(rows)]
 
     def report(self, received: int) -> ServerReport:
@@ -299,6 +307,9 @@ class ServerService:
             return
         self._manager.health_monitoring_pause()
         with self._changed:
+            if self._began is not None:  # The framework may have waited for its servers until this first update.
+                policy.start_limit.observe(time.monotonic() - self._began)
+                self._began = None
             policy.rollout_id = rollout_id
             policy.begin_update()
         if self._manager._health_monitors and not paused:

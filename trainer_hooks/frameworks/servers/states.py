@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from trainer_hooks.cells.supervision.hardware import Slot
+from trainer_hooks.cells.supervision.restarts import Restarts
 
 #: The parts of a server's GPU memory, by SGLang's tags.
 type Memory = frozenset[str]
@@ -107,9 +108,8 @@ class SupervisedServer:
         memory: What it holds while it is `WAITING`.
         probe_epoch: The supervisor's epoch when `probe` began.
         version_at: When its weight version is read next.
-        restarts: The rollouts in which it was restarted.
-        failures: Its restarts since it last served from one weight update to the next.
-        retries: How often it was tried again in that time, after it had been given up.
+        start_at: When its next start is due, or when the current one began.
+        restarts: Its failures. To serve from one weight update to the next counts as useful work.
     """
 
     number: int
@@ -128,9 +128,7 @@ class SupervisedServer:
     version_at: float = -math.inf
     copy_at: float = -math.inf
     start_at: float = -math.inf
-    restarts: list[int] = field(default_factory=list)
-    failures: int = 0
-    retries: int = 0
+    restarts: Restarts = field(default_factory=Restarts)
     given_up: bool = False
 
     @property

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.supervision.restarts import RestartPolicy
+from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
@@ -45,6 +45,8 @@ _COPY_S = 720.0
 _COPY_AGAIN_S = 30.0
 #: Seconds for which requests wait for the router to list a server that could serve them.
 _UNLISTED_S = 150.0
+#: Seconds that a start gets beyond a multiple of the earlier ones.
+_START_MARGIN_S = 120.0
 
 
 class ServerSupervisor:
@@ -62,6 +64,7 @@ class ServerSupervisor:
         events: Deaths and restarts, for the caller to take.
         reports_versions: Whether a server was ever seen to report `version`. Until then, none is judged by its own.
         has_restarted: Whether a replacement was ever started.
+        start_limit: Bounds the starts of replacements. The caller may report the framework's own start to it.
     """
 
     def __init__(
@@ -80,6 +83,7 @@ class ServerSupervisor:
         self.events: list[ServerEvent] = []
         self.reports_versions = False
         self.has_restarted = False
+        self.start_limit = StartLimit(_START_MARGIN_S, start_timeout_s)
         self.memory = ALL_MEMORY
         self.offloaded = False
         self._launcher = launcher
@@ -87,6 +91,8 @@ class ServerSupervisor:
         self._start_timeout_s = start_timeout_s
         self._clock = clock
         self._updating = False
+        #: Since when the trainer has been waiting, for the GPUs or for the end of an update.
+        self._awaited_since = 0.0
         self._knows_places = False
         #: Counts the changes after which an observation or a copy that began earlier is out of date.
         self._epoch = 0
@@ -105,16 +111,16 @@ class ServerSupervisor:
             if not self._knows_places:
                 server.started_on = place
             elif place != server.place:
-                server.restarts = []
-                server.failures = 0
-                server.retries = 0
+                server.restarts = Restarts()
                 server.given_up = False
-                server.start_at = -math.inf
+                server.start_at = min(server.start_at, self._clock())
             server.place = place
         self._knows_places = True
 
     def set_memory(self, memory: Memory, offloaded: bool) -> None:
         """Record what colocated servers hold, and whether a trainer has their GPUs. The caller tells those that joined."""
+        if not self._updating:
+            self._awaited_since = self._clock()
         self.memory = memory
         self.offloaded = offloaded
         self.observe_again()
@@ -134,8 +140,8 @@ class ServerSupervisor:
 
     def begin_update(self) -> None:
         """Let no server join except through `admit`, so that none misses the weight update."""
-        self._updating = True
         self.set_memory(self.memory, offloaded=False)
+        self._updating = True
 
     def admit(self, wait_for_all: bool) -> bool:
         """Add the waiting servers to the update. Return whether it can start, or else must be asked again later."""
@@ -151,8 +157,7 @@ class ServerSupervisor:
     def end_update(self, version: int) -> None:
         """Record that all servers that have joined hold `version`."""
         for server in self._in(ServerState.SERVING):
-            server.failures = 0
-            server.retries = 0
+            server.restarts.note_useful_work()
         for server in self._in(ServerState.UPDATING):
             server.state = ServerState.SERVING
         self.version = version
@@ -193,7 +198,9 @@ class ServerSupervisor:
         if self._restarts is None:
             return "all rollout servers have died"
         placed = [server for server in self.servers if server.place is not None]
-        if placed and all(server.given_up and (server.retries or server.start_at == math.inf) for server in placed):
+        if placed and all(
+            server.given_up and (server.restarts.retries > 1 or server.start_at == math.inf) for server in placed
+        ):
             return "all rollout servers have died, and have used up their restarts (--max-cell-restarts)"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
             return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
@@ -239,7 +246,11 @@ class ServerSupervisor:
             step.finish("" if error is None else first_line(error))
         elif self._clock() > step.deadline:
             server.step = None
-            self._stop(server, step.timeout)
+            self._stop(server, step.timeout, timed_out=True)
+        elif server.state is ServerState.STARTING and (
+            late := self.start_limit.check(server.number, self._clock() - server.start_at)
+        ):
+            self._stop(server, late, timed_out=True)
 
     def _observe(self, server: SupervisedServer) -> None:
         if server.probe is not None and server.probe.done():
@@ -277,7 +288,7 @@ class ServerSupervisor:
                 self._adopt(server)
         elif server.process is None:
             if server.step is None:
-                self._restart(server, self._restarts)
+                self._restart(server)
         elif server.started_on != server.place and (self._updating or not server.joined):
             self._stop(server, "its GPUs were lost or excluded")  # A server that still works finishes its rollout.
         elif server.state is ServerState.WAITING and server.step is None:
@@ -293,18 +304,9 @@ class ServerSupervisor:
             server.process = process
             server.state = ServerState.SERVING
 
-    def _restart(self, server: SupervisedServer, policy: RestartPolicy) -> None:
-        if server.place is None:
-            return
+    def _restart(self, server: SupervisedServer) -> None:
         now = self._clock()
-        server.restarts = [at for at in server.restarts if at > self.rollout_id - policy.window_steps]
-        if not server.given_up and len(server.restarts) >= policy.max_restarts:
-            server.given_up = True
-            server.start_at = now + policy.retry_delay_s(server.retries) if policy.max_restarts else math.inf
-            cause = f"it failed after {len(server.restarts)} restarts"
-            logger.warning("Rollout server %d is given up: %s.", server.number, cause)
-            self._report("cell_given_up", server, cause)
-        if now < server.start_at or (server.colocated and self.offloaded):
+        if server.place is None or now < server.start_at or (server.colocated and self.offloaded):
             return
 
         def finish(failure: str) -> None:
@@ -312,19 +314,17 @@ class ServerSupervisor:
                 self._stop(server, failure)
             else:
                 server.state = ServerState.WAITING
+                self.start_limit.observe(self._clock() - now)
 
-        server.retries += server.given_up
         server.given_up = False
-        server.failures += 1
-        server.restarts.append(self.rollout_id)
         server.process, started = self._launcher.start(server.number, server.place)
         server.state = ServerState.STARTING
         server.started_on = server.place
+        server.start_at = now
         server.memory = ALL_MEMORY
         server.copy_at = -math.inf
         self.has_restarted = True
-        timeout = f"it did not start within {self._start_timeout_s:g} s (--cell-start-timeout)"
-        server.step = PendingStep(started, now + self._start_timeout_s, timeout, finish)
+        server.step = PendingStep(started, math.inf, "", finish)
 
     def _change_memory(self, server: SupervisedServer, process: ServerProcess) -> None:
         def finish(failure: str) -> None:
@@ -362,7 +362,7 @@ class ServerSupervisor:
         logger.warning("Rollout server %d has restarted.", server.number)
         self._report("cell_restarted", server)
 
-    def _stop(self, server: SupervisedServer, cause: str) -> None:
+    def _stop(self, server: SupervisedServer, cause: str, *, timed_out: bool = False) -> None:
         if server.process is None:
             return
         if server.joined:
@@ -372,12 +372,25 @@ class ServerSupervisor:
         else:
             logger.warning("Rollout server %d did not restart: %s", server.number, cause)
         now = self._clock()
+        is_awaited = self._updating or (self.offloaded and server.colocated and not server.joined)
         stopped: Future[None] = server.process.stop()
         server.step = PendingStep(stopped, now + _STOP_S, "", lambda _: None)
         server.process = None
         server.probe = None
         server.state = ServerState.DOWN
-        server.start_at = now + (self._restarts.delay_s(server.failures) if self._restarts else 0.0)
+        if self._restarts is None or server.started_on != server.place:  # Its next GPUs are not to blame.
+            return
+        server.given_up, delay_s = server.restarts.note_failure(
+            self._restarts,
+            self.rollout_id,
+            cost_s=now - self._awaited_since if is_awaited and any(one.joined for one in self.servers) else 0.0,
+            timed_out=timed_out,
+            others_out=sum(one.given_up for one in self.servers),
+        )
+        server.start_at = now + delay_s
+        if server.given_up:
+            logger.warning("Rollout server %d is given up: %s.", server.number, cause)
+            self._report("cell_given_up", server, cause)
 
     def _report(self, kind: str, server: SupervisedServer, cause: str = "") -> None:
         self.events.append(ServerEvent(kind, server.number, server.incarnation, cause))

@@ -113,7 +113,7 @@ class UpdatingCells(FrameworkCells):
         self._version += 1
         self._has_trained = False
         self.cells.version = self._version
-        self._pool.control.end_update(self._version)
+        self._pool.end_update(self._version)
 
     def _rescue(self) -> None:
         """Give weights to new servers in the middle of a rollout, whose requests wait meanwhile."""

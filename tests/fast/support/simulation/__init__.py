@@ -5,5 +5,6 @@ event log, saves, the restart and the resume, and the servers' supervisor with i
 
 `kernel` runs their threads one at a time on a virtual clock. `cluster` stands in for Ray and the nodes, `storage` for the
 disks, `ranks` for Megatron, and `servers` for the rollout servers and the router. `patching` puts them in place.
-`plan` draws a layout and faults from a seed, `faults` injects those, and `world` runs the schedule and checks it.
+`plan` draws a layout and faults from a seed, `faults` injects those, `world` runs the schedule, and `rules` judges it.
+`lasting` has named faults that last for twelve hours, and `planted` has bugs that the rules must notice.
 """

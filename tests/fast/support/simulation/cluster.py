@@ -22,14 +22,20 @@ class Node:
         self.reserved = set()
         #: The kind of fault of each faulty GPU.
         self.faulty = {}
+        #: Until when each fault of the whole node lasts, by kind.
+        self.faults = {}
         #: The processes that have not exited, by pid.
         self.workers = {}
 
+    def has(self, *kinds, within_s=0.0):
+        return bool(self.faults) and any(self.faults.get(kind, -1e9) > kernel.now() - within_s for kind in kinds)
+
 
 class PlacementGroup:
-    def __init__(self, number, bundles):
+    def __init__(self, number, bundles, strategy):
         self.id = number
         self.bundle_specs = bundles
+        self.strategy = strategy
         #: (node, GPU index) by bundle.
         self.places = {}
 
@@ -54,6 +60,7 @@ class Worker(Process):
         self.late_until = 0.0
         self.resets = 0
         self.was_unreachable = False
+        self.has_crashed = False
         self.exited = Future()
         self._death = None
         self._pending = {}
@@ -121,8 +128,16 @@ class Worker(Process):
         self.node.workers.pop(self.pid, None)
         self.exited.finish()
 
+    def break_connections(self):
+        for reply in self._pending:
+            reply.finish(error=ActorUnavailableError("the connection was reset", None))
+
     def report_death(self, error=None):
-        self._death = self._death or error or ActorDiedError()
+        if error is None:
+            error = ActorDiedError()
+            # The simulated actor table maps this to the node. A process that has exited earlier keeps its own cause.
+            error.actor_id = None if self.node.is_listed else self.node.id
+        self._death = self._death or error
         for reply in self._pending:
             reply.finish(error=self._death)
         self._pending.clear()
@@ -172,6 +187,8 @@ class Cluster:
         for group in self._groups:
             missing = [bundle for bundle in range(len(group.bundle_specs)) if bundle not in group.places]
             listed = [node for node in self.machines if node.is_listed] if missing else []
+            if group.strategy == "STRICT_PACK":  # Ray takes the node with the most room.
+                listed = sorted(listed, key=lambda node: len(node.reserved))[:1]
             free = [(node, gpu) for node in listed for gpu in range(node.gpus) if gpu not in node.reserved]
             if len(free) >= len(missing):
                 for bundle, (node, gpu) in zip(missing, free, strict=False):
@@ -179,7 +196,7 @@ class Cluster:
                     node.reserved.add(gpu)
 
     def placement_group(self, bundles, strategy="PACK"):
-        self._groups.append(PlacementGroup(next(self.numbers), bundles))
+        self._groups.append(PlacementGroup(next(self.numbers), bundles, strategy))
         self._place()
         return self._groups[-1]
 

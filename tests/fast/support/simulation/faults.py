@@ -1,6 +1,9 @@
 """Inject one fault of a plan into a running world."""
 
+from ray.exceptions import OutOfMemoryError
+
 from simulation import kernel
+from simulation.plan import LASTING
 
 
 def inject(world, fault):
@@ -8,14 +11,14 @@ def inject(world, fault):
         world.storage.fail(fault.kind, fault.duration_s)
     elif fault.kind == "driver_killed":
         world.kill_driver()
+    elif fault.kind in LASTING:
+        _break_node(world, fault)
     elif fault.kind in _ON_SERVERS:
         if world.servers is not None:
             _ON_SERVERS[fault.kind](world.servers, fault)
     elif state := _victim(world, fault):
         worker = kernel.current.rng.choice(state.workers)
-        if fault.kind not in ("slow_cell", "slow_exit"):
-            world.harm(state)
-        worker.was_unreachable |= fault.kind in ("pause", "late_replies", "lost_reply")
+        worker.was_unreachable |= fault.kind in ("pause", "late_replies", "lost_reply", "connections_reset")
         _ON_CELLS[fault.kind](world, state, worker, fault.duration_s)
 
 
@@ -23,7 +26,31 @@ def _victim(world, fault):
     return world.cell_states.get(int(fault.target * world.plan.cells))
 
 
+def _server(servers, fault):
+    return servers.processes[int(fault.target * len(servers.processes))]
+
+
+def _break_node(world, fault):
+    """A fault that shows only in a replacement comes with a death."""
+    if fault.kind.startswith("server") and fault.kind != "server_pushes_fail":
+        if world.servers is not None:
+            server = _server(world.servers, fault)
+            server.node.faults[fault.kind] = kernel.now() + fault.duration_s
+            server.killed |= fault.kind != "server_rejects"
+    elif state := _victim(world, fault):
+        worker = kernel.current.rng.choice(state.workers)
+        worker.node.faults[fault.kind] = kernel.now() + fault.duration_s
+        if fault.kind in ("heals_stall", "starts_hang", "starts_fail"):
+            worker.actor.crash()
+
+
 def _kill(world, state, worker, seconds):
+    worker.actor.crash()
+
+
+def _out_of_memory(world, state, worker, seconds):
+    state.harmed = True
+    worker.report_death(OutOfMemoryError("the node is running low on memory"))
     worker.kill()
 
 
@@ -32,18 +59,19 @@ def _crash_loop(world, state, worker, seconds):
 
     def kill_current():
         if current := world.cell_states.get(state.index):
-            world.harm(current)
-            current.workers[0].kill()
+            current.workers[0].actor.crash()
 
     for delay_s in range(0, int(seconds), 15):
         kernel.current.later(delay_s, kill_current)
 
 
 def _hang(world, state, worker, seconds):
+    world.rules.harm(state)
     worker.actor.hangs = True
 
 
 def _pause(world, state, worker, seconds):
+    state.silence(seconds)
     worker.paused_until = kernel.now() + seconds
 
 
@@ -52,6 +80,7 @@ def _slow_cell(world, state, worker, seconds):
 
 
 def _late_replies(world, state, worker, seconds):
+    state.silence(seconds)
     worker.late_until = kernel.now() + seconds
 
 
@@ -59,11 +88,36 @@ def _lost_reply(world, state, worker, seconds):
     worker.resets += 1
 
 
+def _connections_reset(world, state, worker, seconds):
+    """Break all calls that are under way. They go on running, and no process dies."""
+    for node in world.cluster.machines:
+        for one in node.workers.values():
+            one.was_unreachable = True
+            one.break_connections()
+
+
+def _link_outage(world, state, worker, seconds):
+    worker.node.faults["link_stalls"] = max(worker.node.faults.get("link_stalls", 0.0), kernel.now() + seconds)
+
+
+def _failed_heal(world, state, worker, seconds):
+    """Kill a cell, and let the source of the next heal raise."""
+    worker.actor.crash()
+    world.failing_heals += 1
+
+
+def _bad_sample(world, state, worker, seconds):
+    world.bad_row = kernel.current.rng.randrange(world.plan.samples_per_step)
+
+
+def _in_next_step(mishap):
+    return lambda world, state, worker, seconds: worker.actor.mishaps.add(mishap)
+
+
 def _slow_exit(world, state, worker, seconds):
     """Kill a cell in which one process keeps its GPU for a while."""
-    world.harm(state)
     worker.exit_s = max(worker.exit_s, seconds)
-    state.workers[0].kill()
+    state.workers[0].actor.crash()
 
 
 def _node_lost(world, state, worker, seconds):
@@ -71,7 +125,7 @@ def _node_lost(world, state, worker, seconds):
         return
     for neighbor in worker.node.workers.values():
         if neighbor.actor is not None:
-            world.harm(neighbor.actor.cell_state)
+            neighbor.actor.cell_state.harmed = True
     world.cluster.lose_node(worker.node, notice_s=kernel.current.rng.uniform(0, 30))
     kernel.current.later(seconds, world.cluster.add_node)
 
@@ -79,7 +133,6 @@ def _node_lost(world, state, worker, seconds):
 def _faulty_gpu(kind):
     def fail(world, state, worker, seconds):
         worker.node.faulty[worker.gpu] = kind
-        world.has_faulty_gpus = True
 
     return fail
 
@@ -102,7 +155,21 @@ def _suspend(world, state, worker, seconds):
 
 
 def _server_killed(servers, fault):
-    servers.processes[int(fault.target * len(servers.processes))].killed = True
+    _server(servers, fault).killed = True
+
+
+def _server_hangs(servers, fault):
+    _server(servers, fault).hang()
+
+
+def _replacement_server_hangs(servers, fault):
+    """Kill a server, and let the next one hang in its start or in a later step."""
+    _server_killed(servers, fault)
+    servers.hangs_in = kernel.current.rng.choice(("start", "copy", "copy", "memory"))
+
+
+def _server_loses_update(servers, fault):
+    _server(servers, fault).loses_update = True
 
 
 def _all_servers_killed(servers, fault):
@@ -125,6 +192,9 @@ def _router_loses_changes(servers, fault):
 _ON_SERVERS = {
     "server_killed": _server_killed,
     "all_servers_killed": _all_servers_killed,
+    "server_hangs": _server_hangs,
+    "replacement_server_hangs": _replacement_server_hangs,
+    "server_loses_update": _server_loses_update,
     "router_killed": _router_killed,
     "router_paused": _router_paused,
     "router_loses_changes": _router_loses_changes,
@@ -142,4 +212,13 @@ _ON_CELLS = {
     "cuda_error": _faulty_gpu("cuda_error"),
     "nan": _faulty_gpu("nan"),
     "suspend": _suspend,
+    "out_of_memory": _out_of_memory,
+    "connections_reset": _connections_reset,
+    "link_outage": _link_outage,
+    "failed_heal": _failed_heal,
+    "bad_sample": _bad_sample,
+    **{
+        kind: _in_next_step(kind)
+        for kind in ("failed_all_reduce", "raises", "missed_commit", "diverged", "wrong_times")
+    },
 }

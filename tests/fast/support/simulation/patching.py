@@ -18,12 +18,12 @@ from simulation import cluster, kernel, ranks, servers
 from simulation.plan import ATTEMPT_S
 from trainer_hooks import log
 from trainer_hooks.cells.ranks import rank
-from trainer_hooks.cells.supervision import remote_exits
+from trainer_hooks.cells.supervision import health, remote_exits
 from trainer_hooks.cells.supervision.fleet import Fleet
 from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks import actor_start, cell_group, run
 from trainer_hooks.frameworks.checkpoints import restart
-from trainer_hooks.frameworks.servers import manager, pool, updates
+from trainer_hooks.frameworks.servers import manager, pool, supervisor, updates
 from trainer_hooks.frameworks.servers import service as service_module
 
 #: The running schedule.
@@ -75,13 +75,15 @@ def simulated(verbose=False):
         stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
         replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
         replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
+        replace(ray._private.state, actors=lambda node: {"Address": {"NodeID": node}})
         groups = ("placement_group", "placement_group_table", "remove_placement_group")
         replace(ray.util, get_node_ip_address=lambda: "driver", **{name: _of_cluster(name) for name in groups})
-        replace(ray_utils, forbid_automatic_start=lambda: None)
+        replace(ray_utils, forbid_automatic_start=lambda: None, local_pids=lambda _: [])
+        replace(health, local_pids=lambda _: [])
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
         replace(CellTimeouts, attempt_s=ATTEMPT_S)
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
-        replace(rank, synchronize=lambda: None, fault_point=lambda name: None)
+        replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
         replace(log, os=_Current("storage"))
         replace(actor_start, _thread=kernel.Local())
         replace(actor_start.RayWithThreads, limit_s=None)
@@ -100,6 +102,7 @@ def simulated(verbose=False):
         )
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(pool, _POLL_S=5.0)
+        replace(supervisor, _COPY_S=100.0)
         replace(updates, _TRAINERS=None, _POOLS={})  # Each driver gets its own.
         for module in (Fleet.__module__, service_module.__name__, pool.__name__):
             replace(logging.getLogger(module), exception=_watcher_failed)

@@ -1,7 +1,8 @@
 """What a seed decides: the layout, the options, the durations and the faults."""
 
+import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
 from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
@@ -11,13 +12,25 @@ HEARTBEAT_S = 5.0
 PROGRESS_S = 60.0
 ATTEMPT_S = 900.0
 
-#: Each kind of fault, and its weight.
+#: Each kind of fault that ends, and its weight.
 FAULTS = {
-    **dict(kill=6, crash_loop=1, hang=4, pause=3, slow_cell=1, late_replies=2, lost_reply=1, slow_exit=2),
+    **dict(kill=6, crash_loop=1, hang=3, pause=4, slow_cell=1, late_replies=2, slow_exit=2, out_of_memory=1),
+    **dict(lost_reply=1, connections_reset=2, failed_all_reduce=2, link_outage=1, failed_heal=2),
+    **dict(raises=1, missed_commit=2, diverged=2, bad_sample=1, wrong_times=1),
     **dict(node_lost=3, cuda_error=1, nan=1, suspend=1, driver_killed=2),
     **dict(log_full=3, log_unsynced=1, save_full=1, stalled=2, slow=1, absent=1, outage=3),
-    **dict(server_killed=4, all_servers_killed=2, router_killed=1, router_paused=2, router_loses_changes=2),
+    **dict(server_killed=5, all_servers_killed=4, server_hangs=2, replacement_server_hangs=2, server_loses_update=2),
+    **dict(router_killed=1, router_paused=2, router_loses_changes=2),
 }
+#: The faults of a node that last until an operator repairs it.
+LASTING = (
+    *("link_stalls", "link_fails", "rendezvous_stalls", "heals_stall", "starts_hang", "starts_fail"),
+    *("steps_hang", "steps_crash", "steps_slow", "server_pushes_fail"),
+    *("server_starts_hang", "server_starts_fail", "server_rejects", "server_copies_hang"),
+)
+#: The shares of the schedules in which such a fault overlaps with others, and in which it is watched alone for hours.
+_OVERLAPPING = 0.05
+_WATCHED = 0.008
 
 
 @dataclass(frozen=True)
@@ -50,6 +63,11 @@ class Plan:
     generate_s: float
     options: dict
     faults: tuple
+    #: Whether the script is train_async.py, which generates the next rollout while it trains.
+    overlaps: bool = False
+    #: For how long after its one lasting fault the run's throughput is measured, or 0.
+    watched_s: float = 0.0
+    _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
 
     @property
     def gpus(self):
@@ -57,17 +75,17 @@ class Plan:
 
     def weights_after(self, rollout):
         """Return the weights of a run without faults."""
-        weights = INITIAL_WEIGHTS
-        for one in range(rollout + 1):
+        for one in range(len(self._weights) - 1, rollout + 1):
+            weights = self._weights[-1]
             for step in range(self.steps):
                 rows = range(step * self.samples_per_step, (step + 1) * self.samples_per_step)
                 weights = stepped(weights, gradient_of(one, rows))
-        return weights
+            self._weights.append(weights)
+        return self._weights[max(0, rollout + 1)]
 
     def args(self, storage):
         """Return the command line, as the framework has parsed it."""
-        return SimpleNamespace(
-            **self.options,
+        defaults = dict(
             num_trainer_cells=self.cells,
             data_parallel_size=self.cells * self.dp,
             global_batch_size=self.samples_per_step,
@@ -102,6 +120,7 @@ class Plan:
             inject_fault=(),
             control_port=None,
         )
+        return SimpleNamespace(**defaults | self.options)
 
 
 def draw(seed):
@@ -120,7 +139,7 @@ def draw(seed):
         on_cell_failure=rng.choice(("continue", "continue", "continue", "wait")),
         deterministic=rng.random() < 0.3,
     )
-    servers = min(rng.choice((0, 0, 1, 2, 3)), cells if colocate else 3)
+    servers = min(rng.choice((0, 1, 1, 2, 3)), cells if colocate else 3)
     kinds = {kind: weight for kind, weight in FAULTS.items() if servers or not ("server" in kind or "router" in kind)}
     # Faults come in bursts, so that most of them overlap.
     faults = []
@@ -131,7 +150,18 @@ def draw(seed):
             delay_s = rng.uniform(0, rng.choice((0.0, 8.0, 8.0, 40.0)))
             duration_s = rng.uniform(1, rng.choice((10, 40, 40, 200)))
             faults.append(Fault(kind, phase, occurrence, delay_s, duration_s, rng.random()))
-    return Plan(
+    lasting = Fault(
+        rng.choice([kind for kind in LASTING if servers or "server" not in kind]),
+        "train",
+        1,
+        0.0,
+        math.inf,
+        rng.random(),
+    )
+    mode = rng.random()
+    if mode < _OVERLAPPING:
+        faults.append(replace(lasting, phase=phase, occurrence=occurrence, delay_s=rng.uniform(0, 8)))
+    plan = Plan(
         cells=cells,
         dp=dp,
         cell_size=cell_size,
@@ -148,4 +178,21 @@ def draw(seed):
         generate_s=rng.uniform(1, 12),
         options=options,
         faults=tuple(faults),
+        overlaps=not colocate and rng.random() < 0.4,
+    )
+    return _watched(plan, lasting, rng) if mode > 1 - _WATCHED and 1 < cells <= 8 else plan
+
+
+def _watched(plan, fault, rng):
+    """Make the rollouts as long as real ones, with a node for each cell and a batch that can be split finely."""
+    return replace(
+        plan,
+        options=plan.options | dict(heartbeat_interval=2 * HEARTBEAT_S, max_cell_restarts=rng.choice((2, 5))),
+        gpus_per_node=plan.cell_size,
+        steps=1,
+        samples_per_step=8 * plan.cells,
+        step_s=rng.uniform(20, 200),
+        generate_s=rng.uniform(100, 200),
+        faults=(replace(fault, phase=rng.choice(("update", "generate", "train")), occurrence=3),),
+        watched_s=6 * 3600.0,
     )

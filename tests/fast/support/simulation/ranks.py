@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 from collections import Counter, defaultdict
 
 import ray
@@ -16,6 +17,10 @@ from trainer_hooks.frameworks.servers.updates import UpdatingCells
 from trainer_hooks.frameworks.train_actor import CellData
 
 INITIAL_WEIGHTS = 1
+#: The faults of a node that cut it off from the others.
+LINK_FAULTS = "link_stalls", "link_fails", "rendezvous_stalls"
+#: The longest micro-batch, in seconds.
+_MICRO_BATCH_S = 15.0
 
 
 def gradient_of(rollout, rows):
@@ -32,6 +37,7 @@ class Meeting:
 
     def __init__(self):
         self.values = []
+        self.nodes = set()
         self.waiters = []
 
     def join(self, value, size):
@@ -44,48 +50,67 @@ class Link:
     """Replaces `CrossCellGroup`. As with NCCL, a dead peer blocks an operation until it is aborted or times out."""
 
     def __init__(self, role, megatron_rank, *, timeouts, progress, **_):
-        self._meetings = kernel.current.task.process.actor.cell_state.meetings_of_run
+        self._rank = kernel.current.task.process.actor
+        self._meetings = self._rank.cell_state.meetings_of_run
         self._name = role, megatron_rank
         self._timeouts = timeouts
         self._progress = progress
         self._number = -1
         self._aborted = -1
         self._abort_waiters = []
+        self._reason = ""
         self.world = 0
         self.waiting = False
 
     def configure(self, store, number, rank, world):
         self._number = number
+        self._reason = ""
         self._operations = itertools.count()
         self.world = world
         self.exchange(0, self._timeouts.configure_s)
 
     def all_reduce(self, tensors):
         (tensor,) = tensors
-        tensor[0] = sum(self.exchange(tensor[0], self._timeouts.attempt_s))
+        values = self.exchange(tensor[0], self._timeouts.attempt_s)
+        if tensor[0] and self.world > 1 and self._rank.happens("failed_all_reduce"):  # Only this rank gets no result.
+            self._aborted = self._number
+            self.check()
+        tensor[0] = sum(values)
         self._progress()
 
     def exchange(self, value, timeout_s):
         self.check()
-        meeting = self._meetings[self._name, self._number, next(self._operations)]
+        operation = next(self._operations)
+        meeting = self._meetings[self._name, self._number, operation]
+        meeting.nodes.add(self._rank.worker.node)
         meeting.join(value, self.world)
+        self._wait(lambda: len(meeting.values) == self.world, meeting.waiters, timeout_s)
+        if len(meeting.nodes) > 1:
+            is_heal = self._name[0].endswith("heal") and value != 0
+            if operation and any(node.has("link_fails") for node in meeting.nodes):
+                self._aborted = self._number
+                self.check()
+            stalls = ("link_stalls", "heals_stall") if is_heal else ("link_stalls",)
+            if any(node.has("rendezvous_stalls", *(stalls if operation else ())) for node in meeting.nodes):
+                self._wait(lambda: False, [], timeout_s if is_heal or not operation else self._timeouts.collective_s)
+        return meeting.values
+
+    def _wait(self, is_done, waiters, timeout_s):
         self.waiting = True
         ended = kernel.current.wait_until(
-            lambda: len(meeting.values) == self.world or self._number <= self._aborted,
-            [meeting.waiters, self._abort_waiters],
-            timeout_s,
+            lambda: is_done() or self._number <= self._aborted, [waiters, self._abort_waiters], timeout_s
         )
         self.waiting = False
         if not ended:
-            self._aborted = self._number
+            self._aborted = max(self._aborted, self._number)
         self.check()
-        return meeting.values
 
     def check(self):
         if not self.world or self._number <= self._aborted:
-            raise GroupError(f"{self._name}: the group has ended")
+            raise GroupError(f"{self._name}: the group has ended: {self._reason}")
 
     def abort(self, reason, through):
+        self._reason = reason[:60]
         self._aborted = max(self._aborted, through)
         kernel.current.wake(self._abort_waiters)
 
@@ -94,7 +119,11 @@ class Link:
 
 
 def send_state(link, peer, state):
-    kernel.current.task.process.actor.work(2.0)
+    rank = kernel.current.task.process.actor
+    rank.work(2.0)
+    if rank.world.failing_heals:
+        rank.world.failing_heals -= 1
+        raise GroupError("the state could not be read")
     link.exchange(state, link._timeouts.transfer_stall_s)
     return 8
 
@@ -105,7 +134,7 @@ def receive_state(link, peer, load, **_):
 
 
 class CellState:
-    """What the ranks of one incarnation share. `harmed` says whether a fault has touched it."""
+    """What the ranks of one incarnation share. `harmed` says whether a fault has made it unfit to train."""
 
     def __init__(self, index, meetings_of_run):
         self.index = index
@@ -114,6 +143,20 @@ class CellState:
         self.workers = []
         self.harmed = False
         self.slow_until = 0.0
+        self.silent_since = 0.0
+        self.silent_until = -math.inf
+
+    def silence(self, seconds):
+        if self.silent_until < kernel.now() - 10.0:  # The driver may see no heartbeat in a shorter gap.
+            self.silent_since = kernel.now()
+        self.silent_until = max(self.silent_until, kernel.now() + seconds)
+
+    @property
+    def places(self):
+        return [(worker.node.id, worker.gpu) for worker in self.workers]
+
+    def lies_on(self, *faults, within_s=0.0):
+        return any(worker.node.has(*faults, within_s=within_s) for worker in self.workers)
 
     @property
     def holds_state(self):
@@ -130,7 +173,10 @@ class Rank(CellRank):
         self.rank = rank
         self.weights = None
         self.hangs = False
+        #: The faults that wait for this rank's next step.
+        self.mishaps = set()
         self.is_identified = False
+        self._has_diverged = False
         self._collectives = Counter()
         self._unfinalized = None
 
@@ -138,6 +184,17 @@ class Rank(CellRank):
     def identity(self):
         self.is_identified = True
         return self.worker.node.address, self.worker.pid
+
+    def happens(self, mishap):
+        is_due = mishap in self.mishaps
+        self.mishaps.discard(mishap)
+        self.world.counts[f"{mishap} in a step"] += is_due
+        return is_due
+
+    def crash(self):
+        self.world.rules.harm(self.cell_state)
+        self.worker.has_crashed = True
+        self.worker.kill()
 
     def work(self, seconds):
         if self.hangs:
@@ -163,7 +220,10 @@ class Rank(CellRank):
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
         if world.storage.has("outage") or world.storage.has("absent"):
             raise InjectedError("the model directory cannot be read")
-        world.check_gpu_is_free(self.worker)
+        world.rules.check_gpu_is_free(self.worker)
+        if self.worker.node.has("starts_fail"):
+            raise RuntimeError("NCCL error: unhandled system error")
+        self.hangs |= self.worker.node.has("starts_hang")
         self.work(world.plan.start_s)
         self.in_cell("start")
         self.join_cells(role, place.index, self.rank, place.timeouts, host="")
@@ -193,7 +253,13 @@ class Rank(CellRank):
         self.weights = state
 
     def weight_fingerprint(self):
-        return self.weights
+        return self.weights + self._has_diverged
+
+    def check_state(self):
+        with self.phase("check"):
+            self.in_cell("check")
+            self.load_state(self.state())
+            self.world.rules.note_state_check()
 
     def parallel_config(self):
         return {"dp_size": self.world.plan.dp}
@@ -211,44 +277,75 @@ class Rank(CellRank):
                     if self.applied is None or (rollout_id, index) > self.applied:
                         self._step(number, (rollout_id, index), rows)
 
-        self.attempt(number, train)
+        with contextlib.suppress(GroupError):
+            self.attempt(number, train)
 
-    def _step(self, number, position, rows):
+    def _compute(self, rollout, rows):
         plan = self.world.plan
+        node = self.worker.node
         if self._gpu_fault == "cuda_error":
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
-        for _ in range(4 if self.cell_state.slow_until > kernel.now() else 1):
-            self.work(min(15.0, plan.step_s * len(rows) * plan.cells / plan.samples_per_step))
+        if node.has("steps_hang"):
+            self.world.rules.harm(self.cell_state)
+            self.hangs = True
+        lengths = self.world.batch(rollout)["response_lengths"]
+        seconds = plan.step_s * plan.cells * sum(lengths[row] for row in rows) / (100 * plan.samples_per_step)
+        seconds *= 4 if self.cell_state.slow_until > kernel.now() or node.has("steps_slow") else 1
+        count = math.ceil(seconds / _MICRO_BATCH_S) or 1
+        for _ in range(count):
+            self.work(seconds / count)
             self.moved()
+            if node.has("steps_crash"):
+                self.crash()
+                kernel.sleep(None)
+            if plan.cell_size == 1:  # Larger cells agree on an early stop through their own store.
+                self._group().check()
+        if self.happens("wrong_times"):
+            self._compute_began += kernel.current.rng.choice((-1e4, 1e4))
+
+    def _step(self, number, position, rows):
+        world = self.world
+        plan = world.plan
+        self._compute(position[0], rows)
         self.in_cell(number)
         if self.rank >= plan.cell_size - plan.dp:  # Only the last stage reduces metrics across cells.
             with contextlib.suppress(GroupError):
                 self._all_reduce([[0]])
         own = rows[self.rank :: plan.dp] if self.rank < plan.dp else ()
         gradient = [self.in_cell(number, gradient_of(position[0], own))]
-        self._nonfinite = self._gpu_fault == "nan"
+        self._nonfinite = self._gpu_fault == "nan" or world.bad_row in own
         if self.in_cell(number, self._nonfinite):
             self.fail(RuntimeError("a gradient is not finite"))
             with contextlib.suppress(GroupError):
                 self._all_reduce([gradient])
         self.sum_over_cells([gradient])
+        if self.happens("raises"):
+            self.fail(InjectedError("a custom loss function has raised"))
+        # A divergence lasts for one vote, because a later one may lack the cells that could expose it.
+        self._has_diverged = "diverged" in self.mishaps and world.rules.may_diverge(self) and self.happens("diverged")
+        if self._has_diverged:
+            world.rules.harm(self.cell_state)
         self.commit(position)
+        if self.happens("missed_commit"):
+            world.rules.harm(self.cell_state)
+            raise RuntimeError("the optimizer has failed")
         self.work(0.5)
         self.in_cell(number)
-        self.weights = stepped(self.weights, gradient[0])
+        self.weights = stepped(self.weights + self._has_diverged, gradient[0])
         self.applied = position
 
     def push(self, version, servers):
         with self.phase("refit"):
             self.work(1.0)
-            self.in_cell("refit")
-            if not all(server.alive for server in servers):
+            if any(server.hangs for server in servers):
+                kernel.sleep(20.0)
+            is_refused = not all(server.accepts_weights for server in servers)
+            if self.in_cell("refit", is_refused or bool(servers and self.worker.node.has("server_pushes_fail"))):
                 # The broadcast fails, or the call to the server's actor. Ray then passes that actor's death on.
-                cause = kernel.current.rng.choice((ConnectionError("a server died"), ActorDiedError()))
+                cause = kernel.current.rng.choice((ConnectionError("the broadcast failed"), ActorDiedError()))
                 raise RayTaskError("push", "", cause, "rank", 1, "").as_instanceof_cause()
-            for server in servers:
-                server.version = version
-                server.weights = self.weights
+            for server in servers if self.rank == 0 else ():
+                server.receive(version, self.weights)
 
     def save_model(self, rollout_id, force_sync, keep_checkpoint=False):
         storage = self.world.storage
@@ -291,6 +388,8 @@ class Cells(UpdatingCells):
         self._meetings = defaultdict(Meeting)
 
     def start_actors(self, index, args, places, made):
+        if self._world.rules.check_event not in self.run.log.listeners:
+            self.run.log.listeners.append(self._world.rules.check_event)
         slots = self._places[index]
         state = CellState(index, self._meetings)
         if any(slot.bundle not in slot.group.places for slot in slots):
@@ -299,31 +398,39 @@ class Cells(UpdatingCells):
             worker = cluster.Worker(self._world.cluster, *slot.group.places[slot.bundle])
             worker.actor = Rank(self._world, worker, state, rank)
             state.workers.append(worker)
-            state.harmed |= worker.dead
+            # The driver may not know yet that the node is lost, even if Ray has already moved the bundle.
+            state.harmed |= worker.dead or worker.node.id != slot.node
         self._world.cell_states[index] = state
+        self._world.rules.note_start(("trainer", index), state.places)
         made[:] = state.workers
         return RayWithThreads().get([worker.init.remote(args, self.role) for worker in made])
 
-    def _send_weights(self):
-        while True:
-            self._pool.repair(self.next_rollout)
-            self.cells.gather(wait=False)
-            servers = [server.handle for server in self._pool.engines() if server.handle is not None]
-            sent, _ = self.cells.by_cell(
-                self.cells.live[:1],
-                lambda _, actor: actor.push.remote(self._version + 1, servers),  # noqa: B023
-                self.timeouts.checkpoint_s,
-            )
-            if sent:
-                return
-            self._pool.await_death()
+    def _try_update(self, cells):
+        servers = [server for server in self._pool.engines() if server.handle is not None]
+        pairs = self._pairs([cell.index for cell in cells], [1] * len(servers), [one.gpu_offset for one in servers])
+        assigned = {cell: [servers[at] for at in pairs[cell.index]] for cell in cells}
+        failed = self._push(assigned)
+        self._failing = {cell: own for cell, own in assigned.items() if cell.index in failed}
+        # Like slime's cells, stop the servers that do not answer.
+        hanging = self._pool.call(servers, lambda server: server.answer(), self.timeouts.collective_s)
+        return next(iter(failed.values()), hanging)
 
-    def _check_state(self):
-        """The simulated state is one number."""
+    def _send_alone(self, sender, server):
+        return self._push({sender: [server]}).get(sender.index)
+
+    def _push(self, assigned):
+        def push(cell, actor):
+            return actor.push.remote(self._version + 1, [server.handle for server in assigned[cell]])
+
+        return self.cells.by_cell(list(assigned), push, self.timeouts.checkpoint_s)[1]
 
     def fetch(self, rollout_data_ref):
         return rollout_data_ref
 
     def build_micro_batches(self, batch, steps, global_batch_sizes, filler):
+        dp = self._world.plan.dp
+        assert all(len(rows) >= dp for rows in steps), "a rank gets neither a sample nor padding"
+        self._world.counts["padded steps"] += sum(filler in rows for rows in steps)
         boxes = [[row for row in rows if row != filler] for rows in steps]
-        return CellData(boxes, [len(rows) for rows in steps], [[0]] * len(steps))
+        fillers = [[rows[rank::dp].count(filler) for rank in range(dp)] for rows in steps]
+        return CellData(boxes, [math.ceil(len(rows) / dp) for rows in steps], fillers)

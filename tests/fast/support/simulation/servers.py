@@ -1,6 +1,7 @@
 """Rollout servers, their router and the framework's rollout manager, around the product's `ServerService`."""
 
 import itertools
+import math
 import random
 from types import SimpleNamespace
 
@@ -13,6 +14,10 @@ from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
 ROUTER = "router", 1
 #: slime tries each request this often, once per second.
 TRIES = 60
+#: Seconds after which the framework's health check finds a server that hangs.
+_HEALTH_CHECK_S = 40.0
+#: Seconds for which a server that has lost an update may still get requests.
+_STALE_S = 20.0
 
 
 def later(seconds, work):
@@ -26,51 +31,98 @@ def new_url(servers, number):
 
 
 class Server:
-    """A `ServerProcess`, and its own actor handle. It begins with version 0, and `weights` is None until it gets some."""
+    """A `ServerProcess`, and its own actor handle. It begins with version 0, and `weights` is None until it gets some.
 
-    def __init__(self, servers, number, node, *, joined):
+    Attributes:
+        is_stale: Whether it has lost an update without a word, or has copied from a server that did.
+    """
+
+    def __init__(self, servers, number, node, gpu, *, joined):
         self._servers = servers
-        self._node = node
+        self.number = number
+        self.node = node
         self.url = new_url(servers, number)
         self.leader = self
         self.joined = joined
         self.killed = False
+        self.hangs = False
+        self.loses_update = False
+        self.is_stale = False
+        self.first_stale_request = math.inf
+        self.exited = Future()
         self.version = 0
         self.weights = None
         self.memory = ALL_MEMORY
         self.release_memory_occupation = SimpleNamespace(remote=self._release)
         self.resume_memory_occupation = SimpleNamespace(remote=self._resume)
         servers.by_url[self.url] = self
+        servers.world.rules.note_start(("rollout", number), [(node.id, gpu)])
 
     @property
     def alive(self):
-        return self._node.is_up and not self.killed
+        return self.node.is_up and not self.killed
+
+    @property
+    def accepts_weights(self):
+        return self.alive and not self.hangs and not self.node.has("server_rejects")
+
+    def hang(self):
+        """Stop answering with the port open. The framework's health check finds only the servers in its own list."""
+
+        def check_health():
+            self.killed |= self.joined
+            if not self.killed:
+                kernel.current.later(_HEALTH_CHECK_S, check_health)
+
+        self.hangs = True
+        kernel.current.later(_HEALTH_CHECK_S, check_health)
+
+    def answer(self, seconds=0.0, work=lambda: None, step=""):
+        """Return the future of a call."""
+        if step and self._servers.hangs_in == step:
+            self._servers.hangs_in = ""
+            self.hang()
+        if self.hangs:
+            return Future()
+        return later(seconds, work) if seconds else Future().finish(work())
+
+    def receive(self, version, weights):
+        self._servers.world.rules.check_version(version, weights)
+        # The supervisor judges no server by its version before it has seen a right one.
+        if self.loses_update and self._servers.world.supervisor.reports_versions and version != self.version:
+            self.loses_update = False
+            self.is_stale = True
+        elif not self.is_stale:
+            self.version = version
+            self.weights = weights
 
     def probe(self, with_version):
-        return Future().finish(
-            Probe("" if self.alive else "it has exited", str(self.version) if with_version else None)
-        )
+        version = str(self.version) if with_version and not self.hangs else None
+        return Future().finish(Probe("" if self.alive else "it has exited", version))
 
     def can_copy_from(self, source):
         return self._servers.plan.servers_copy
 
     def copy_from(self, source):
         def copy():
-            if not (self.alive and source.alive):
-                raise ConnectionError("a server died in the copy")
+            if not (self.alive and source.alive) or source.hangs:
+                raise ConnectionError("a server failed in the copy")
             self.version = source.version
             self.weights = source.weights
+            self.is_stale = source.is_stale
 
-        return later(kernel.current.rng.uniform(1, 8), copy)
+        if self.node.has("server_copies_hang"):
+            self.hang()
+        return self.answer(kernel.current.rng.uniform(1, 8), copy, "copy")
 
     def change_memory(self, held, wanted):
-        return later(1.0, lambda: self._hold(wanted))
+        return self.answer(1.0, lambda: self._hold(wanted), "memory")
 
     def _release(self, tags=ALL_MEMORY):
-        return Future().finish(self._hold(self.memory - frozenset(tags)))
+        return self.answer(work=lambda: self._hold(self.memory - frozenset(tags)))
 
     def _resume(self, tags=ALL_MEMORY):
-        return Future().finish(self._hold(self.memory | frozenset(tags)))
+        return self.answer(work=lambda: self._hold(self.memory | frozenset(tags)))
 
     def _hold(self, memory):
         self.memory = memory
@@ -81,9 +133,11 @@ class Server:
         self.joined = True
 
     def stop(self):
+        self._servers.world.rules.check_server_stop(self)
         self.joined = False
         self.killed = True
-        return Future().finish()
+        kernel.current.later(kernel.current.rng.uniform(0, 4), self.exited.finish)
+        return self.exited
 
 
 class Router:
@@ -130,8 +184,10 @@ class Servers:
         self.engine_gpu_counts = [1] * plan.servers
         self.engine_gpu_offsets = [number * (plan.cell_size if colocate else 1) for number in range(plan.servers)]
         first = 0 if colocate else plan.cells * plan.cell_size
-        nodes = [placement.places[first + offset][0] for offset in self.engine_gpu_offsets]
-        self.processes = [Server(self, number, node, joined=True) for number, node in enumerate(nodes)]
+        places = [placement.places[first + offset] for offset in self.engine_gpu_offsets]
+        self.processes = [Server(self, number, *place, joined=True) for number, place in enumerate(places)]
+        #: The step in which the next replacement hangs.
+        self.hangs_in = ""
         self.positions = [(SimpleNamespace(needs_offload=colocate), None)] * plan.servers
         self.worker_types = {}
         self.router = Router()
@@ -145,14 +201,17 @@ class Servers:
         world.violate_if(
             self.plan.options["colocate"] and world.trainer_has_gpus, "a server starts on the trainer's GPUs"
         )
+        world.violate_if(not self.processes[number].exited.done(), "a server starts before the previous one has exited")
         node = next(node for node in world.cluster.machines if node.id == slots[0].node)
-        self.processes[number] = server = Server(self, number, node, joined=False)
+        self.processes[number] = server = Server(self, number, node, slots[0].gpu, joined=False)
+        if node.has("server_starts_hang"):
+            server.hang()
 
         def start():
-            if world.storage.has("outage") or not server.alive:
+            if world.storage.has("outage") or node.has("server_starts_fail") or not server.alive:
                 raise OSError("the server could not start")
 
-        return server, later(self.plan.start_s, start)
+        return server, server.answer(self.plan.start_s, start, "start")
 
 
 class Manager:
@@ -177,7 +236,8 @@ class Manager:
         return self._get_rollout_data(rollout_id)
 
     def _get_rollout_data(self, rollout_id):
-        weights = self.world.plan.weights_after(rollout_id - 1)
+        plan = self.world.plan
+        weights = plan.weights_after(rollout_id - 1), plan.weights_after(rollout_id - 1 - plan.overlaps)
         with kernel.Threads() as requests:
             samples = [
                 requests.submit(self._request, random.Random(100 * rollout_id + one), weights) for one in range(2)
@@ -190,19 +250,25 @@ class Manager:
         router = servers.router
         supervisor = self._service._supervisors[ROUTER]
         url = None
-        kernel.sleep(rng.uniform(0, self.world.generate_s))
+        kernel.sleep(rng.uniform(0, 5.0 if self.world.plan.watched_s else self.world.generate_s))
         for _ in range(TRIES):
             while self._service._holds(supervisor) or (router.paused_until > kernel.now() and not router.killed):
                 kernel.sleep(3.0)
             if url not in router.workers and router.workers:
                 url = rng.choice(sorted(router.workers))
             server = servers.by_url[url] if url in router.workers and not router.killed else None
-            if server is not None and server.alive:
-                self.world.violate_if(
-                    server.weights != weights, "a request reaches a server without the current weights"
-                )
+            if server is not None and server.alive and server.is_stale:  # Its sample would be masked.
+                server.first_stale_request = min(server.first_stale_request, kernel.now())
+                is_late = kernel.now() > server.first_stale_request + _STALE_S and server.joined
+                self.world.violate_if(is_late, "a server that has lost an update stays in service")
+            elif server is not None and server.alive and server.hangs:
+                kernel.sleep(_HEALTH_CHECK_S)
+            elif server is not None and server.alive:
+                is_current = server.weights in weights
+                self.world.violate_if(not is_current, "a request reaches a server without the current weights")
+                version = server.version
                 kernel.sleep(self.world.plan.generate_s)
                 if server.alive and not router.killed:
-                    return SimpleNamespace(weight_versions=[server.version], response_length=1)
+                    return SimpleNamespace(weight_versions=[version], response_length=1)
             kernel.sleep(1.0)
         raise httpx.ConnectError(f"a request failed {TRIES} times")

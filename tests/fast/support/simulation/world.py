@@ -1,4 +1,4 @@
-"""Run one schedule: a training script with its launcher and its operator, and the rules that must hold."""
+"""Run one schedule: a training script with its launcher and its operator."""
 
 import hashlib
 import math
@@ -13,19 +13,22 @@ from types import SimpleNamespace
 from megatron_rollout.config import ConfigError
 from simulation import cluster, faults, kernel, patching, ranks, servers
 from simulation.patching import Restart
-from simulation.plan import draw
+from simulation.plan import LASTING, draw
+from simulation.rules import Rules
 from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks import run
 from trainer_hooks.frameworks.checkpoints import restart, resume
+from trainer_hooks.frameworks.checkpoints.resize import MoreGpus
 from trainer_hooks.frameworks.servers import updates
 from trainer_hooks.frameworks.servers.manager import BlockingManager, with_mixin
 from trainer_hooks.frameworks.stored_batch import STORED
 
-#: How long after the last fault the run must have trained a rollout at its full size.
+#: How long after the last fault the run must have trained a rollout at its full size, and the same if a node stays broken.
 RECOVERY_S = 2500.0
+LASTING_RECOVERY_S = 20_000.0
 #: How long the operator takes to run the command again.
 OPERATOR_S = 30.0
 
@@ -34,7 +37,10 @@ Manager = with_mixin(BlockingManager, servers.Manager)
 
 @dataclass(frozen=True)
 class Outcome:
-    """`violation` is "" if all rules held. `digest` covers every event with its time."""
+    """`violation` is "" if all rules held. `digest` covers every event with its time.
+
+    `throughput` is that during a watched fault, relative to what the working hardware allows.
+    """
 
     seed: int
     violation: str
@@ -42,15 +48,17 @@ class Outcome:
     cells: int
     virtual_s: float
     counts: Counter
+    throughput: float | None
 
 
 class World:
-    def __init__(self, seed, root):
-        self.plan = plan = draw(seed)
+    def __init__(self, seed, root, plan=None):
+        self.plan = plan = plan or draw(seed)
+        self.rules = Rules(self)
         self.kernel = kernel.Kernel(random.Random(seed))
         self.storage = Storage(root)
         nodes = math.ceil(plan.gpus / plan.gpus_per_node) + plan.spare_nodes
-        self.cluster = cluster.Cluster(nodes, plan.gpus_per_node, self._check_kill)
+        self.cluster = cluster.Cluster(nodes, plan.gpus_per_node, self.rules.check_kill)
         self.driver = None
         self.group = None
         #: The latest incarnation of each cell.
@@ -58,17 +66,23 @@ class World:
         self.servers = None
         self.trainer_has_gpus = False
         self.generate_s = 0.0
-        self.has_faulty_gpus = False
+        self.supervisor = None
+        self.failing_heals = 0
+        #: The row that gives non-finite gradients in every batch.
+        self.bad_row = None
         self.counts = Counter()
         self.calm_at = 0.0
         self.finished = False
         self._unfired = list(plan.faults)
         self._phases = Counter()
         self._phase = ""
-        self._harms = Counter()
-        self._kills_in_save = 0
+        self._batches = {}
         self._log_was_behind = False
-        self._excluded = set()
+        self._has_lasting_fault = any(fault.kind in LASTING for fault in plan.faults)
+
+    @property
+    def phase(self):
+        return self._phase
 
     # The script, the launcher and the operator.
 
@@ -89,6 +103,7 @@ class World:
 
     def _launcher(self):
         self.counts["drivers"] += 1
+        self.rules.note_driver()
         run.run_of.cache_clear()
         resume._resumed.clear()
         updates._POOLS.clear()
@@ -102,10 +117,15 @@ class World:
                     not resumes and self.storage.newest is not None, "the run starts over beside a checkpoint"
                 )
                 self._script(args)
+            except MoreGpus:
+                self._phase = "exit"
+                restart.grow()
             except Exception as error:
                 if not restart.fatal_loss(error):
                     raise
-                self._check_loss(error)
+                self.rules.check_loss(error)
+                if all(state.lies_on(*LASTING) for state in self.cell_states.values()):  # No restart would help.
+                    self._repair()
                 self._phase = "exit"
                 restart.restart(self.plan.args(self.storage), error)
         except Restart:
@@ -128,44 +148,49 @@ class World:
         if self._phase == "start" and not any(
             state.holds_state and not state.harmed for state in self.cell_states.values()
         ):
-            self._replace_faulty_gpus()
-            return True
-        if isinstance(error, StepFailed) and self.has_faulty_gpus:
-            workers = [[worker for worker in cell.actors] for cell in self.group.cells.members]
-            faulty = all(any(worker.gpu in worker.node.faulty for worker in cell) for cell in workers)
-            self._replace_faulty_gpus()
-            return faulty
+            return self._repair()
+        if isinstance(error, StepFailed):
+            faulty = all(any(one.gpu in one.node.faulty for one in cell.actors) for cell in self.group.cells.members)
+            return (faulty or self.bad_row is not None or "InjectedError" in str(error)) and self._repair()
+        if "did not accept" in str(error):
+            return self.rules.explains_rejection() and self._repair()
         return isinstance(error, InjectedError)
 
-    def _replace_faulty_gpus(self):
+    def _repair(self):
+        """Do what an operator does after a run has ended."""
+        self.bad_row = None
         for node in self.cluster.machines:
             node.faulty.clear()
+            node.faults.clear()
+        return True
 
     def _script(self, args):
-        """Do what slime's train.py does, until a rollout has been trained at full size after the last fault."""
+        """Do what slime's train.py or train_async.py does, until a rollout is trained at full size after the last fault."""
         plan = self.plan
         group, manager, rollout = self._start(args)
+        generation = None
         while True:
             self._update(group, manager)
             self._enter("generate")
-            # A run that waits for the end of its faults would otherwise take many steps.
-            self.generate_s = plan.generate_s if rollout < plan.rollouts else max(30.0, self.calm_at - kernel.now())
-            if manager is None:
-                kernel.sleep(self.generate_s)
-            else:
-                manager.generate(rollout)
+            if generation is None:
+                self._generate(manager, rollout)
+            if plan.overlaps:
+                generation = kernel.Threads().submit(self._generate, manager, rollout + 1)
             self._offload(manager)
             is_calm = not self._unfired and kernel.now() > self.calm_at
             self._enter("train")
-            group.async_train(rollout, self._batch(rollout))
-            for cell in group.cells.members:
-                wrong = {worker.actor.weights for worker in cell.actors} != {plan.weights_after(rollout)}
-                self.violate_if(wrong and cell.alive, f"cell {cell.index} has wrong weights after rollout {rollout}")
-            is_last = is_calm and rollout + 1 >= plan.rollouts and self._is_at_full_size()
+            began = kernel.now()
+            group.async_train(rollout, self.batch(rollout))
+            self.rules.check_training(rollout, kernel.now() - began)
+            is_last = is_calm and rollout + 1 >= plan.rollouts and self.rules.is_at_full_size()
             if is_last or (rollout + 1) % args.save_interval == 0:
                 self._enter("save")
-                group.save_model(rollout, force_sync=is_last)
-                self._log_was_behind |= not group.run.log.flush()
+                try:
+                    group.save_model(rollout, force_sync=is_last)
+                finally:
+                    self._log_was_behind |= not group.run.log.flush()
+            if generation is not None:
+                generation.result()
             if is_last:
                 break
             rollout += 1
@@ -174,6 +199,16 @@ class World:
         args.num_rollout = rollout + 1
         group._end()
         self.finished = True
+
+    def _generate(self, manager, rollout):
+        plan = self.plan
+        self.generate_s = plan.generate_s
+        if rollout >= plan.rollouts and not plan.watched_s:  # A run that only waits would otherwise take many steps.
+            self.generate_s = max(30.0, self.calm_at - kernel.now(), min(300.0, (kernel.now() - self.calm_at) / 2))
+        if manager is None:
+            kernel.sleep(self.generate_s)
+        else:
+            manager.generate(rollout)
 
     def _start(self, args):
         plan = self.plan
@@ -185,6 +220,7 @@ class World:
         if plan.servers:
             self.servers = servers.Servers(self, placement)
             manager = Manager(args, self)
+            self.supervisor = manager._service.policy
             handle = SimpleNamespace(
                 server_control=SimpleNamespace(remote=lambda: cluster.put(manager.server_control()))
             )
@@ -195,13 +231,13 @@ class World:
         self._enter("start")
         rollout = min(group.create(handle))
         group._version = group.run.history.version
-        group.run.log.listeners.append(self._check_event)
         self.group = group
         return group, manager, rollout
 
     def _offload(self, manager):
         if manager is not None and self.plan.options["colocate"]:
             manager.offload()
+            self.rules.check_offload()
         self.trainer_has_gpus = True
 
     def _update(self, group, manager):
@@ -215,121 +251,48 @@ class World:
         if self.plan.options["colocate"]:
             manager.onload_kv()
 
-    def _is_on_faulty_gpu(self, index):
-        return any(worker.gpu in worker.node.faulty for worker in self.cell_states[index].workers)
-
-    def _is_at_full_size(self):
-        cells = self.group.cells
-        for index in set(cells.cells).difference(cell.index for cell in cells.members):
-            if index not in cells._exclusions.unproven or not self._is_on_faulty_gpu(index):  # It gets no second spare.
-                return False
-        if self.servers is None:
-            return True
-        serving = {server.url for server in self.servers.processes if server.alive and server.joined}
-        return len(serving) == self.plan.servers and self.servers.router.workers == serving
-
-    def _batch(self, rollout):
-        rng = random.Random(rollout)
-        lengths = [rng.randint(50, 150) for _ in range(self.plan.steps * self.plan.samples_per_step)]
-        tokens = [range(length) for length in lengths]
-        return {"tokens": tokens, "response_lengths": lengths, "rollout_ids": list(range(len(lengths))), STORED: None}
+    def batch(self, rollout):
+        if rollout not in self._batches:
+            rng = random.Random(rollout)
+            lengths = [rng.randint(50, 150) for _ in range(self.plan.steps * self.plan.samples_per_step)]
+            columns = dict(tokens=[range(length) for length in lengths], rollout_ids=list(range(len(lengths))))
+            self._batches[rollout] = {**columns, "response_lengths": lengths, STORED: None}
+        return self._batches[rollout]
 
     def _enter(self, phase):
         """Begin a phase of the script, and schedule the faults that belong to it."""
         self._phase = phase
-        self._kills_in_save = 0
-        self._check_checkpoint()
+        self.rules.note_phase()
         due = [fault for fault in self._unfired if (fault.phase, fault.occurrence) == (phase, self._phases[phase])]
         self._phases[phase] += 1
+        if due and self.plan.watched_s:
+            self.rules.watch(due[0])
         for fault in due:
             self._unfired.remove(fault)
             self.counts[fault.kind] += 1
-            self.calm_at = max(self.calm_at, kernel.now() + fault.delay_s + fault.duration_s)
+            end_s = fault.delay_s + (fault.duration_s if fault.duration_s < math.inf else 0.0)
+            self.calm_at = max(self.calm_at, kernel.now() + max(end_s, self.plan.watched_s))
             self.kernel.later(fault.delay_s, lambda fault=fault: faults.inject(self, fault))
-            if fault.kind in ("cuda_error", "nan", "crash_loop", "slow_exit", "kill", "hang", "pause", "late_replies"):
-                for _ in range(
-                    math.ceil(self.plan.cell_size / self.plan.gpus_per_node)
-                ):  # The cell may need spare GPUs.
-                    self.kernel.later(fault.delay_s + fault.duration_s, self.cluster.add_node)
-
-    # The rules.
+            if (
+                not self.plan.watched_s and "router" not in fault.kind and not fault.kind.startswith("log")
+            ):  # It may cost a cell its GPUs.
+                nodes = math.ceil(self.plan.cell_size / self.plan.gpus_per_node)
+                for _ in range(nodes * (2 * self.plan.cells + self.plan.servers if fault.kind in LASTING else 1)):
+                    self.kernel.later(end_s, self.cluster.add_node)
 
     def violate_if(self, broken, text):
         if broken and self.kernel.error is None:
             self.kernel.error = AssertionError(text)
 
-    def harm(self, state):
-        state.harmed = True
-        self._harms[state.index] += 1
-
-    def _check_kill(self, worker):
-        """The driver kills only cells that a fault has touched, and one other cell at most if a save stalls."""
-        state = worker.actor.cell_state
-        if state.harmed or not state.holds_state or self._phase in ("start", "exit"):
-            return
-        self._kills_in_save += 1
-        cell = None if self.group is None else self.group.cells.cells[state.index]
-        others = [other for other in self.cell_states.values() if other is not state and other.holds_state]
-        cause = None if cell is None else cell.cause
-        stall_ends = max(self.storage.until["stalled"], self.storage.until["absent"])
-        stalled = stall_ends > max(0.0, kernel.now() - 60.0)  # The limit and one look at the files.
-        if cause is not None and cause.kind.value == "stalled_save" and stalled:
-            self.violate_if(self._kills_in_save > 1, "a stalled save kills one cell after another")
-            self.violate_if(not others and not self._harms, "a stalled save kills the last cell")
-        else:
-            excused = cause is not None and ("InjectedError" in cause.detail or "lost or excluded" in cause.detail)
-            self.violate_if(not excused, f"the healthy cell {state.index} is killed: {cause}")
-
-    def _check_loss(self, error):
-        """Lost servers cause a restart only if no replacement could start."""
-        if isinstance(error, restart.NoLiveEngines):
-            excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
-            self.violate_if(not any(excuse in str(error) for excuse in excuses), f"a needless restart: {error}")
-
-    def _check_event(self, event):
-        places = set(map(tuple, event.get("places", ())))
-        if event.kind == "cell_resumed":
-            self._excluded -= places
-        elif event.kind == "gpus_excluded" and self.group.run.log.flush():
-            self._excluded |= places
-        if event.kind == "gpus_excluded" and not self.has_faulty_gpus:
-            workers = self.cell_states[event["cell"]].workers
-            repeated = self._harms[event["cell"]] > self.plan.options["max_cell_restarts"]
-            stuck = any(worker.exit_s > 100 for worker in workers)
-            self.violate_if(not (repeated or stuck), f"sound GPUs are excluded: {event['cause']}")
-        if event.kind == "gpus_excluded" and event["cause"].startswith("non finite"):
-            nodes = {node.id: node for node in self.cluster.machines}
-            self.violate_if(any(gpu not in nodes[node].faulty for node, gpu in places), "a sound GPU is blamed for NaN")
-
-    def check_gpu_is_free(self, worker):
-        others = [one for one in worker.node.workers.values() if one.gpu == worker.gpu and one is not worker]
-        # The driver cannot wait for a process that has never said who it is, and waits only for the start timeout.
-        known = [one for one in others if one.actor is not None and one.actor.is_identified and not one.was_unreachable]
-        holders = [one for one in known if one.actor.cells is not None and one.exit_s < 100]
-        self.violate_if(holders, "a rank starts on a GPU that the previous one still holds")
-        if (worker.node.id, worker.gpu) in self._excluded and self._phase == "start":
-            table = run.run_of(str(self.storage.output_dir), self.plan.cells, False, ()).slots
-            cells = [table.of_cell(cell) for cell in range(self.plan.cells)]
-            sound = any(self._excluded.isdisjoint((slot.node, slot.gpu) for slot in slots) for slots in cells)
-            self.violate_if(sound, "a restart uses excluded GPUs")
-        colocated = self.plan.options["colocate"] and not self.trainer_has_gpus
-        self.violate_if(colocated, "a rank starts while the colocated servers hold its GPU")
-
-    def _check_checkpoint(self):
-        """Once a checkpoint was complete, it or a newer one must load."""
-        newest = self.storage.newest
-        if newest is not None:
-            sound = self.storage.read_checkpoint(newest, self.plan.cell_size) == self.plan.weights_after(newest)
-            self.violate_if(not sound, f"checkpoint {newest} was complete and is destroyed")
-
     def run(self):
         """Return the first violation, or ""."""
         self.launch()
         limit_s = 0.0
-        while not self.finished and self.kernel.error is None and limit_s < self.calm_at + RECOVERY_S:
-            limit_s = self.calm_at + RECOVERY_S
+        recovery_s = LASTING_RECOVERY_S if self._has_lasting_fault else RECOVERY_S
+        while not self.finished and self.kernel.error is None and limit_s < self.calm_at + recovery_s:
+            limit_s = self.calm_at + recovery_s
             self.kernel.run(limit_s)
-        self._check_checkpoint()
+        self.rules.check_checkpoint()
         if (error := self.kernel.error) is not None:
             return str(error) if type(error) is AssertionError else "".join(traceback.format_exception(error))
         if not self.finished:
@@ -338,10 +301,10 @@ class World:
         return ""
 
 
-def simulate(seed, show=None):
-    """Run the schedule of a seed and return its `Outcome`. `show` is called with the plan and each logged event."""
+def simulate(seed, show=None, plan=None):
+    """Run `plan`, or the one that the seed draws, and return its `Outcome`. `show` gets the plan and each event."""
     with tempfile.TemporaryDirectory(dir="/dev/shm" if os.path.isdir("/dev/shm") else None) as root:
-        world = World(seed, root)
+        world = World(seed, root, plan)
         patching.world = world
         try:
             violation = world.run()
@@ -359,5 +322,11 @@ def simulate(seed, show=None):
         (event.time, event.kind, event.get("cell"), event.get("votes"), event.get("samples")) for event in events
     ]
     digest = hashlib.blake2b(repr(history).encode(), digest_size=8).hexdigest()
-    world.counts.update(event.kind for event in events if event.kind in ("cell_dead", "gpus_excluded", "cell_given_up"))
-    return Outcome(seed, violation, digest, world.plan.cells, world.kernel.now, world.counts)
+    world.counts.update(
+        event.kind for event in events if event.kind in ("cell_dead", "gpus_excluded", "cell_given_up", "straggler")
+    )
+    world.counts.update(
+        f"death by {event['cause']}" for event in events if event.kind == "cell_dead" and "detail" in event.fields
+    )
+    world.counts["steps that started over"] += sum("starting over" in str(event.get("votes")) for event in events)
+    return Outcome(seed, violation, digest, world.plan.cells, world.kernel.now, world.counts, world.rules.throughput)

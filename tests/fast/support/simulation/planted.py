@@ -1,0 +1,95 @@
+"""Bugs that the simulation must notice. Each is planted in memory, in a process that has not imported the product."""
+
+import importlib.machinery
+import multiprocessing
+from pathlib import Path
+
+#: By name: the file in trainer_hooks, the right text and the wrong one.
+BUGS = {
+    "a failed all-reduce is not reported": (
+        "cells/ranks/rank.py",
+        "self._error = error\n\n    def fail",
+        "pass\n\n    def fail",
+    ),
+    "a cell that missed a commit stays": (
+        "cells/train_group.py",
+        "if everywhere and not (last and causes[cell.index]):",
+        "if cell.alive:",
+    ),
+    "one missed heartbeat kills": (
+        "cells/supervision/health.py",
+        "self._misses >= self._timeouts.heartbeat_misses",
+        "self._misses >= 1",
+    ),
+    "the last cell gets no extra time": (
+        "cells/supervision/health.py",
+        "self._misses += not last",
+        "self._misses += 1",
+    ),
+    "the diverged cell wins": (
+        "cells/integrity.py",
+        "if fingerprint != trusted]",
+        "if len(counts) > 1 and fingerprint == trusted]",
+    ),
+    "a failed heal is admitted": (
+        "cells/membership.py",
+        "        if not errors:\n            nbytes = sum(moved[cell.index])",
+        "        if cell.index not in errors or source.index in errors:\n            nbytes = 0",
+    ),
+    "shares are not rotated": ("cells/train_group.py", "self._rotation += self._nonfinite.rotate_shares", "pass"),
+    "the router gets servers before their weights": (
+        "frameworks/servers/supervisor.py",
+        "processes = [server.process for server in self._in(ServerState.SERVING)]",
+        "processes = [server.process for server in self.servers if server.state is not ServerState.STARTING]",
+    ),
+    "a server with a wrong version stays": (
+        "frameworks/servers/supervisor.py",
+        "elif self.reports_versions:",
+        "elif False:",
+    ),
+    "server steps have no deadline": (
+        "frameworks/servers/supervisor.py",
+        "elif self._clock() > step.deadline:",
+        "elif False:",
+    ),
+    "the offload does not wait for a starting server": (
+        "frameworks/servers/service.py",
+        "self._wait(lambda: all(one.memory_settled for one in self._supervisors.values()), self._limit_s)",
+        "pass",
+    ),
+    "a rescue labels new weights with the old version": (
+        "frameworks/servers/updates.py",
+        "self._has_trained = True",
+        "pass",
+    ),
+}
+
+
+def first_violation(name, schedules):
+    """Return the first of the first `schedules` seeds that notices a bug, with the rule that it breaks, or ""."""
+    with multiprocessing.get_context("fork").Pool(1) as pool:
+        return pool.apply(_hunt, (*BUGS[name], schedules))
+
+
+def _hunt(path, right, wrong, schedules):
+    get_code = importlib.machinery.SourceFileLoader.get_code
+    planted = []
+
+    def changed(loader, name):
+        if not loader.path.endswith(f"trainer_hooks/{path}"):
+            return get_code(loader, name)
+        source = Path(loader.path).read_text()
+        assert source.count(right) == 1, f"{path} has changed"
+        planted.append(path)
+        return compile(source.replace(right, wrong), loader.path, "exec")
+
+    importlib.machinery.SourceFileLoader.get_code = changed
+    from simulation.patching import simulated
+    from simulation.world import simulate
+
+    assert planted, f"{path} was imported before the bug could be planted"
+    with simulated():
+        for seed in range(schedules):
+            if violation := simulate(seed).violation:
+                return f"seed {seed}: {violation.strip().splitlines()[-1][:130]}"
+    return ""

@@ -1,0 +1,302 @@
+"""What must hold in every schedule. The rules judge by what the faults have done, not by what the product concludes."""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+
+from simulation import kernel
+from simulation.ranks import LINK_FAULTS
+from trainer_hooks.frameworks import run
+from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
+
+#: The least throughput during a lasting fault, relative to what the working hardware allows.
+MIN_THROUGHPUT = 0.8
+#: For this long after its end, a fault of a link can still be the reason of a decision.
+_LINK_MEMORY_S = 200.0
+
+
+@dataclass
+class _Stay:
+    """The time that a cell or a server has spent on the same GPUs."""
+
+    places: list
+    failures: int = 0
+
+
+class Rules:
+    """The world tells this class what happens.
+
+    Attributes:
+        throughput: That during the watched fault, relative to what the working hardware allows.
+    """
+
+    def __init__(self, world):
+        self.world = world
+        self.plan = world.plan
+        self.throughput = None
+        self._harms = Counter()
+        self._kills_in_save = 0
+        self._excluded = set()
+        #: When the training of each rollout ended, and how long it took.
+        self._trained = []
+        self.note_driver()
+
+    def _violate_if(self, broken, text):
+        self.world.violate_if(broken, text)
+
+    def _run(self):
+        return run.run_of(str(self.world.storage.output_dir), self.plan.cells, False, ())
+
+    def note_driver(self):
+        self._stays = defaultdict(list)
+        self._versions = {}
+        self._deaths = {}
+        self._diverged_in = None
+        self._state_checks = set()
+        self._rollouts = 0
+
+    def note_phase(self):
+        self._kills_in_save = 0
+        if self.world.phase in ("start", "train"):
+            self.check_checkpoint()
+
+    def note_start(self, owner, places):
+        if not self._stays[owner] or self._stays[owner][-1].places != places:
+            self._stays[owner].append(_Stay(places))
+
+    def note_state_check(self):
+        self._state_checks.add(self.world.phase)
+
+    def harm(self, state):
+        """Record a fault that makes a cell unfit, and that could be its GPUs' own."""
+        state.harmed = True
+        self._harms.update(state.places)
+
+    def may_diverge(self, rank):
+        """Return whether the votes could expose this rank's cell. Of two cells, the younger one loses."""
+        cells = self.world.group.cells
+        if self._diverged_in == rank._attempt or len(cells.members) < 2:
+            return False
+        youngest = max(cells.members, key=lambda cell: (cell.ready_at, cell.index))
+        is_finite = {"nan", "bad_sample"}.isdisjoint(fault.kind for fault in self.plan.faults)
+        if len(cells.members) == 2 and not (youngest.index == rank.cell and is_finite):
+            return False
+        self._diverged_in = rank._attempt
+        return True
+
+    # Only what a fault explains may be killed.
+
+    def check_kill(self, worker):
+        world = self.world
+        state = worker.actor.cell_state
+        if state.harmed or not state.holds_state or world.group is None or world.phase == "exit":
+            return
+        cell = world.group.cells.cells[state.index]
+        if cell.cause is None:  # An operator has suspended it.
+            self._violate_if(not cell.out, f"the healthy cell {state.index} is killed without a cause")
+        elif cell.ready_at:  # Otherwise its heal has not been confirmed.
+            self._violate_if(
+                not self._explains(state, cell.cause), f"the healthy cell {state.index} is killed: {cell.cause}"
+            )
+
+    def _explains(self, state, cause):
+        world = self.world
+        cells = world.group.cells
+        timeouts = cells.timeouts
+        now = kernel.now()
+        # Another cell may have died just after this one's death was decided.
+        is_last = not cells.live and not any(
+            now - at < 1.0 for index, at in self._deaths.items() if index != state.index
+        )
+        patience_s = min(timeouts.last_cell_s, timeouts.progress_s) if is_last else timeouts.detection_s
+        silent_s = min(now, state.silent_until) - state.silent_since
+        lost_beats = sum(fault.kind in ("lost_reply", "connections_reset") for fault in self.plan.faults)
+        if (
+            state.silent_until > now - 2 * timeouts.heartbeat_s
+            and silent_s >= patience_s - (1.5 + lost_beats) * timeouts.heartbeat_s
+        ):
+            self.harm(state)
+            return True
+        match cause.kind.value:
+            case "stalled_save":
+                self._kills_in_save += 1
+                self._violate_if(self._kills_in_save > 1, "a stalled save kills one cell after another")
+                stall_ends = max(world.storage.until["stalled"], world.storage.until["absent"], state.silent_until)
+                return stall_ends > max(0.0, now - 60.0) and not is_last  # The limit and one look at the files.
+            case "cut_off":
+                return not is_last and self._is_cut_off(state)
+            case "node_lost":
+                return not is_last and "lost or excluded" in cause.detail and self._has_moved(state)
+        if "sending weights" in cause.detail:
+            return not is_last and state.lies_on("server_pushes_fail")
+        return "InjectedError" in cause.detail
+
+    def _is_cut_off(self, state):
+        """Return whether the cell has a broken link, or belongs to a part that has no majority against those that do."""
+        members = [cell.actors[0].actor.cell_state for cell in self.world.group.cells.members]
+        broken = [one for one in members if one.lies_on(*LINK_FAULTS, within_s=_LINK_MEMORY_S)]
+        return state in broken or 2 * len(broken) >= len(members)
+
+    def _has_moved(self, state):
+        return [(slot.node, slot.gpu) for slot in self.world.group.run.slots.of_cell(state.index)] != state.places
+
+    def check_server_stop(self, server):
+        world = self.world
+        self._stays["rollout", server.number][-1].failures += 1
+        supervised = world.supervisor.servers[server.number]
+        if supervised.started_on != supervised.place:
+            return
+        has_fault = server.is_stale or not server.accepts_weights
+        could_not_start = not server.joined and (server.node.has("server_starts_fail") or world.storage.until["outage"])
+        senders = [state for state in world.cell_states.values() if state.holds_state]
+        had_no_sender = any(state.lies_on("server_pushes_fail") for state in senders) and world.phase == "update"
+        self._violate_if(
+            not (has_fault or could_not_start or had_no_sender), f"the healthy server {server.number} is stopped"
+        )
+
+    def explains_rejection(self):
+        world = self.world
+        senders = [cell.actors[0].actor.cell_state for cell in world.group.cells.live]
+        refuse = not any(server.accepts_weights for server in world.servers.processes)
+        return refuse or all(state.lies_on("server_pushes_fail") for state in senders)
+
+    def check_loss(self, error):
+        """Lost servers cause a restart only if no replacement could start or get weights."""
+        if isinstance(error, NoLiveEngines):
+            excuses = ("used up their restarts", "has had GPUs", "came back within", "NoLiveCells")
+            is_rejected = "accept" in str(error) and self.explains_rejection()
+            self._violate_if(
+                not (is_rejected or any(excuse in str(error) for excuse in excuses)), f"a needless restart: {error}"
+            )
+
+    # Hardware is excluded only on evidence.
+
+    def check_event(self, event):
+        places = set(map(tuple, event.get("places", ())))
+        if event.kind == "cell_dead" and event["side"] == "trainer":
+            self._deaths[event["cell"]] = kernel.now()
+            for stay in self._stays["trainer", event["cell"]][-1:]:
+                stay.failures += 1
+            state = self.world.cell_states.get(event["cell"])
+            is_crash = event["cause"] != "exit" or any(worker.has_crashed for worker in state.workers)
+            self._violate_if(
+                not is_crash, "a cell's death is taken for a crash, although none of its ranks has crashed"
+            )
+        elif event.kind == "cell_resumed":
+            self._excluded -= places
+        elif event.kind == "gpus_excluded":
+            self._check_exclusion(event, places)
+            if event["side"] == "trainer" and self._run().log.flush():
+                self._excluded |= places
+
+    def _check_exclusion(self, event, places):
+        world = self.world
+        nodes = {node.id: node for node in world.cluster.machines}
+        faulty = [gpu in nodes[node].faulty for node, gpu in places]
+        if event["cause"].startswith("non finite"):
+            # A bad sample can implicate another rank of a cell that does have a faulty GPU.
+            self._violate_if(not (all if world.bad_row is None else any)(faulty), "a sound GPU is blamed for NaN")
+        *earlier, current = self._stays[event["side"], event["cell"]]
+        is_broken = any(faulty) or any(
+            nodes[node].has(*nodes[node].faults, within_s=_LINK_MEMORY_S) for node, _ in places
+        )
+        if places.isdisjoint(current.places):
+            has_failed = any(stay.failures > 1 and not places.isdisjoint(stay.places) for stay in earlier)
+            self._violate_if(not (is_broken or has_failed), f"GPUs are excluded after one failure: {event['cause']}")
+            self._violate_if(current.failures, f"GPUs are excluded although the spare has failed too: {event['cause']}")
+        elif not is_broken:
+            repeated = max(self._harms[place] for place in places) > self.plan.options["max_cell_restarts"]
+            stuck = any(worker.exit_s > 100 for worker in world.cell_states[event["cell"]].workers)
+            self._violate_if(not (repeated or stuck), f"sound GPUs are excluded: {event['cause']}")
+
+    # Each GPU has one user.
+
+    def check_gpu_is_free(self, worker):
+        world = self.world
+        others = [one for one in worker.node.workers.values() if one.gpu == worker.gpu and one is not worker]
+        # The driver cannot wait for a process that has never said who it is, and waits only for the start timeout.
+        known = [one for one in others if one.actor is not None and one.actor.is_identified and not one.was_unreachable]
+        holders = [one for one in known if one.actor.cells is not None and one.exit_s < 100]
+        self._violate_if(holders, "a rank starts on a GPU that the previous one still holds")
+        if (
+            (worker.node.id, worker.gpu) in self._excluded
+            and world.phase == "start"
+            and not worker.actor.args.trainer_cell.is_replacement
+        ):
+            table = self._run().slots
+            cells = [table.of_cell(cell) for cell in range(self.plan.cells)]
+            sound = any(self._excluded.isdisjoint((slot.node, slot.gpu) for slot in slots) for slots in cells)
+            self._violate_if(sound, "a restart uses excluded GPUs")
+        colocated = self.plan.options["colocate"] and not world.trainer_has_gpus
+        self._violate_if(colocated, "a rank starts while the colocated servers hold its GPU")
+
+    def check_offload(self):
+        holders = [server.number for server in self.world.servers.processes if server.alive and server.memory]
+        self._violate_if(holders, f"the trainer takes over while the servers {holders} hold GPU memory")
+
+    # The weights are right.
+
+    def check_version(self, version, weights):
+        self._violate_if(self._versions.setdefault(version, weights) != weights, f"version {version} names two weights")
+
+    def check_checkpoint(self):
+        """Once a checkpoint was complete, it or a newer one must load."""
+        storage = self.world.storage
+        if (newest := storage.newest) is not None:
+            sound = storage.read_checkpoint(newest, self.plan.cell_size) == self.plan.weights_after(newest)
+            self._violate_if(not sound, f"checkpoint {newest} was complete and is destroyed")
+
+    def check_training(self, rollout, seconds):
+        cells = self.world.group.cells
+        for cell in cells.members:
+            wrong = {worker.actor.weights for worker in cell.actors} != {self.plan.weights_after(rollout)}
+            self._violate_if(wrong and cell.alive, f"cell {cell.index} has wrong weights after rollout {rollout}")
+        self._trained.append((kernel.now(), seconds))
+        self._rollouts += 1
+        if self._rollouts == 1 and self.plan.cells > 1 and len(cells.live) == self.plan.cells and not self._deaths:
+            self._violate_if("train" not in self._state_checks, "the state is not checked after the first rollout")
+            self._violate_if(
+                "start" not in self._state_checks and cells.cells[0].incarnation == 1,
+                "the state is not checked at the start",
+            )
+
+    # The run uses the hardware that works.
+
+    def is_at_full_size(self):
+        """Return whether every cell and server works, except those that have no sound hardware to go to."""
+        world = self.world
+        cells = world.group.cells
+        has_no_spare = self.plan.watched_s and not self.plan.spare_nodes
+        missing = set(cells.cells).difference(cell.index for cell in cells.members)
+        # If a restart finds all its cells on excluded GPUs, it starts there.
+        is_stuck = any(cells.hardware.known_faulty(cell.index) for cell in cells.members)
+        if len(missing) > bool(has_no_spare) and not is_stuck:
+            return False
+        if world.servers is None:
+            return True
+        serving = {
+            one.url for one in world.servers.processes if one.joined and one.accepts_weights and not one.is_stale
+        }
+        is_complete = len(serving) == self.plan.servers or (has_no_spare and serving)
+        return is_complete and world.servers.router.workers == serving
+
+    def watch(self, fault):
+        """Compare the rollouts of the next hours with the ones before, slowed down by the hardware that is missing."""
+        plan = self.plan
+        began = kernel.now()
+        before = list(self._trained)
+        speed = plan.cells
+        if fault.kind == "steps_slow":
+            speed = plan.cells / 4 if plan.options["deterministic"] else plan.cells - 0.75
+        elif not plan.spare_nodes and (not fault.kind.startswith("server") or fault.kind == "server_pushes_fail"):
+            speed -= 1
+
+        def judge():
+            period_s = (before[-1][0] - before[0][0]) / (len(before) - 1)
+            train_s = max(seconds for _, seconds in before)
+            period_s += train_s * (plan.cells / speed - 1)
+            self.throughput = sum(at > began for at, _ in self._trained) * period_s / plan.watched_s
+            self._violate_if(
+                self.throughput < MIN_THROUGHPUT, f"{fault.kind} leaves {self.throughput:.2f} of the throughput"
+            )
+
+        kernel.current.later(plan.watched_s, judge)

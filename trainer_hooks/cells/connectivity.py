@@ -1,0 +1,55 @@
+"""Notice an exchange between cells that has stalled, and find the cells that can still reach each other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+
+from trainer_hooks.cells.supervision.fleet import Cell
+
+
+@dataclass(eq=False)
+class StallWatch:
+    """Aborts a rendezvous or a transfer in which all `cells` wait and nothing moves.
+
+    The ranks' own timeouts have to allow for a peer that is still busy. Only the driver sees that none is.
+    """
+
+    cells: Sequence[Cell]
+    abort: Callable[[str], None]
+    _beats: object = None
+    _since: float = 0.0
+
+    def check(self, now: float, limit_s: float) -> None:
+        """Call this after each round of heartbeats."""
+        beats = [cell.heartbeat.beat if cell.heartbeat else None for cell in self.cells]
+        if beats != self._beats or not all(beat and beat[1] == "waiting" for beat in beats):
+            self._beats = beats
+            self._since = now
+        elif now - self._since > limit_s:
+            self._since = now
+            self.abort(f"nothing was transferred for {limit_s:g} s, although all cells were ready")
+
+
+def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:
+    """Return the largest part of `cells` that is found to be connected. In a tie, the earliest cell's part wins.
+
+    Args:
+        connect: Tries disjoint pairs at once, and returns whether each works. Every round merges the parts of those
+            that do, so the number of rounds is logarithmic.
+    """
+    parts = {cell: [cell] for cell in cells}  # By the cell that stands for each part.
+    tried: set[frozenset[K]] = set()
+    for _ in range(2 * len(cells).bit_length()):
+        pairs: list[tuple[K, K]] = []
+        free = set(parts)
+        for pair in combinations(sorted(parts, key=lambda cell: -len(parts[cell])), 2):
+            if free.issuperset(pair) and frozenset(pair) not in tried:
+                pairs.append(pair)
+                free.difference_update(pair)
+        tried.update(map(frozenset, pairs))
+        for (one, other), works in zip(pairs, connect(pairs), strict=True):
+            if works:
+                parts[other] += parts.pop(one)
+    return max(parts.values(), key=len)
