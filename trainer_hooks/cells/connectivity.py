@@ -52,4 +52,5 @@ def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]
         for (one, other), works in zip(pairs, connect(pairs), strict=True):
             if works:
                 parts[other] += parts.pop(one)
+                tried = {pair for pair in tried if other not in pair}  # Its own outage may have ended.
     return max(parts.values(), key=len)
