@@ -107,7 +107,8 @@ def _failed_heal(world, state, worker, seconds):
 
 
 def _bad_sample(world, state, worker, seconds):
-    world.bad_row = kernel.current.rng.randrange(world.plan.samples_per_step)
+    if world.bad_row is None:  # A batch does not change between two attempts.
+        world.bad_row = kernel.current.rng.randrange(world.plan.samples_per_step)
 
 
 def _in_next_step(mishap):
