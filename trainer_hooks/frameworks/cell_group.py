@@ -163,8 +163,9 @@ class FrameworkCells:
     def _trials(self) -> dict[int, SpareTrial]:
         if (table := self.run.slots) is None:
             return {}
-        cells = range(self.args.num_trainer_cells)
-        return {cell: SpareTrial(table, range(cell * self.size, (cell + 1) * self.size)) for cell in cells}
+        spans = [range(cell * self.size, (cell + 1) * self.size) for cell in range(self.args.num_trainer_cells)]
+        shared = getattr(self.args, "use_critic", False)
+        return {cell: SpareTrial(table, span, shared=shared) for cell, span in enumerate(spans)}
 
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""

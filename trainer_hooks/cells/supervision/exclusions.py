@@ -53,9 +53,11 @@ class SpareTrial:
 
     Args:
         span: The slots of `table` that move together.
+        shared: Another trainer cell may stay on the GPUs that it leaves, so these never become spares.
     """
 
-    def __init__(self, table: SlotTable, span: range) -> None:
+    def __init__(self, table: SlotTable, span: range, *, shared: bool = False) -> None:
+        self._shared = shared
         self._table = table
         self._span = span
         self._spare: list[Slot] | None = None
@@ -96,7 +98,7 @@ class SpareTrial:
         self._spare = None
         self._left = []
         self._failures.clear()
-        for slots, _ in () if at_once else left:
+        for slots, _ in () if at_once or self._shared else left:
             self._table.release(slots)
         evidence = "It kept failing there, and worked at once on other GPUs"
         return [(slots, f"{cause}. {evidence}") for slots, cause in left if at_once]

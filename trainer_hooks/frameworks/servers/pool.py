@@ -118,7 +118,8 @@ class ServerPool:
             return
         span = self._span_to_move(given_up["cell"])
         with self._placing:
-            trial, _ = self._trials.setdefault(given_up["cell"], (SpareTrial(self._slots, span), given_up))
+            new = SpareTrial(self._slots, span, shared=self._args.colocate)
+            trial, _ = self._trials.setdefault(given_up["cell"], (new, given_up))
             trial.note_given_up(self._slots.slots[span.start : span.stop], given_up["cause"])
 
     def _span_to_move(self, number: int) -> range:
