@@ -88,7 +88,7 @@ class WeightUpdates:
         self._adapter = adapter
         self._keep_prefix_cache = keep_prefix_cache
         #: The updates in a row that have kept the prefix cache, and the adapter after the latest update.
-        self._cache_age = 0
+        self._updates_kept = 0
         self._cached_adapter = adapter.name
         #: The released parts of the memory. The engine resumes only when there are none.
         self.released: set[str] = set()
@@ -206,22 +206,27 @@ class WeightUpdates:
         # Writes outside autograd do not advance the tensors' version counters.
         increment_version([*self._model.parameters(), *self._model.buffers()])
         refresh_module_caches(self._model)
-        self._age_prefix_cache()
+        self._updates_kept += 1
+        may_stay = self._engine.config.prefix_cache_versions and self.in_place
+        if not (self._keep_prefix_cache or (may_stay and self._adapter.name == self._cached_adapter)):
+            self._drop_prefix_cache()
+        self._cached_adapter = self._adapter.name
         fault_point("refit_stamp")
-        self._engine.set_version(self._engine.version if version is None else version)
+        self._stamp(self._engine.version if version is None else version)
         self._lacking, self.missing, self.has_end = "", None, False
         self._invalid = False
         fault_point("refit_resume")
         self._resume()
 
-    def _age_prefix_cache(self) -> None:
-        """Drop the prefix cache, unless `prefix_cache_versions` lets it outlive this update."""
-        self._cache_age += 1
-        may_stay = self.in_place and self._adapter.name == self._cached_adapter
-        self._cached_adapter = self._adapter.name
-        if not (self._keep_prefix_cache or (may_stay and self._cache_age <= self._engine.config.prefix_cache_versions)):
-            self._engine.drop_prefix_cache()
-            self._cache_age = 0
+    def _stamp(self, version: int) -> None:
+        """Set the version, and drop a prefix cache that has become too old. An update without a version counts too."""
+        self._engine.set_version(version)
+        if 0 < self._engine.config.prefix_cache_versions < max(self._updates_kept, self._engine.cache_age):
+            self._drop_prefix_cache()
+
+    def _drop_prefix_cache(self) -> None:
+        self._engine.drop_prefix_cache()
+        self._updates_kept = 0
 
     def resume_when_complete(self) -> None:
         """Resume the engine now, or as soon as its weights are complete."""
@@ -279,7 +284,7 @@ class WeightUpdates:
         """Set the version of the open update, or else of the current weights. Raises ValueError for an older one."""
         check_version(version, self._engine.version)
         if self.missing is None:
-            self._engine.set_version(version)
+            self._stamp(version)
         else:
             self._version = version
 

@@ -64,6 +64,21 @@ def test_the_cache_of_one_adapter_never_serves_another(one_rank, checkpoints):
     assert one_rank.run(_hits_with_adapters, str(checkpoints["qwen3"])) == [[0, 32, 0, 0]]
 
 
+def _hits_without_versions(rank, world, checkpoint):
+    rollout, hits = build_rank(checkpoint, prefix_cache_versions=2), []
+    for _ in range(5):
+        rollout.engine.add(GenerationRequest("one", PROMPT, SamplingParams(max_new_tokens=1)))
+        hits.append(drain(rollout.engine)["one"].cached_tokens)
+        rollout.do_pause("in_place")
+        rollout.do_update_weights_from_disk(checkpoint)
+        rollout.do_resume()
+    return hits
+
+
+def test_updates_without_a_version_age_the_cache_too(one_rank, checkpoints):
+    assert one_rank.run(_hits_without_versions, str(checkpoints["qwen3"])) == [[0, 32, 32, 0, 32]]
+
+
 def test_true_on_policy_rejects_an_old_cache():
     with pytest.raises(ConfigError, match="true_on_policy needs .* prefix_cache_versions to 0, not 2"):
         EngineConfig(true_on_policy=True, prefix_cache_versions=2)
