@@ -184,6 +184,19 @@ def test_single_turns_keep_their_schedule(one_rank, checkpoints):
     assert len(with_rule) > 100 and with_rule == without
 
 
+def _deterministic_schedules(rank, world, checkpoint):
+    engines = [_engine(checkpoint, deterministic=True, max_hold_steps=steps) for steps in (20, 0)]
+    for engine in engines:
+        _run_agents(engine, turns=4)
+    return [engine.schedule for engine in engines]
+
+
+def test_deterministic_agents_keep_their_schedule(one_rank, checkpoints):
+    """The same steps give the same bits."""
+    [(with_rule, without)] = one_rank.run(_deterministic_schedules, str(checkpoints["qwen3"]))
+    assert len(with_rule) > 50 and with_rule == without
+
+
 def _waits(rank, world, checkpoint, most):
     """Return the steps for which a late request and a health check wait, and whether any step with work was empty."""
     engine, idle = _engine(checkpoint, max_hold_steps=most, async_scheduling=False), []

@@ -5,6 +5,11 @@ from collections import Counter
 import conversation_scenarios
 import pytest
 from engine_scenarios import BLOCK, fill_a_step, gpu_like_engine, live
+from lora_support import load_adapter, random_adapter
+from megatron_ranks import build_rank
+
+from megatron_rollout.engine.cache.cache_size import kv_bytes_per_token
+from megatron_rollout.model.hf_config import read_architecture
 
 
 def _lives(rank, world, checkpoint, seeds, options):
@@ -90,6 +95,26 @@ def test_returning_conversations_do_not_affect_each_other(one_rank, checkpoints,
 def test_two_tensor_parallel_ranks_hold_the_same_requests(two_ranks, checkpoints):
     first, second = two_ranks.run(_conversations, str(checkpoints["qwen3"]), dict(tp=2, max_tokens=4 * BLOCK))
     assert first == second and set(first) >= conversation_scenarios.EVENTS
+
+
+def _conversations_with_an_adapter(rank, world, checkpoint):
+    sizes = dict(block_size_tokens=BLOCK, max_sequence_length=512, max_tokens=4 * BLOCK, max_requests=8)
+    size = 15 * BLOCK * kv_bytes_per_token(read_architecture(checkpoint), tp=1, pp=1, dtype="float32") / 2**30
+    alone, crowded = (build_rank(checkpoint, buffer_size_gb=size, max_hold_steps=30, **sizes) for _ in range(2))
+    for rollout in (alone, crowded):
+        rollout.engine.model.output_layer.weight.data /= 8
+    without = conversation_scenarios.scripts(alone.engine, seed=0, count=1)
+    for rollout in (alone, crowded):
+        load_adapter(rollout, random_adapter(rollout, 0))
+    scripts = conversation_scenarios.scripts(alone.engine, seed=0)
+    assert scripts[0][0][1].logprobs != without[0][0][1].logprobs
+    return conversation_scenarios.converse(crowded.engine, scripts, seed=0)
+
+
+@pytest.mark.e2e
+def test_conversations_return_to_a_model_with_an_adapter(one_rank, checkpoints):
+    (seen,) = one_rank.run(_conversations_with_an_adapter, str(checkpoints["qwen3"]))
+    assert set(seen) >= conversation_scenarios.EVENTS
 
 
 def _full_steps(rank, world, checkpoint):
