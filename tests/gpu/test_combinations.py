@@ -29,6 +29,7 @@ CASES = {
     "gemma4_text": NGRAM | FP8,
     "qwen3_moe": NGRAM | EXACT,
     "glm4_moe": MTP,
+    "mimo": MTP | EXACT,
 }
 SAMPLERS = (
     {},
@@ -80,13 +81,14 @@ def test_logprobs_are_about_as_accurate_as_those_of_transformers(world, tmp_path
     if "fp8_e4m3" in options.values() and torch.cuda.get_device_capability() < (8, 9):
         pytest.skip("the FP8 cache needs compute capability 8.9")
     if "mtp" in options.values():
-        path = ModelWithHead(family, tmp_path).path
+        with_head = ModelWithHead(family, tmp_path)
+        path, reference = with_head.path, with_head.reference
     else:
         path = make_model(family, tmp_path, initializer_range=0.05)
+        reference = load_reference(path)
     memory = dict(buffer_size_gb=0.002, kv_cache_management_mode="offload", releasable_weights=True)
     outputs = _serve(build_rank(str(path), dtype="bfloat16", **SIZES, **memory, **options))
     assert not [output.error for output in outputs if output.error]
-    reference = load_reference(path)
     exact = _scores(reference, outputs)
     rounding = _distance(_scores(reference.bfloat16(), outputs), exact)
     error = _distance([x for output in outputs for x in output.logprobs], exact)

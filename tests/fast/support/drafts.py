@@ -33,7 +33,7 @@ class ModelWithHead:
     def __init__(self, family, directory, head_seed=1):
         base, self._hidden_first = family.replace("mimo", "qwen2"), family == "mimo"
         self.path, donor = make_model(base, directory / "model"), make_model(base, directory / "donor", seed=head_seed)
-        self._model, self._donor = load_reference(self.path), load_reference(donor).model
+        self.reference, self._donor = load_reference(self.path), load_reference(donor).model
         *self._norms, final = copy.deepcopy(self._donor.norm), copy.deepcopy(self._donor.norm), self._donor.norm
         for norm in (*self._norms, final):
             norm.weight.data += 0.2 * torch.randn(64)
@@ -52,14 +52,17 @@ class ModelWithHead:
     @torch.no_grad()
     def greedy_drafts(self, tokens, count):
         tokens = list(tokens)
-        hidden = self._model.model(torch.tensor([tokens[:-1]])).last_hidden_state
+        hidden = self.reference.model(torch.tensor([tokens[:-1]])).last_hidden_state
         for _ in range(count):
-            parts = self._norms[0](self._model.model.embed_tokens(torch.tensor([tokens[1:]]))), self._norms[1](hidden)
+            parts = (
+                self._norms[0](self.reference.model.embed_tokens(torch.tensor([tokens[1:]]))),
+                self._norms[1](hidden),
+            )
             x = torch.cat(parts[::-1] if self._hidden_first else parts, -1) @ self._projection.T
             with self._donor.layers[-2].register_forward_hook(lambda *_, x=x: x):
                 out = self._donor(inputs_embeds=x, use_cache=False).last_hidden_state[:, -1:]
             hidden = torch.cat((hidden, out), 1)
-            tokens.append(int(self._model.lm_head(out).argmax()))
+            tokens.append(int(self.reference.lm_head(out).argmax()))
         return tokens[-count:]
 
 
