@@ -161,10 +161,10 @@ class FrameworkCells:
         return SharedHardware(self._slots, self._places)
 
     def _trials(self) -> dict[int, SpareTrial]:
-        if (table := self.run.slots) is None:
+        if (table := self._slots) is None:
             return {}
         spans = [range(cell * self.size, (cell + 1) * self.size) for cell in range(self.args.num_trainer_cells)]
-        shared = getattr(self.args, "use_critic", False)
+        shared = self.shares_gpus and getattr(self.args, "use_critic", False)
         return {cell: SpareTrial(table, span, shared=shared) for cell, span in enumerate(spans)}
 
     def _block_size(self) -> int:
