@@ -64,7 +64,7 @@ def _problems(args: Namespace) -> Iterator[str]:
         yield "--true-on-policy excludes --allgather-cp: it covers only the zigzag split of sequences; leave it out"
     if args.rollout_attention_backend not in ("auto", "triton"):
         yield f"--true-on-policy takes no --rollout-attention-backend {args.rollout_attention_backend}"
-    architecture, tp = read_architecture(args.hf_checkpoint), args.tensor_model_parallel_size
+    architecture, tp = read_architecture(args.hf_checkpoint), getattr(args, "tensor_model_parallel_size", 1)
     if architecture.experts and (size := getattr(args, "expert_tensor_parallel_size", None) or tp) > 1:
         yield f"--true-on-policy needs --expert-tensor-parallel-size 1, got {size}"
     if "quantization_config" in json.loads(Path(args.hf_checkpoint, "config.json").read_text()):
