@@ -91,6 +91,8 @@ def use_exact_training(framework: str, args: Namespace) -> None:
 
 def warn_about_rope(args: Namespace) -> None:
     """Warn if, without the option, the framework's own model will lack the checkpoint's scaling of RoPE."""
+    if "hf_checkpoint" not in args:  # A custom `Framework` may name its model otherwise.
+        return
     a = read_architecture(args.hf_checkpoint)
     rope = dict(a.rope_scaling)
     has_own_code = any(vars(args).get(name) == value for name, value in _OWN_MODELS.items())

@@ -149,7 +149,8 @@ def test_roles_that_save_to_one_directory_are_warned_and_not_resumed(args, criti
 def test_a_reduced_run_grows_only_after_both_roles_have_saved_synchronously(args):
     args.num_critic_only_steps, args.num_rollout = 0, 6
     run = host_run.Run(args.output_dir, 1, False, ())
-    run.groups, run._growth = dict.fromkeys(("actor", "critic")), SimpleNamespace(granted=lambda: bool(synchronous))
+    run.groups = dict.fromkeys(("actor", "critic"), SimpleNamespace(exclude_unreachable=lambda: False))
+    run._growth = SimpleNamespace(granted=lambda: bool(synchronous))
     synchronous = []
     with run.log, pytest.raises(host_run.MoreGpus, match="after rollout 3"):
         for role, rollout in (("actor", 1), ("critic", 1), ("actor", 3), ("critic", 3)):
