@@ -101,9 +101,10 @@ def breakable(directory: Path) -> Path:
 
 
 def break_in_update(run: subprocess.Popen[str], log: Path, deadline: float) -> None:
-    """Kill a server during Miles' next weight update, and wait until the update reports it."""
+    """Kill a server during the next weight update, and wait until the update reports it."""
     (log.parent / "fault").write_text("refit SIGKILL\n")
-    wait_until(lambda: "Sending the weights failed" in log.read_text(), run, log, deadline)
+    report = {"slime": "Sending the weights failed", "miles": "died while the servers got weights"}[FRAMEWORK]
+    wait_until(lambda: report in log.read_text(), run, log, deadline)
 
 
 def wait_until(there: Callable[[], bool], run: subprocess.Popen[str], log: Path, deadline: float) -> None:
