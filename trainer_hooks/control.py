@@ -31,7 +31,7 @@ from megatron_rollout.http.app import serve
 from megatron_rollout.http.protocol import read_json_object
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet
 from trainer_hooks.faults import FaultPlan, parse_fault
-from trainer_hooks.log import SIDES
+from trainer_hooks.log_schema import SIDES
 from trainer_hooks.view import require_token, routes
 
 #: Limits on the size of a request body and on the time to read it.

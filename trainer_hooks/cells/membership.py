@@ -26,7 +26,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
-from trainer_hooks.cells.supervision.restarts import _OF_LINKS, _is_gpu_fault
+from trainer_hooks.cells.supervision.restarts import _OF_LINKS, SLOWEST, _is_gpu_fault
 from trainer_hooks.cells.supervision.writes import await_writes
 
 logger = logging.getLogger(__name__)
@@ -94,6 +94,7 @@ class Membership(Fleet):
         self._watches: list[StallWatch] = []
         self._save_stalled_at = -math.inf
         self._heals = itertools.count(1)
+        self._slowest_heal_s = 0.0
         self._served: Counter[int] = Counter()
         super().__init__(
             "trainer",
@@ -180,10 +181,15 @@ class Membership(Fleet):
         def transfer(receives: int, actor: Any, number: int) -> Any:
             return (actor.receive_heal if receives else actor.send_heal).remote(self.store, number)
 
+        assert cell.heartbeat is not None
+        if self._slowest_heal_s:  # The source holds the run's state, so only the replacement gets less time.
+            cell.heartbeat.patience_s = SLOWEST * self._slowest_heal_s + self.timeouts.collective_s
         moved, errors = self._in_pair([source, cell], transfer)
+        cell.heartbeat.patience_s = math.inf
         if not errors:
             nbytes = sum(moved[cell.index])
             seconds = time.monotonic() - began
+            self._slowest_heal_s = max(seconds, self._slowest_heal_s)
             logger.warning(
                 "%s cell %d healed from cell %d: %d bytes in %.1f s",
                 self._name, cell.index, source.index, nbytes, seconds,

@@ -109,10 +109,12 @@ NAMES = moved_names(
     frameworks.schedule -> frameworks.schedule: cut=schedule_unstored
     frameworks.servers.pool -> frameworks.servers.control: Engine=RolloutServer
     frameworks.servers.pool -> frameworks.servers.pool: EnginePool=ServerPool
-    frameworks.slime.cells -> frameworks.slime.weights: EngineLost
+    frameworks.slime.cells -> frameworks.servers.engine_guard: EngineLost
     frameworks.slime.cells -> frameworks.slime.actor: SlimeRank install
     frameworks.slime.server -> frameworks.slime.server: MegatronEngine=SlimeServerActor
+    frameworks.slime.weights -> frameworks.servers.engine_guard: EngineGuard EngineLost EngineProxy
     frameworks.train_actor -> frameworks.train_actor: HostRank=FrameworkRank
+    log -> log_schema: DECISIONS Kind SAMPLES SIDES
     miles -> miles: HOST=FRAMEWORK
     slime -> slime: HOST=FRAMEWORK
     slime -> frameworks.slime.version: keeps_engines=is_v0_4

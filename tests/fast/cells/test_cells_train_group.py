@@ -6,6 +6,7 @@ import itertools
 import random
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,21 @@ def test_a_cell_dies_between_its_last_step_and_its_answer(tmp_path: Path) -> Non
         assert weights(group) == dict.fromkeys(range(2), after(data))
         log.append("run_finished", rollouts=1)
     assert audit(read_events(tmp_path / "log")).problems == []
+
+
+def test_a_replacement_that_hangs_in_its_heal_gets_only_what_earlier_heals_suggest(tmp_path: Path) -> None:
+    with group_of(2, tmp_path / "log", timeouts=replace(PATIENT, collective_s=1.0, progress_s=1200.0)) as (group, log):
+        data = batches(2, 5)
+        heals = itertools.count()
+        group.on_heal = lambda cell, _: next(heals) == 1 and cell.actors[0].worker.arm("heal_destination", "hang")
+        for rollout_id in range(2):
+            group.cells[1].actors[0].worker.arm("backward", "SIGKILL")
+            train(group, log, rollout_id, data[rollout_id:][:1])
+            whole(group)
+        assert weights(group) == dict.fromkeys(range(2), after(data))
+    deaths = [event for event in read_events(tmp_path / "log") if event.kind == "cell_dead"]
+    assert [(event["cell"], event["cause"]) for event in deaths] == [(1, "exit"), (1, "exit"), (1, "hang")]
+    assert "in phase 'heal'" in deaths[-1]["detail"]
 
 
 def test_a_source_that_dies_while_it_heals_another_is_replaced_by_another(tmp_path: Path) -> None:

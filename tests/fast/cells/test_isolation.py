@@ -7,14 +7,15 @@ import socket
 
 import pytest
 import ray
+import torch
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import local_pids, own_host
 from trainer_hooks.cells.connectivity import largest_connected
 from trainer_hooks.cells.quorum import Ballot, Vote
-from trainer_hooks.cells.supervision.health import DeathKind, death_of
-from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit
+from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of, first_line
+from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit, _may_be_hardware, _ranks_named
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -67,6 +68,25 @@ def test_a_repeated_question_gets_the_same_vote_and_delivers_no_second_decision(
         second,
     ]
     assert ballot._decisions.qsize() == 1
+
+
+@pytest.mark.parametrize(
+    ("error", "names_its_gpu", "could_be_hardware"),
+    [
+        (torch.AcceleratorError("worded anew by a later release"), True, True),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasGemmEx`"), True, True),
+        (torch.distributed.DistBackendError("NCCL error in: NCCLUtils.cpp:94, unhandled cuda error"), True, True),
+        (torch.OutOfMemoryError("worded anew by a later release"), False, False),
+        (torch.AcceleratorError("CUDA error: out of memory"), False, False),
+        (MemoryError(), False, False),
+        (ValueError("the server answered AcceleratorError: CUDA error: unspecified launch failure"), False, True),
+        (KeyError("out of memory"), False, True),
+    ],
+)
+def test_the_type_of_an_error_decides_whether_it_is_evidence(error, names_its_gpu, could_be_hardware):
+    cause = DeathCause(DeathKind.EXCEPTION, f"rank 3: {first_line(error)}")
+    assert _ranks_named(cause) == ({3} if names_its_gpu else set())
+    assert _may_be_hardware(cause) == could_be_hardware
 
 
 def test_a_broken_connection_proves_no_death():

@@ -1,9 +1,14 @@
-"""Miles' rollout manager follows the same rules as slime when a weight update keeps failing."""
+"""Miles' rollout manager follows the same rules as slime when a weight update fails."""
+
+import time
 
 import cells
 import pytest
-from fake_engines import ManagerWithoutSpares, RecordingEngine
+import torch
+from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
+from framework_runs import LIMIT_S, breakable, running, wait_until
 
+from trainer_hooks.audit import audit
 from trainer_hooks.log import read_events
 
 
@@ -39,3 +44,44 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
     assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == [death]
     found = [(event["trainer_cell"], event["rollout_cell"]) for event in events if event.kind == "refit"]
     assert found[-len(refits) :] == refits
+
+
+@pytest.mark.only("miles-rl")
+def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp_path, monkeypatch):
+    from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
+    from trainer_hooks.frameworks.servers import pool
+
+    monkeypatch.setattr(managed, "_start_near_driver", lambda *_: None)
+    monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
+    monkeypatch.setattr(pool, "EXIT_S", 0.0)
+    sound, faulty = engines = [RecordingEngine(tmp_path / str(number)) for number in range(2)]
+    faulty.rejects = ("update_weights_from_distributed",)
+    manager = ManagerWithoutSpares([(engine, 1, number) for number, engine in enumerate(engines)])
+    with cells.cells_of(dense, tmp_path, manager=manager, cells=1, size=2, actor=BroadcastingActor) as (group,):
+        group.update_weights()
+    events = read_events(tmp_path / "events.jsonl")
+    assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == [("rollout", 1)]
+    assert "continue_generation" not in faulty.calls()
+    assert sound.calls().index("continue_generation") == len(sound.calls()) - 1
+
+
+@pytest.mark.slow
+@pytest.mark.only("miles-0.1")
+@pytest.mark.timeout(LIMIT_S + 60)
+@pytest.mark.parametrize("more", ["", "--colocate"], ids=["apart", "colocated"])
+def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_path):
+    saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
+    options = f"""--num-rollout 3 --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 1
+        --actor-num-gpus-per-node 2 --output-dir {tmp_path}/events --save-debug-rollout-data {saved}/{{rollout_id}}
+        --save-debug-train-data {saved}/{{rollout_id}}.trained"""
+    with running(tmp_path / "job", log, *options.split()) as run:
+        wait_until((saved / "0").exists, run, log, deadline)
+        (tmp_path / "fault").write_text("refit SIGKILL\n")
+        assert run.wait(deadline - time.monotonic()) == 0, log.read_text()[-4000:]
+    assert "EngineLost" in log.read_text()
+    events = read_events(tmp_path / "events" / "events.jsonl")
+    assert audit(events).problems == []
+    assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]
+    data = torch.load(saved / "2.trained", weights_only=False)["rollout_data"]
+    apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
+    assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"

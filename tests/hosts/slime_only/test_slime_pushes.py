@@ -53,7 +53,7 @@ def test_weights_that_no_engine_accepts_end_the_run(dense, tmp_path, monkeypatch
 
 
 def test_a_rank_stops_waiting_for_an_engine_that_hangs(tmp_path):
-    from trainer_hooks.frameworks.slime.weights import EngineGuard
+    from trainer_hooks.frameworks.servers.engine_guard import EngineGuard
 
     with forked.cluster(str(tmp_path / "log")):
         (guard := EngineGuard(None, timeout_s=0.01))._get([Future()])

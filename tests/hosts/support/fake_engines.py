@@ -8,6 +8,7 @@ import torch.distributed as dist
 from cells import Engine, Manager
 from worlds import TrainActor
 
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.frameworks.servers.control import entry_of
 from trainer_hooks.frameworks.servers.states import ServerEvent
 
@@ -64,8 +65,8 @@ class BroadcastingActor(TrainActor):
     """Its process group with the engines is real and registered with torch, but contains only this rank."""
 
     def init(self, *args, **kwargs):
-        from slime.backends.megatron_utils.update_weight import update_weight_from_distributed as module
-
+        name = "backends.megatron_utils.update_weight.update_weight_from_distributed"
+        module = framework_module(name if FRAMEWORK == "slime" else f"{name}.broadcast")
         create = module.init_process_group
         ray._private.services.get_node_ip_address = lambda: "127.0.0.1"
         module.init_process_group = lambda group_name, **_: create(

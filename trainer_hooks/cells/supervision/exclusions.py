@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from trainer_hooks.cells.supervision.hardware import Hardware, Slot, SlotTable, is_placed
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, SlotTable, _gpus_of, is_placed
+from trainer_hooks.log import EventLog
+
+logger = logging.getLogger(__name__)
 
 #: How many spares a cell may try before it has worked again, and how often it is given up on one before the next.
 _SPARES = 2
 _TRIES_ON_SPARE = 2
+
+
+def report_exclusion(log: EventLog, owner: Mapping[str, Any], gpus: str, slots: Sequence[Slot], evidence: str) -> None:
+    """Tell the operator and the event log that the run no longer uses `slots`, which `gpus` describes.
+
+    Args:
+        owner: The fields that name a cell or server in the log.
+    """
+    side, cell = owner["side"], owner["cell"]
+    logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
+    log.append("gpus_excluded", **{**owner, "cause": evidence}, gpus=gpus, places=_gpus_of(slots))
 
 
 class Exclusions:

@@ -17,16 +17,16 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import Enum
 from typing import Any
 
 from megatron_rollout import ray_utils
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.supervision.exclusions import Exclusions, SpareTrial
+from trainer_hooks.cells.supervision.cell import Cell as Cell
+from trainer_hooks.cells.supervision.cell import State as State
+from trainer_hooks.cells.supervision.exclusions import Exclusions, SpareTrial, report_exclusion
 from trainer_hooks.cells.supervision.hardware import Hardware, Slot, _gpus_of, describe_gpus, has_lost_node
-from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, Identity, first_line
+from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
@@ -35,68 +35,6 @@ from trainer_hooks.cells.supervision.restarts import _may_be_hardware, _points_t
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
-
-
-class State(Enum):
-    """The lifecycle state of a cell. The module docstring shows the transitions."""
-
-    STARTING = "starting"
-    EMPTY = "empty"
-    READY = "ready"
-    DEAD = "dead"
-    SUSPENDED = "suspended"
-    GIVEN_UP = "given up"
-
-
-@dataclass(eq=False)
-class Cell:
-    """One incarnation of a cell, with one Ray actor per rank.
-
-    Attributes:
-        start_seconds: How long it took to start.
-        ending: Whether its processes are being killed.
-        misses: Consecutive failed heals or refits.
-        retry_at: When the next refit or, for a dead cell, the next incarnation is due.
-        ready_at: When it received the run's state.
-        faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
-        suspect: Whether its death points to its hardware.
-        remote: Its processes on other machines.
-        cost_s: How long the other cells have waited for it since its last useful work.
-        timed_out: Whether its start ran into a limit.
-    """
-
-    index: int
-    incarnation: int = 1
-    state: State = State.STARTING
-    actors: list[Any] = field(default_factory=list)
-    identities: list[Identity] = field(default_factory=list)
-    heartbeat: Heartbeat | None = None
-    cause: DeathCause | None = None
-    start_seconds: float = 0.0
-    ending: bool = False
-    misses: int = 0
-    retry_at: float = 0.0
-    ready_at: float = 0.0
-    faulty_ranks: Sequence[int] = ()
-    suspect: bool = False
-    remote: RemoteExits = field(default_factory=RemoteExits)
-    cost_s: float = 0.0
-    timed_out: bool = False
-
-    @property
-    def alive(self) -> bool:
-        """Whether the cell has started and has not been declared dead."""
-        return self.state in (State.EMPTY, State.READY)
-
-    @property
-    def out(self) -> bool:
-        """Whether the cell is suspended or given up, so that nothing waits for it."""
-        return self.state in (State.SUSPENDED, State.GIVEN_UP)
-
-    @property
-    def pids(self) -> list[int]:
-        """The process IDs of the ranks on this machine."""
-        return ray_utils.local_pids(self.identities)
 
 
 class Fleet:
@@ -372,8 +310,7 @@ class Fleet:
 
     def report_exclusion(self, cell: Cell, gpus: str, slots: Sequence[Slot], evidence: str) -> None:
         """Tell the operator and the event log that the run no longer uses `slots`, which `gpus` describes."""
-        self._announce(cell, f"no longer uses {gpus} ({evidence}). Check this hardware.")
-        self._note("gpus_excluded", cell, gpus=gpus, cause=evidence, places=_gpus_of(slots))
+        report_exclusion(self.log, self._named(cell), gpus, slots, evidence)
 
     def _request_spare(self, cell: Cell) -> None:
         with self.changed:
@@ -522,6 +459,9 @@ class Fleet:
                 cell.retry_at = math.inf
             self.changed.notify_all()
 
-    def _note(self, kind: str, cell: Cell, **fields: Any) -> None:
+    def _named(self, cell: Cell) -> dict[str, Any]:
         role = {"role": self.role} if self.role else {}
-        self.log.append(kind, side=self.side, cell=cell.index, incarnation=cell.incarnation, **role, **fields)
+        return dict(side=self.side, cell=cell.index, incarnation=cell.incarnation, **role)
+
+    def _note(self, kind: str, cell: Cell, **fields: Any) -> None:
+        self.log.append(kind, **self._named(cell), **fields)

@@ -220,13 +220,13 @@ class SlotTable(Hardware):
         return [Slot(spare, list(specs).index((slot.group.id, slot.bundle)), gpu=slot.gpu) for slot in like]
 
     def occupy(self, indices: Iterable[int], slots: Sequence[Slot]) -> None:
-        """Put places into the table. `refresh` finds their nodes."""
+        """Give the ranks at `indices` these GPUs from now on. `refresh` finds their nodes."""
         with self._lock:
             for index, slot in zip(indices, slots, strict=True):
                 self._slots[index] = slot
 
     def release(self, slots: list[Slot]) -> None:
-        """Withdraw a request for spares, or keep places that the run has used for a later `reserve`."""
+        """Withdraw a request for spares, or keep GPUs that the run has used for a later `reserve`."""
         import ray
 
         if slots[0].address:

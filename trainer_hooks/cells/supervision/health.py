@@ -220,7 +220,9 @@ class Pulse:
         _, activity, _ = self._last
         return activity
 
-    def judge(self, beat: Beat | None, elapsed_s: float, *, last: bool = False) -> DeathCause | None:
+    def judge(
+        self, beat: Beat | None, elapsed_s: float, *, last: bool = False, patience_s: float = math.inf
+    ) -> DeathCause | None:
         """Return why the cell is dead, or None if it is alive.
 
         Args:
@@ -228,6 +230,7 @@ class Pulse:
             elapsed_s: Seconds since that call. It is capped at two intervals, because a longer gap is the driver's
                 own pause.
             last: No responsive cell could take over from this one, so `last_cell_s` applies.
+            patience_s: A shorter limit for work without progress, where earlier work has shown how long it takes.
         """
         elapsed_s = min(elapsed_s, 2 * self._timeouts.heartbeat_s)
         if beat is None:
@@ -242,7 +245,7 @@ class Pulse:
         counter, activity, phase = self._last
         if activity == "working":
             self._still_s += elapsed_s
-            limit = self._limits.get(phase, self._timeouts.progress_s)
+            limit = min(self._limits.get(phase, self._timeouts.progress_s), patience_s)
             if last:
                 limit = max(limit, self._timeouts.last_cell_s)
             if self._still_s > limit:
@@ -255,9 +258,14 @@ class Pulse:
 
 
 class Heartbeat:
-    """Polls the ranks of a started cell in turn, so that the cost per interval does not depend on the cell's size."""
+    """Polls the ranks of a started cell in turn, so that the cost per interval does not depend on the cell's size.
+
+    Attributes:
+        patience_s: See `Pulse.judge`.
+    """
 
     def __init__(self, actors: Sequence[Any], identities: Sequence[Identity], timeouts: CellTimeouts) -> None:
+        self.patience_s = math.inf
         self._actors = actors
         #: The processes that the driver can watch directly, by rank.
         self._pids = {rank: one[1] for rank, one in enumerate(identities) if local_pids([one]) and process_stat(one[1])}
@@ -304,12 +312,12 @@ class Heartbeat:
         if gone:
             return DeathCause(DeathKind.EXIT, f"process {self._pids[gone[0]]} is gone")
         elapsed_s, self._checked = time.monotonic() - self._checked, time.monotonic()
-        if beat is None:
-            return self._pulse.judge(None, elapsed_s, last=last)
-        self._beats[self._turn] = beat
-        self._turn = (self._turn + 1) % len(self._actors)
-        self._asked = self._actors[self._turn].beat.remote()
-        return self._pulse.judge(_of_cell(self._beats), elapsed_s, last=last)
+        if beat is not None:
+            self._beats[self._turn] = beat
+            self._turn = (self._turn + 1) % len(self._actors)
+            self._asked = self._actors[self._turn].beat.remote()
+            beat = _of_cell(self._beats)
+        return self._pulse.judge(beat, elapsed_s, last=last, patience_s=self.patience_s)
 
 
 def _of_cell(beats: Sequence[Beat]) -> Beat:

@@ -9,8 +9,11 @@ from dataclasses import dataclass, field
 
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
 
-#: After such an error, a process cannot use its GPU any more.
-_GPU_FAULT = re.compile(r"CUDA error(?!: out of memory)|No CUDA GPUs are available|uncorrectable ECC", re.IGNORECASE)
+#: The outermost error in a cause, as `first_line` writes it: its type and its message, which may quote other errors.
+_ERROR = re.compile(r"\b([A-Z]\w+)(?:: (.*)|$)")
+#: cuBLAS, Transformer Engine, NCCL and CUDA's initialization have no type for a GPU's fault, so their message decides.
+_UNTYPED = "RuntimeError", "DistBackendError"
+_UNTYPED_GPU_FAULT = re.compile(r"CUDA error|No CUDA GPUs are available|uncorrectable ECC", re.IGNORECASE)
 #: A cell that keeps dying like this, while its peers do the same work, probably has faulty hardware.
 _OWN_FAILURES = frozenset(
     (
@@ -26,8 +29,8 @@ _OWN_FAILURES = frozenset(
 _OF_LINKS = DeathKind.FAILED_HEAL, DeathKind.CUT_OFF
 #: Stalls without useful work in between, after which a cell is given up although it has restarts left.
 _STALLS = 2
-#: A start may take this many times as long as the longest earlier one.
-_SLOWEST_START = 3.0
+#: A start, or the silence in a heal, may last this many times as long as the longest earlier start or heal.
+SLOWEST = 3.0
 
 
 @dataclass(frozen=True)
@@ -153,14 +156,27 @@ class StartLimit:
         if seconds > self._longest_s:
             return f"it did not start within {self._longest_s:g} s (--cell-start-timeout)"
         slowest_s = self._slowest_s
-        if slowest_s is None or seconds <= (_SLOWEST_START * slowest_s + self._margin_s) * 2 ** self._timeouts[cell]:
+        if slowest_s is None or seconds <= (SLOWEST * slowest_s + self._margin_s) * 2 ** self._timeouts[cell]:
             return ""
         self._timeouts[cell] += 1
         return f"it did not start within {seconds:.0f} s, although earlier starts took at most {slowest_s:.0f} s"
 
 
+def _error_in(text: str) -> tuple[str, str]:
+    found = _ERROR.search(text)
+    return (found[1], found[2] or "") if found else ("", "")
+
+
+def _is_out_of_memory(text: str) -> bool:
+    kind, message = _error_in(text)
+    return kind.endswith("MemoryError") or (kind in ("AcceleratorError", *_UNTYPED) and "out of memory" in message)
+
+
 def _is_gpu_fault(text: str) -> bool:
-    return _GPU_FAULT.search(text) is not None
+    """Return whether a cause names an error after which the process cannot use its GPU any more."""
+    kind, message = _error_in(text)
+    is_untyped = kind in _UNTYPED and _UNTYPED_GPU_FAULT.search(message) is not None
+    return (kind == "AcceleratorError" or is_untyped) and not _is_out_of_memory(text)
 
 
 def _ranks_named(cause: DeathCause | None) -> set[int]:
@@ -172,7 +188,9 @@ def _ranks_named(cause: DeathCause | None) -> set[int]:
 
 def _may_be_hardware(cause: DeathCause | None) -> bool:
     """Return whether other GPUs could help against such a death."""
-    return cause is not None and cause.kind is not DeathKind.STALLED_SAVE and "out of memory" not in str(cause).lower()
+    if cause is None or cause.kind in (DeathKind.STALLED_SAVE, DeathKind.OUT_OF_MEMORY):
+        return False
+    return not _is_out_of_memory(cause.detail)
 
 
 def _points_to_hardware(cause: DeathCause, *, was_working: bool) -> bool:

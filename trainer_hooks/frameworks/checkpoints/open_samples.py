@@ -63,7 +63,7 @@ class KeepsOpenSamples:
             return groups
 
     def release(self, samples: Iterable[Any]) -> None:
-        """Record that the rollout function is done with the groups of these samples."""
+        """Leave these samples' groups out of later checkpoints, because they were handed to training or dropped."""
         for sample in samples:
             self._drawn.pop(sample.index, None)
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from ray.actor import ActorHandle
 
 from megatron_rollout.fault_injection import fault_point
 from megatron_rollout.patches import patched
+from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineLost, EngineProxy
 from trainer_hooks.frameworks.train_actor import FrameworkRank
 
 
@@ -50,6 +54,27 @@ class PushingRank(FrameworkRank):
             ) as original_connect,
         ):
             yield
+
+    @functools.cached_property
+    def _guard(self) -> EngineGuard:
+        from miles.backends.megatron_utils.update_weight import common, update_weight_from_tensor
+        from miles.backends.megatron_utils.update_weight.update_weight_from_distributed import broadcast, mixin
+
+        guard = EngineGuard(self.weight_updater, 0.8 * self.timeouts.last_cell_s, ping="get_weight_version")
+        guard.install_in(broadcast, update_weight_from_tensor, common, mixin)
+        return guard
+
+    @contextmanager
+    def _guarded(self, engines: Any) -> Iterator[Any]:
+        """Provide the `Engines` for an update that all ranks complete and that leaves the engines paused.
+
+        Raises:
+            EngineLost: An engine failed.
+        """
+        self._guard.error = None
+        yield engines._replace(rollout_engines=[EngineProxy(engine) for engine in engines.rollout_engines])
+        if self._guard.error is not None:
+            raise EngineLost(f"an engine failed in a weight update: {first_line(self._guard.error)}")
 
     def leave_engines(self) -> None:
         """Destroy the broadcast group. NCCL completes this only when the engines destroy theirs too."""

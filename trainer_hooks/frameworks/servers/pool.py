@@ -13,8 +13,8 @@ from typing import Any
 import ray
 from ray.actor import ActorHandle
 
-from trainer_hooks.cells.supervision.exclusions import SpareTrial
-from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, _gpus_of, describe_gpus
+from trainer_hooks.cells.supervision.exclusions import SpareTrial, report_exclusion
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -139,11 +139,7 @@ class ServerPool:
             with self._placing:
                 trial, event = self._trials.pop(server.number)
             for slots, evidence in trial.note_useful_work(at_once=not server.has_failed):
-                gpus = describe_gpus(slots)
-                logger.warning(
-                    "Rollout server %d no longer uses %s (%s). Check this hardware.", server.number, gpus, evidence
-                )
-                self._log.append("gpus_excluded", **event | {"cause": evidence}, gpus=gpus, places=_gpus_of(slots))
+                report_exclusion(self._log, event, describe_gpus(slots), slots, evidence)
         self.control.end_update(version)
 
     def _follow_hardware(self, force: bool) -> None:

@@ -53,6 +53,10 @@ class UpdatingCells(FrameworkCells):
         """Send the weights to one server, and return the error. The next try must connect everything anew."""
         raise NotImplementedError
 
+    def _resume(self, servers: Sequence[RolloutServer]) -> Exception | None:
+        """Let servers generate again after a complete update, and return the first error."""
+        return self._pool.call(servers, lambda server: server.continue_generation.remote(), self.timeouts.progress_s)
+
     def _send_weights(self) -> None:
         """If the update keeps failing, replace the servers that reject the weights, or else the failing cells."""
         cells: list[Cell] = []

@@ -21,7 +21,8 @@ from megatron_rollout.refit.checksums import tensor_checksum
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.frameworks import hooks
 from trainer_hooks.frameworks.padding import allow_masked_samples
-from trainer_hooks.frameworks.slime.weights import CellLock, EngineGuard, EngineHandles, EngineLost, EngineProxy
+from trainer_hooks.frameworks.servers.engine_guard import EngineGuard, EngineLost, EngineProxy
+from trainer_hooks.frameworks.slime.weights import CellLock, EngineHandles
 from trainer_hooks.frameworks.stored_batch import read_shards
 from trainer_hooks.frameworks.train_actor import FrameworkRank, OverCells
 from trainer_hooks.frameworks.trainer_protocols import DataIterator

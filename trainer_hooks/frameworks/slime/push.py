@@ -54,7 +54,7 @@ class PushingCells(UpdatingCells):
         self._failing = {cell: own for cell, own in due.items() if cell.index in failed}
         if failed:
             return next(iter(failed.values()))
-        return self._pool.call(engines, lambda engine: engine.continue_generation.remote(), self.timeouts.progress_s)
+        return self._resume(engines)
 
     def _send(self, assigned: dict[Cell, list[RolloutServer]]) -> dict[int, Exception]:
         """Update each cell's engines and leave them paused. Return the errors by cell."""

@@ -1,45 +1,12 @@
-"""The rank side of weight updates from slime's train actor to rollout engines that may die.
-
-In slime, a dead engine raises on the one rank that talks to it, and the other ranks then hang in a collective. Here that
-rank records the error, stops sending and completes the update with its peers. The driver then repeats the update.
-"""
+"""Stand-ins for the actors that slime's weight updater calls, so that each cell updates only its own engines."""
 
 from __future__ import annotations
 
-import functools
-import time
-from argparse import Namespace
-from collections.abc import Callable, Sequence
-from concurrent.futures import wait
 from types import SimpleNamespace
-from typing import Any, Protocol
+from typing import Any
 
 import ray
-import torch
 import torch.distributed as dist
-from ray.actor import ActorHandle
-
-from megatron_rollout.device import on_gpu
-from megatron_rollout.distributed.cross_world import end_waits, in_thread, outlives_peers
-from megatron_rollout.patches import patch
-
-#: Seconds to wait for NCCL to abort a communicator.
-_ABORT_S = 5.0
-
-
-class _WeightUpdater(Protocol):
-    """slime's object that sends a rank's weights. It has the last three attributes only with --colocate."""
-
-    weight_version: int
-    _group_name: str
-    _model_update_groups: dist.ProcessGroup | None
-    _ipc_gather_group: object
-    use_distribute: bool
-    distributed_rollout_engines: Sequence[ActorHandle]
-
-
-class EngineLost(RuntimeError):
-    """A rollout engine failed during a weight update. The trainer cell is intact."""
 
 
 class EngineHandles:
@@ -53,23 +20,6 @@ class EngineHandles:
             raise AttributeError(name)
         answer = self._found if name == "get_updatable_engines_and_lock" else None
         return SimpleNamespace(remote=lambda: ray.put(answer))
-
-
-class EngineProxy:
-    """An engine's handle for slime's weight updater. With `handle` None, it holds the place of a dead engine.
-
-    It drops `continue_generation`, which the driver sends once it knows that the update is complete.
-    """
-
-    def __init__(self, handle: ActorHandle | None) -> None:
-        self.handle = handle
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        if self.handle is None or name == "continue_generation":
-            return SimpleNamespace(remote=lambda *_, **__: ray.put(None))
-        return getattr(self.handle, name)
 
 
 class CellLock:
@@ -99,143 +49,3 @@ class CellLock:
         store = self._held_in
         self._held_in = None
         return store is not None and store.delete_key(self._KEY)
-
-
-class EngineGuard:
-    """Defers engine failures in slime's weight updater until the end of the update.
-
-    Args:
-        timeout_s: How long an engine may take for one call. The rank's peers must be able to wait longer.
-
-    Attributes:
-        error: The first failure of the current update.
-    """
-
-    def __init__(self, updater: _WeightUpdater, timeout_s: float = 480.0) -> None:
-        self._updater = updater
-        self._timeout_s = timeout_s
-        self.error: Exception | None = None
-
-    def install(self) -> None:
-        """Patch slime's updater modules in this process."""
-        from slime.backends.megatron_utils.update_weight import (
-            update_weight_from_distributed,
-            update_weight_from_tensor,
-        )
-
-        for updater_module in (update_weight_from_distributed, update_weight_from_tensor):
-            patch(
-                updater_module,
-                "ray",
-                SimpleNamespace(**vars(ray) | {"get": self._get}),
-                reason="A dead engine must not raise on one rank of a cell.",
-            )
-            patch(
-                updater_module,
-                "connect_rollout_engines_from_distributed",
-                functools.partial(self._connect, updater_module.connect_rollout_engines_from_distributed),
-                params=("args", "group_name", "rollout_engines"),
-                reason="The trainer must not wait for a dead engine to join its process group.",
-            )
-            patch(
-                updater_module,
-                "update_weights_from_distributed",
-                functools.partial(self._broadcast, updater_module.update_weights_from_distributed),
-                reason="Broadcasts stop when an engine has died.",
-            )
-        self._send = patch(
-            update_weight_from_tensor,
-            "_send_to_colocated_engine",
-            self._send_colocated,
-            params=("ipc_engine", "ipc_gather_group"),
-            reason="Tensors that are shared with a dead engine over CUDA IPC would never be freed.",
-        )
-        self._repack = patch(
-            update_weight_from_tensor,
-            "post_process_weights",
-            self._repack_all,
-            params=("rollout_engines",),
-            reason="The INT4 engines that a cell has adopted must repack their weights too.",
-        )
-
-    def abort(self) -> None:
-        """Unblock the live engines, and this rank's GPU, if they wait in the broadcast group."""
-        if (group := getattr(self._updater, "_model_update_groups", None)) is None:
-            return
-        if on_gpu() and "nccl" in group.name():
-            wait([in_thread(group._get_backend(torch.device("cuda")).abort)], _ABORT_S)
-        else:
-            end_waits(group)
-
-    def disconnect(self, engines: Sequence[ActorHandle] = ()) -> None:
-        """Destroy the broadcast group on this rank and on `engines`. NCCL needs both ends to do so at the same time."""
-        if (group := getattr(self._updater, "_model_update_groups", None)) is None:
-            return
-        self._updater._model_update_groups = None
-        calls = [engine.destroy_weights_update_group.remote(self._updater._group_name) for engine in engines]
-        dist.destroy_process_group(group)
-        self._get(calls)
-
-    def _fail(self, error: Exception) -> None:
-        if self.error is None:
-            self.error = error
-            self.abort()
-
-    def _get(self, references: ray.ObjectRef | list[ray.ObjectRef]) -> object:
-        if not isinstance(references, list):  # slime calls its lock one at a time, and its engines in lists.
-            return ray.get(references)
-        if self.error is None:
-            try:
-                return ray.get(references, timeout=self._timeout_s)
-            except ray.exceptions.RayError as error:
-                self._fail(error)
-        return None
-
-    def _connect(
-        self,
-        connect: Callable[..., dist.ProcessGroup],
-        args: Namespace,
-        name: str,
-        engines: Sequence[ActorHandle],
-        **kwargs: object,
-    ) -> Any:
-        deadline = time.monotonic() + self._timeout_s
-        with outlives_peers():
-            group = in_thread(lambda: connect(args, name, engines, **kwargs))
-            while self.error is None and not wait([group], 1.0).done:
-                pings = [engine.get_url.remote() for engine in engines]
-                self._get(ray.wait(pings, num_returns=len(pings), timeout=0.2)[0])
-                if time.monotonic() > deadline:
-                    self._fail(TimeoutError(f"the engines did not connect within {self._timeout_s:g} s"))
-        if not wait([group], 1.0).done:
-            return None
-        try:
-            return group.result()
-        except RuntimeError as error:
-            self._fail(error)
-            return None
-
-    def _broadcast(self, broadcast: Callable[..., object], *args: object, **kwargs: object) -> Any:
-        if self.error is None:
-            try:
-                return broadcast(*args, **kwargs)
-            except RuntimeError as error:
-                self._fail(error)
-        return []
-
-    def _repack_all(self, *, rollout_engines: Sequence[ActorHandle], **kwargs: object) -> None:
-        adopted = self._updater.distributed_rollout_engines if self._updater.use_distribute else []
-        self._repack(rollout_engines=[*rollout_engines, *adopted], **kwargs)
-
-    def _send_colocated(
-        self, tensors: object, *, ipc_engine: EngineProxy | None, ipc_gather_group: dist.ProcessGroup, **kwargs: object
-    ) -> Any:
-        if ipc_engine is None:
-            # On a reconnect, slime would create gather groups on those ranks alone that have none.
-            self._updater._ipc_gather_group = dist.GroupMember.NON_GROUP_MEMBER
-            return [], None
-        failed = torch.tensor([int(self.error is not None or ipc_engine.handle is None)])
-        dist.all_reduce(failed, group=ipc_gather_group)
-        if failed.item():
-            return [], None
-        return self._send(tensors, ipc_engine=ipc_engine, ipc_gather_group=ipc_gather_group, **kwargs)

@@ -76,14 +76,14 @@ class ManagedCells(UpdatingCells):
 
     def _try_update(self, cells: Sequence[Cell]) -> Exception | None:
         """Send the weights from the first live cell or, if colocated, from each cell to the servers on its GPUs."""
-        return self._push(cells if self.args.colocate else cells[:1], self._servers)
+        return self._push(cells if self.args.colocate else cells[:1], self._servers) or self._resume(self._servers)
 
     def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
         own = [one for one in self._servers if self._offset(sender.index, one.gpu_count, one.gpu_offset) < self.size]
         return self._push([sender], own if server in own else [*own, server])
 
     def _push(self, cells: Sequence[Cell], engines: Sequence[RolloutServer]) -> Exception | None:
-        """Try to update these live engines once, and return the first error."""
+        """Try once to update these live engines, and leave them paused. Return the first error."""
         handles = [engine.handle for engine in engines]
         counts = [engine.gpu_count for engine in engines]
         offsets = [engine.gpu_offset for engine in engines]
@@ -112,7 +112,7 @@ class ManagedCells(UpdatingCells):
         error = next(iter(failed.values()))
         if not wants_megatron(self.args):
             raise NoLiveEngines(f"a weight update failed, and SGLang may hang in it: {first_line(error)}") from error
-        # The peers of a rank that has raised stay blocked, so every further try would cost another cell.
+        # A rank's own error leaves its peers blocked, so every further try would cost another cell.
         raised = [cell.cause.detail for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
         if not all(map(_is_gpu_fault, raised)) and not self._pool.await_death():
             raise error

@@ -74,11 +74,11 @@ class PypiRank(PushingRank):
 
     def push(self, version: int, engines: Engines, rollout_manager: ActorHandle) -> None:
         """Send the weights as `version + 1`. Miles gets a stand-in for its manager, which may be busy with a rollout."""
-        self.rollout_manager = SimpleNamespace(
-            get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(engines)),
-            clear_updatable_num_new_engines=SimpleNamespace(remote=lambda: ray.put(None)),
-        )
-        with self.pushing(version):
+        with self._guarded(engines) as guarded, self.pushing(version):
+            self.rollout_manager = SimpleNamespace(
+                get_updatable_engines_and_lock=SimpleNamespace(remote=lambda: ray.put(guarded)),
+                clear_updatable_num_new_engines=SimpleNamespace(remote=lambda: ray.put(None)),
+            )
             self.update_weights()
 
 

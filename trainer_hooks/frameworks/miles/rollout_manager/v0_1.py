@@ -23,7 +23,8 @@ class CellActor(MilesRank, MegatronTrainRayActor):
 
     def push(self, version: int, info: object, rollout_manager: ActorHandle | None = None) -> int:
         self.rollout_manager = rollout_manager
-        super().push(version, info)
+        with self._guarded(info) as engines:
+            super().push(version, engines)
         return version + 1
 
 

@@ -1,0 +1,189 @@
+"""The kinds of events in a run's log, with the fields of each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import Any
+
+SIDES = ("trainer", "rollout")
+DECISIONS = ("commit", "discard")
+SAMPLES = "a list of sample ids"
+
+_STEP: dict[str, Any] = {"role": str, "rollout_id": int, "step_index": int}
+_ATTEMPT: dict[str, Any] = {**_STEP, "quorum_id": int, "attempt": int}
+_CELL: dict[str, Any] = {"side": SIDES, "cell": int, "incarnation": int}
+#: In a run with a critic, `role` says which train group the cell belongs to.
+_ROLE: dict[str, Any] = {"role": str}
+
+
+@dataclass(frozen=True)
+class Kind:
+    """The schema of one kind of event. A durable event is on disk before `EventLog.append` returns."""
+
+    doc: str
+    required: Mapping[str, Any]
+    optional: Mapping[str, Any] = MappingProxyType({})
+    durable: bool = False
+
+
+KINDS: dict[str, Kind] = {
+    "run_started": Kind(
+        "A driver started or resumed. trainer_cells, rollout_cells: configured counts. checksums: whether cells report "
+        "`weights` after each committed version and each refit (default true). colocated: trainer cell i is rollout cell i, "
+        "and they die together. generates: whether samples come from rollout cells of this run (default true). "
+        "model: its name, for display.",
+        {"run": str, "trainer_cells": int, "rollout_cells": int},
+        {"resumed": bool, "checksums": bool, "colocated": bool, "generates": bool, "model": str},
+        durable=True,
+    ),
+    "generated": Kind("A rollout cell finished samples.", {"rollout_id": int, "cell": int, "samples": SAMPLES}),
+    "accepted": Kind(
+        "Samples entered the batch of a rollout. Each of `roles` must train each of them once. reward, response_length: "
+        "their means.",
+        {"rollout_id": int, "samples": SAMPLES, "roles": list},
+        {"reward": float, "response_length": float},
+    ),
+    "abandoned": Kind(
+        "Generated work that was not used: a request re-run elsewhere, a sample filtered out.",
+        {"rollout_id": int, "samples": SAMPLES, "cause": str},
+    ),
+    "quorum": Kind(
+        "Membership of a role's trainer cells changed. members: [[cell, incarnation], …].",
+        {"role": str, "quorum_id": int, "members": list},
+        durable=True,
+    ),
+    "attempt": Kind("An attempt was opened to these cells.", {**_ATTEMPT, "cells": list}, durable=True),
+    "trained": Kind(
+        "A cell finished forward and backward on its shard.", {**_ATTEMPT, "cell": int, "samples": SAMPLES}
+    ),
+    "decision": Kind(
+        'The arbiter\'s decision; votes: [[cell, its objection], …], with "" for a vote to commit. A discarded '
+        "attempt's gradients are thrown away everywhere.",
+        {**_ATTEMPT, "decision": DECISIONS, "votes": list},
+        durable=True,
+    ),
+    "committed": Kind(
+        "The step of these samples was applied by at least one live cell. version: of the weights after it. gradient: "
+        "its sketch (see `faults.sketch`).",
+        {**_ATTEMPT, "samples": SAMPLES},
+        {"version": int, "loss": float, "gradient": list},
+        durable=True,
+    ),
+    "weights": Kind(
+        "Checksum over the whole model, independent of its layout, as one cell holds it at `version`; model: the role "
+        "that trains it. Cells of either side that report the same model and version must agree.",
+        {"side": SIDES, "cell": int, "model": str, "version": int, "checksum": str},
+    ),
+    "refit": Kind(
+        "One pair's refit ended. ok: the rollout cell holds `version` and serves it.",
+        {"version": int, "trainer_cell": int, "rollout_cell": int, "ok": bool},
+        {"seconds": float, "bytes": int, "cause": str},
+    ),
+    "weight_versions": Kind(
+        "The weight versions of a rollout's samples were checked. The run allows `oldest` to `newest` (null: any later "
+        "one). trained, masked: the number of samples by version; the loss of masked samples is zero. ahead: with "
+        "--max-rollouts-ahead, its `limit`, the rollouts `opened` in this step as [rollout, samples], the `trained` "
+        "samples as [sample, first policy, last policy], and the `abandoned` ones.",
+        {"rollout_id": int, "oldest": int, "newest": (int, None), "trained": dict, "masked": dict},
+        {"ahead": dict},
+    ),
+    "cell_dead": Kind("A cell was declared dead.", {**_CELL, "cause": str}, {**_ROLE, "detail": str}, durable=True),
+    "cell_restarted": Kind("A replacement process was started.", _CELL, _ROLE),
+    "cell_given_up": Kind("The cell has used up its restarts.", _CELL, {**_ROLE, "cause": str}, durable=True),
+    "cell_suspended": Kind("An operator suspended the cell.", _CELL, _ROLE),
+    "cell_resumed": Kind(
+        "An operator resumed the cell, it got spare GPUs, or it is retried. places: excluded GPUs that are used again.",
+        _CELL,
+        {**_ROLE, "places": list},
+    ),
+    "straggler": Kind(
+        "A trainer cell is persistently slow. speed: its throughput as a fraction of the median.",
+        {**_CELL, "gpus": str, "speed": float},
+        _ROLE,
+    ),
+    "gpus_excluded": Kind(
+        "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too.",
+        {**_CELL, "gpus": str, "cause": str},
+        {**_ROLE, "places": list},
+        durable=True,
+    ),
+    "heal": Kind(
+        "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "
+        "quorum. start_seconds: startup time of its processes; seconds, bytes: of the transfer.",
+        {"cell": int, "incarnation": int, "source": (int, None), "version": int},
+        {**_ROLE, "side": SIDES, "start_seconds": float, "seconds": float, "bytes": int},
+    ),
+    "heal_failed": Kind(
+        "A transfer from `source` ended without the state; another source is next.",
+        {"cell": int, "incarnation": int, "source": int, "cause": str},
+        {**_ROLE, "side": SIDES},
+    ),
+    "checkpoint": Kind(
+        "A checkpoint is complete and verified.",
+        {"checkpoint": str, "steps": dict, "version": int},
+        {"seconds": float},
+        durable=True,
+    ),
+    "checkpoint_failed": Kind("Writing a checkpoint failed.", {"checkpoint": str, "cause": str}),
+    "restored": Kind(
+        "All trainer state went back to a checkpoint (null: to the initial weights). Commits after `steps` are void; "
+        "so are the accepted samples of `lost_rollouts`, which are generated again.",
+        {"checkpoint": (str, None), "steps": dict, "version": int, "lost_rollouts": list},
+        durable=True,
+    ),
+    "fault_injected": Kind(
+        "A fault was injected. fault: its id. kills: whether this cell's death is the expected effect; where one "
+        "fault kills several cells (a node), each gets an event with an id of its own.",
+        {"fault": str, "side": (*SIDES, "driver", "node"), "cell": int, "how": str, "kills": bool},
+        {**_ROLE, "moment": str},
+        durable=True,
+    ),
+    "fault_observed": Kind("The run noticed the injected fault.", {"fault": str}, {"seconds": float}),
+    "run_finished": Kind("The run ended as planned; nothing follows it.", {"rollouts": int}, durable=True),
+}
+
+
+class EventError(ValueError):
+    """An event does not match the schema of its kind."""
+
+
+def check(kind: str, fields: Mapping[str, Any]) -> None:
+    """Raise EventError for an unknown kind, or with every missing, unknown or invalid field."""
+    spec = KINDS.get(kind)
+    if spec is None:
+        raise EventError(f"unknown kind of event {kind!r}; known are {', '.join(sorted(KINDS))}")
+    problems = [f"field {name!r} is missing" for name in spec.required if name not in fields]
+    for name, value in fields.items():
+        expected = spec.required.get(name, spec.optional.get(name))
+        if expected is None:
+            problems.append(f"field {name!r} is unknown")
+        elif not _fits(value, expected):
+            problems.append(f"field {name!r} must be {_describe(expected)}, got {value!r:.80}")
+    if problems:
+        raise EventError(f"event {kind!r}: " + "; ".join(problems))
+
+
+def _fits(value: Any, expected: Any) -> bool:
+    """Check a value against a type, a literal string, None, or a tuple of such alternatives."""
+    if isinstance(expected, tuple):
+        return any(_fits(value, one) for one in expected)
+    if expected is SAMPLES:
+        return isinstance(value, list | tuple) and all(
+            issubclass(kind, int | str) and kind is not bool for kind in set(map(type, value))
+        )
+    if isinstance(value, bool):  # bool is a subclass of int.
+        return expected is bool
+    if expected is float:
+        return isinstance(value, int | float) and math.isfinite(value)
+    if expected is list:
+        return isinstance(value, list | tuple)
+    return isinstance(value, expected) if isinstance(expected, type) else value == expected
+
+
+def _describe(expected: Any) -> str:
+    if isinstance(expected, tuple):
+        return " or ".join(map(_describe, expected))
+    return expected.__name__ if isinstance(expected, type) else repr(expected)
