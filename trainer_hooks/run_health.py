@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
 from trainer_hooks.log import Event
+
+logger = logging.getLogger(__name__)
 
 #: The number of recent fault-free rollouts whose mean duration is the baseline.
 _BASELINE_ROLLOUTS = 20
@@ -96,6 +99,11 @@ class RunHealth:
     def describe_exclusions(self) -> list[str]:
         """Return one line for each piece of hardware that was taken out, with the evidence."""
         return [f"{one['gpus']}, under {one['side']} cell {one['cell']}: {one['cause']}" for one in self.exclusions]
+
+    def report_exclusions(self) -> None:
+        """Say at the end of a run which hardware needs attention."""
+        if lines := self.describe_exclusions():
+            logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
 
     def _count_down(self) -> Counter[str]:
         known = {"actor": self._trainers, "rollout": self.servers}

@@ -112,8 +112,7 @@ class RunTracker:
 
     def report_exclusions(self) -> None:
         """Say at the end of the run which hardware needs attention."""
-        if lines := self._health.describe_exclusions():
-            logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
+        self._health.report_exclusions()
 
     def _see(self, event: Event) -> None:
         with self._lock:

@@ -37,6 +37,7 @@ from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.log import EventLog
+from trainer_hooks.run_health import RunHealth
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import processes, rollout_ranks
 from trainer_hooks.trainer.profiling import Profile
@@ -79,6 +80,12 @@ def _place_cells(
     return make_actors, hardware
 
 
+def _report_exclusions_at_end(log: EventLog, started: ExitStack) -> None:
+    health = RunHealth()
+    log.listeners.append(lambda event: health.see(event) if "places" in event.fields else None)
+    started.callback(health.report_exclusions)
+
+
 class Runtime:
     """Starts all parts of a run, and registers their shutdown on the exit stack `started`."""
 
@@ -96,6 +103,7 @@ class Runtime:
         started.callback(ray.shutdown)
         store = started.enter_context(closing(StoreServer(ray.util.get_node_ip_address()))).address
         self.log = started.enter_context(EventLog(Path(args.output_dir) / "events.jsonl", outlast_failures=True))
+        _report_exclusions_at_end(self.log, started)
         first = next(self.log.recovered, None)  # A resumed run keeps its original name.
         self.run = uuid.uuid4().hex[:12] if first is None else str(first["run"])
         self.log.append(

@@ -3,6 +3,7 @@
 import json
 import random
 import time
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,7 @@ from generation_support import local_ray
 from trainer_hooks.frameworks.tracking import RankTracker, RunTracker, finish_wandb_on_ranks
 from trainer_hooks.log import Event, EventLog
 from trainer_hooks.run_health import RunHealth
+from trainer_hooks.trainer.runtime import _report_exclusions_at_end
 
 
 class Run:
@@ -188,3 +190,13 @@ def test_a_dead_or_hung_rank_does_not_keep_the_others_from_finishing_wandb(tmp_p
         finish_wandb_on_ranks(SimpleNamespace(role="actor", live=[SimpleNamespace(actors=ranks)]), timeout_s=3)
         assert (tmp_path / "0.2").exists()
     assert "W&B may lack the last metrics of the actor" in caplog.text
+
+
+def test_the_built_in_trainer_ends_with_the_hardware_that_is_still_taken_out(tmp_path, caplog):
+    cell = {"side": "trainer", "cell": 1, "incarnation": 2}
+    with EventLog(tmp_path / "events.jsonl") as log, ExitStack() as started:
+        _report_exclusions_at_end(log, started)
+        log.append("gpus_excluded", **cell, gpus="GPU 0 of a", cause="it hung", places=[["a", 0]])
+        log.append("gpus_excluded", **cell, gpus="GPU 3 of b", cause="no start ended", places=[["b", 3]])
+        log.append("cell_resumed", **cell, places=[["a", 0]])
+    assert caplog.messages == ["The run has taken out this hardware:\nGPU 3 of b, under trainer cell 1: no start ended"]
