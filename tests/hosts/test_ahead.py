@@ -53,6 +53,12 @@ async def reward(args, sample):
     return float(len(sample.response))
 
 
+async def reward_that_hangs_in_rollout_2(args, sample):
+    if sample.index >= 2 * 16:
+        await asyncio.Event().wait()
+    return await reward(args, sample)
+
+
 def keeps_some(args, group):
     return group[0].group_index % 5 in (0, 3)
 
@@ -164,6 +170,14 @@ def test_timing_aborts_and_a_resume_change_nothing(start, more):
     run = start(f"{AHEAD} {more}")
     run.source.load(1)
     assert first == expected[:4] and run.rollouts(2, 6) == expected[2:]
+
+
+def test_a_reward_that_hangs_holds_up_no_earlier_rollout_and_loses_nothing(start):
+    expected = start(AHEAD).rollouts(6)
+    first = start(f"{AHEAD} --custom-rm-path {__name__}.reward_that_hangs_in_rollout_2").rollouts(2)
+    run = start(AHEAD)
+    run.source.load(1)
+    assert first + run.rollouts(2, 6) == expected
 
 
 def test_a_filter_keeps_the_first_groups_that_pass(start):

@@ -68,7 +68,10 @@ def test_batches_follow_the_rule_with_routing_replay(tmp_path):
 
 @pytest.mark.only("slime")
 def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_servers):  # noqa: F811
-    """The run goes back to its checkpoint of rollout 1, which has two open rollouts, and trains the rest again."""
+    """The run goes back to its checkpoint of rollout 1, which has two open rollouts, and trains the rest again.
+
+    One server dies in rollout 2, and both in rollout 3.
+    """
     import launched
 
     make_job(tmp_path / "job", rollouts=0)
@@ -80,10 +83,11 @@ def test_a_resume_with_delays_and_deaths_changes_no_bit(tmp_path, interpreted_se
         shutil.rmtree(tmp_path / f"saved/iter_{rollout:07d}")
     track(str(tmp_path / "saved"), 1)
     options += f""" --custom-rm-path {__name__}.reward_with_delays --save-hf {tmp_path}/disturbed-{{rollout_id}}
-        --inject-fault generate:SIGKILL:rollout:1@2 --inject-fault before_vote:SIGKILL:trainer:1@3"""
+        --inject-fault generate:SIGKILL:rollout:1@2 --inject-fault before_vote:SIGKILL:trainer:1@3
+        --inject-fault generate:SIGKILL:rollout:0@3 --inject-fault generate:SIGKILL:rollout:1@3"""
     disturbed = train(tmp_path, options, launched.PYTHON)[len(calm) :]
     assert [event["lost_rollouts"] for event in disturbed if event.kind == "restored"] == [[2, 3, 4]]
-    assert sorted(event["side"] for event in disturbed if event.kind == "cell_dead") == ["rollout", "trainer"]
+    assert sorted(event["side"] for event in disturbed if event.kind == "cell_dead") == [*["rollout"] * 3, "trainer"]
     assert records(disturbed) == {rollout: records(calm)[rollout] for rollout in (2, 3, 4)}
     saved, end, again = (weights(tmp_path / name) for name in ("calm-1", "calm-4", "disturbed-4"))
     assert end and all(torch.equal(end[name], again[name]) and not torch.equal(end[name], saved[name]) for name in end)

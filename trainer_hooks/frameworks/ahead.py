@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import pkgutil
-import sys
 import warnings
 from argparse import Namespace
 from collections.abc import Callable
@@ -17,7 +16,7 @@ import httpx
 import torch
 
 from trainer_hooks.arguments import ahead_problems
-from trainer_hooks.frameworks.args import raise_if
+from trainer_hooks.frameworks.args import raise_if, script_is_asynchronous
 from trainer_hooks.frameworks.checkpoints.open_samples import KeepsOpenSamples
 from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.servers.staleness import OWN_ROLLOUTS, ahead_records
@@ -37,7 +36,7 @@ def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None
         (not is_tested, f"this version of {framework} is not supported; see docs/compatibility.md"),
         (args.rollout_function_path not in OWN_ROLLOUTS, f"it replaces {args.rollout_function_path}; choose one"),
         (args.partial_rollout, "it replaces --partial-rollout; choose one"),
-        ("async" in sys.argv[0].split("/")[-1], "it needs a weight update after each rollout; use train.py"),
+        (script_is_asynchronous(), "it needs a weight update after each rollout; use train.py"),
         (args.update_weights_interval != 1, "it needs --update-weights-interval 1"),
         (getattr(args, "recompute_logprobs_via_prefill", False), "leave out --recompute-logprobs-via-prefill"),
     ):

@@ -223,6 +223,11 @@ def _flag(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
+def script_is_asynchronous() -> bool:
+    """Return whether the script generates while it trains. No option says so, only a name such as train_async.py."""
+    return "async" in os.path.basename(sys.argv[0])
+
+
 def raise_if(problems: list[str], what: str = f"--rollout-backend {BACKEND}") -> None:
     """Raise a ConfigError that lists `problems`, if there are any."""
     if problems:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ from megatron_rollout.config import raise_if
 from megatron_rollout.model.exact.coverage import exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.serve.args import layout
+from trainer_hooks.frameworks.args import script_is_asynchronous
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 
 logger = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ def use_exact_training(framework: str, args: Namespace) -> None:
     args.given_megatron_init_path = args.custom_megatron_init_path
     args.custom_megatron_init_path = "trainer_hooks.frameworks.on_policy_rank.install"
     args.true_on_policy_framework = framework
-    lags = args.max_rollouts_ahead or args.keep_old_actor or "async" in Path(sys.argv[0]).name
+    lags = args.max_rollouts_ahead or args.keep_old_actor or script_is_asynchronous()
     args.samples_are_current = not lags and VersionCheck(args, serves_frozen_models=False).within_rollout
 
 

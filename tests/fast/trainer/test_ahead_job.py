@@ -44,7 +44,10 @@ def test_a_critic_routing_replay_and_evaluation_run_ahead(modules):
 
 @pytest.mark.slow
 def test_a_resume_with_delays_and_deaths_changes_no_bit(modules):
-    """The run goes back to its checkpoint of rollout 1, reads rollout 2 from the spill, and generates the rest again."""
+    """The run goes back to its checkpoint of rollout 1, reads rollout 2 from the spill, and generates the rest again.
+
+    One server dies in rollout 3, and both in rollout 4.
+    """
     output = modules / "run"
     options = f"""{SMALL} --use-tis --num-rollout 6 --deterministic --use-fault-tolerance --on-cell-failure wait
         --save-interval 2 --save-retain 9 --no-warm-spares"""
@@ -54,12 +57,13 @@ def test_a_resume_with_delays_and_deaths_changes_no_bit(modules):
         shutil.rmtree(output / f"checkpoints/rollout-{rollout:07d}")
     (output / "spill/rollout-0000003.jsonl").unlink()
     options += f""" --load {output}/checkpoints --enable-fault-injection
-        --inject-fault generate:SIGKILL:rollout:1@3 --inject-fault before_vote:SIGKILL:trainer:0@4"""
+        --inject-fault generate:SIGKILL:rollout:1@3 --inject-fault before_vote:SIGKILL:trainer:0@4
+        --inject-fault generate:SIGKILL:rollout:0@4 --inject-fault generate:SIGKILL:rollout:1@4"""
     metrics = run(output, *options.split(), modules=modules)
     events = read_events(output / "events.jsonl")
     assert audit(events).problems == []
     disturbed = events[len(calm) :]
     assert [event["lost_rollouts"] for event in disturbed if event.kind == "restored"] == [[3, 4, 5]]
-    assert [event["side"] for event in disturbed if event.kind == "cell_dead"] == ["rollout", "trainer"]
+    assert [event["side"] for event in disturbed if event.kind == "cell_dead"] == [*["rollout"] * 3, "trainer"]
     assert checksums(disturbed) == checksums(calm)[2:] and len(checksums(calm)) == 7
     assert metrics[-2]["rollout/staleness_max"] == 2
