@@ -13,7 +13,8 @@ the weight update are stretched to a quarter of a step, and the other run gets t
 include the first rollout, which gains nothing. On a busy machine, real work outlasts the pacing and distorts `speedup`.
 `charged_speedup` counts only what `COSTS` charges for the steps that were taken.
 
-learning/K/SEED runs the main job with --use-tis in one process (see ahead/local_job.py), and records its held-out reward.
+learning/K/SEED runs the main job with --use-rollout-logprobs in one process (see ahead/local_job.py), and records its held-out
+reward. tis/K/SEED does the same with --use-tis. At K = 0 neither option has anything to correct, so both share that baseline.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ AHEAD, ROLLOUTS, SAMPLES, SEEDS = 2, 12, 64, range(1, 6)
 #: The seconds of an engine step, and what each request and each prefilled token adds.
 COSTS = {"step_s": 0.06, "request_s": 0.0011, "prefill_token_s": 0.0002}
 LENGTHS = {"mean_length": 16, "limit": 128}
-RUNS = [f"speed/{k}" for k in (0, AHEAD)] + [f"learning/{k}/{seed}" for seed in SEEDS for k in (0, AHEAD)]
+CORRECTIONS = {"learning": "--use-rollout-logprobs", "tis": "--use-tis"}
+#: The series of learning runs, by the name of their mean reward.
+SERIES = {"reward_synchronous": "learning/0", "reward_ahead": f"learning/{AHEAD}", "reward_ahead_tis": f"tis/{AHEAD}"}
+RUNS = [f"speed/{k}" for k in (0, AHEAD)] + [f"{series}/{seed}" for seed in SEEDS for series in SERIES.values()]
 
 
 def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str, Any]:
@@ -89,11 +93,11 @@ def speed_figures(directory: Path) -> dict[str, Any]:
     }
 
 
-def learning(directory: Path, ahead: int, seed: int) -> dict[str, Any]:
+def learning(directory: Path, correction: str, ahead: int, seed: int) -> dict[str, Any]:
     """Run the main job."""
     from ahead import local_job
 
-    options = f"--max-rollouts-ahead {ahead} --use-tis --seed {seed} --rollout-seed {seed} --output-dir {directory}"
+    options = f"--max-rollouts-ahead {ahead} {correction} --seed {seed} --rollout-seed {seed} --output-dir {directory}"
     local_job.run(options.split())
     rows = [json.loads(line) for line in (directory / "metrics.jsonl").read_text().splitlines()]
     first, *trained, last = rows
@@ -117,10 +121,11 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
         figures["training_share"] = base["train_s"] / base_s
         figures["prefill_ratio"] = ahead["prefilled_tokens"] / base["prefilled_tokens"]
         figures["same_batches"] = base["batches"] == ahead["batches"]
-    rewards = [[run["after"] for name, run in runs.items() if name.startswith(f"learning/{k}/")] for k in (0, AHEAD)]
-    if min(map(len, rewards)) > 1:
-        figures["reward_synchronous"], figures["reward_ahead"] = map(fmean, rewards)
-        figures["reward_difference_standard_error"] = math.sqrt(sum(stdev(own) ** 2 / len(own) for own in rewards))
+    for figure, series in SERIES.items():
+        rewards = [run["after"] for name, run in runs.items() if name.startswith(f"{series}/")]
+        if len(rewards) > 1:
+            figures[figure] = fmean(rewards)
+            figures[f"{figure}_standard_error"] = stdev(rewards) / math.sqrt(len(rewards))
     return figures
 
 
@@ -138,8 +143,8 @@ def main() -> None:
     runs = json.loads(args.output.read_text())["runs"] if args.output.exists() else {}
     for name in (name for name in args.runs if name not in runs):
         kind, *numbers = name.split("/")
-        if kind == "learning":
-            found = learning(directory / name, *map(int, numbers))
+        if kind in CORRECTIONS:
+            found = learning(directory / name, CORRECTIONS[kind], *map(int, numbers))
         elif name == "speed/0" or "speed/0" in runs:
             train_s = runs["speed/0"]["train_s"] if "speed/0" in runs else 0.0
             found = speed(Slime.find(args.host_root, args.host_python), directory / name, int(numbers[0]), train_s)

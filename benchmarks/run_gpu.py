@@ -183,6 +183,12 @@ STEPS = (
         240,
         "",
     ),
+    Step(
+        "job-ahead",
+        "benchmarks/bench_job.py --num-rollout 5 --output {out} -- --max-rollouts-ahead 2 --use-tis",
+        240,
+        "",
+    ),
     Step("decode-8b", "benchmarks/profile_decode.py --model 8b --steps 60", 150, ""),
     Step("training", _tests("training", "-k gradient"), 300),
     Step("generation-mixed", f"{_GENERATION} 0.5b:256:1024:64-1024:512", 300, ""),
