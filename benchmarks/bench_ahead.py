@@ -13,8 +13,9 @@ the weight update are stretched to a quarter of a step, and the other run gets t
 include the first rollout, which gains nothing. On a busy machine, real work outlasts the pacing and distorts `speedup`.
 `charged_speedup` counts only what `COSTS` charges for the steps that were taken.
 
-learning/K/SEED runs the main job with --use-rollout-logprobs in one process (see ahead/local_job.py), and records its held-out
-reward. tis/K/SEED does the same with --use-tis. At K = 0 neither option has anything to correct, so both share that baseline.
+learning/K/SEED runs the main job with --use-rollout-logprobs in one process (see ahead/local_job.py), and records its
+held-out reward. tis/K/SEED does the same with --use-tis. At K = 0 neither option has anything to correct, so one baseline
+serves both.
 """
 
 from __future__ import annotations

@@ -42,19 +42,29 @@ def write_sums() -> dict[str, Path]:
     tasks = reasoning_gym.create_dataset("chain_sum", min_terms=2, max_terms=2, max_digits=2, size=4000, seed=1)
     sums = [(task["question"], task["answer"]) for task in tasks if " - " not in task["question"]]
     held_out = random.Random(1).sample(sorted(set(sums)), HELD_OUT)
-    OUTPUT.mkdir(parents=True, exist_ok=True)
-    files = {"--eval-prompt-data": OUTPUT / "held_out.jsonl", "--prompt-data": OUTPUT / "sums.jsonl"}
-    for path, part in zip(files.values(), (held_out, [one for one in sums if one not in held_out]), strict=True):
+    return write(OUTPUT, held_out, [one for one in sums if one not in held_out])
+
+
+def write(output: Path, held_out: list[tuple[str, str]], trained: list[tuple[str, str]]) -> dict[str, Path]:
+    """Write two lists of (prompt, answer) to `output`, and return the files by trainer option."""
+    output.mkdir(parents=True, exist_ok=True)
+    files = {"--eval-prompt-data": output / "held_out.jsonl", "--prompt-data": output / "sums.jsonl"}
+    for path, part in zip(files.values(), (held_out, trained), strict=True):
         path.write_text("".join(json.dumps({"input": sum_, "label": answer}) + "\n" for sum_, answer in part))
     return files
 
 
 def main() -> None:
+    train(OUTPUT, LEARNS, write_sums())
+
+
+def train(output: Path, recipe: str, files: dict[str, Path]) -> None:
+    """Download the model, and replace this process with the trainer."""
     from huggingface_hub import snapshot_download
 
     model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"], ignore_patterns="*/*")
-    options = ["--hf-checkpoint", model, "--output-dir", str(OUTPUT), *LEARNS.split()]
-    for option, path in write_sums().items():
+    options = ["--hf-checkpoint", model, "--output-dir", str(output), *recipe.split()]
+    for option, path in files.items():
         options += [option, str(path)]
     command = [sys.executable, "-m", "trainer_hooks.trainer", *options, *sys.argv[1:]]
     print(shlex.join(["python", *command[1:]]), flush=True)
