@@ -72,7 +72,7 @@ def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp
 def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_path):
     saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
     options = f"""--num-rollout 3 --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 1
-        --actor-num-gpus-per-node 2 --output-dir {tmp_path}/events --save-debug-rollout-data {saved}/{{rollout_id}}
+        --trainer-cell-size 2 --output-dir {tmp_path}/events --save-debug-rollout-data {saved}/{{rollout_id}}
         --save-debug-train-data {saved}/{{rollout_id}}.trained"""
     with running(tmp_path / "job", log, *options.split()) as run:
         wait_until((saved / "0").exists, run, log, deadline)
