@@ -76,6 +76,7 @@ class Run:
         prompts.write_text("".join(json.dumps({"prompt": f"q{i:02d}", "answer": ""}) + "\n" for i in range(19)))
         given = f"""--prompt-data {prompts} --custom-rm-path {__name__}.reward --num-rollout 6 --rollout-shuffle
             --rollout-stop </é> --rollout-skip-special-tokens --save {directory} --save-interval 1 {more}"""
+        monkeypatch.setenv("MILES_USE_LEGACY_ROLLOUT_V1", "1")  # Without it, v0.1.0 bypasses the module with the fake.
         with monkeypatch.context() as patched:
             patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
             patched.setattr(parser, "parse_args", parser.parse_args)

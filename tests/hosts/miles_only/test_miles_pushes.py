@@ -73,7 +73,7 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
     saved, log, deadline = tmp_path / "saved", tmp_path / "log", time.monotonic() + LIMIT_S
     options = f"""--num-rollout 3 --rollout-python {breakable(tmp_path)} {more} --num-trainer-cells 1
         --trainer-cell-size 2 --output-dir {tmp_path}/events --save-debug-rollout-data {saved}/{{rollout_id}}
-        --save-debug-train-data {saved}/{{rollout_id}}.trained"""
+        --save-debug-train-data {saved}/{{rollout_id}}-{{rank}}.trained"""
     with running(tmp_path / "job", log, *options.split()) as run:
         wait_until((saved / "0").exists, run, log, deadline)
         (tmp_path / "fault").write_text("refit SIGKILL\n")
@@ -82,6 +82,8 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
     events = read_events(tmp_path / "events" / "events.jsonl")
     assert audit(events).problems == []
     assert [event["side"] for event in events if event.kind == "cell_dead"] == ["rollout"]
-    data = torch.load(saved / "2.trained", weights_only=False)["rollout_data"]
-    apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
-    assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
+    shares = [torch.load(path, weights_only=False)["rollout_data"] for path in saved.glob("2-*.trained")]
+    assert len(shares) == 2
+    for data in shares:
+        apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
+        assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
