@@ -5,7 +5,7 @@ import time
 import cells
 import pytest
 import torch
-from fake_engines import BroadcastingActor, ManagerWithoutSpares, RecordingEngine
+from fake_engines import BroadcastingActor, FreeLock, ManagerWithoutSpares, RecordingEngine
 from framework_runs import LIMIT_S, breakable, running, wait_until
 
 from trainer_hooks.audit import audit
@@ -51,7 +51,7 @@ def test_a_server_that_rejects_the_weights_costs_no_cell_of_two_ranks(dense, tmp
     from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
     from trainer_hooks.frameworks.servers import pool
 
-    monkeypatch.setattr(managed, "_start_near_driver", lambda *_: None)
+    monkeypatch.setattr(managed, "_start_near_driver", lambda *_: FreeLock())
     monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
     monkeypatch.setattr(pool, "EXIT_S", 0.0)
     sound, faulty = engines = [RecordingEngine(tmp_path / str(number)) for number in range(2)]
