@@ -244,6 +244,7 @@ class Membership(Fleet):
                 raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
             with self.changed:
                 missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
+                missing += [] if soon else self.moving()
                 if not (missing and (self.wait if wait is None else wait)):
                     return
                 with self._waiting_for(missing):

@@ -28,7 +28,7 @@ from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
 #: These have found rare faults. A change of the plans gives them other schedules.
-FOUND = (141, 903, 1002, 10590, 13359)
+FOUND = (141, 903, 1002, 10590, 13359, 16460, 19165)
 
 
 @pytest.fixture(scope="module", autouse=True)

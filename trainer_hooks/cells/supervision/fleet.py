@@ -84,6 +84,7 @@ class Fleet:
         self._exclusions = Exclusions(self.hardware)
         self._trials = trials or {}
         self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
+        self._moves_by: dict[int, float] = {}  # The time by which such a cell has found a spare, if one is free.
         self._starts = RayThreads()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
@@ -125,6 +126,10 @@ class Fleet:
         """
         cells = self.those(State.DEAD, State.STARTING) if self.replaces else []
         return [cell for cell in cells if not (self._blocked(cell) if soon else self._overdue(cell))]
+
+    def moving(self) -> list[Cell]:
+        """Return the cells that have just been given up, and may be about to start on spare GPUs."""
+        return [cell for cell in self.those(State.GIVEN_UP) if self._clock() < self._moves_by.get(cell.index, 0.0)]
 
     def _blocked(self, cell: Cell) -> bool:
         return cell in self._lingering or not self.hardware.available(cell.index)
@@ -281,6 +286,7 @@ class Fleet:
                     self._retry_at[index] = self._clock() + delay_s
                     if index in self._trials and _may_be_hardware(cell.cause):
                         self._trials[index].note_given_up(slots, str(cell.cause))
+                        self._moves_by[index] = self._clock() + 3 * self.timeouts.heartbeat_s
                 self._set(cell, State.GIVEN_UP)
             given_up = cell.state is State.GIVEN_UP
             retry_at = self._retry_at.get(index)

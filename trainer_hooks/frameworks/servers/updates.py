@@ -79,10 +79,15 @@ class UpdatingCells(FrameworkCells):
             suspects = [(cell, one) for cell, own in failing.items() for one in own if one.handle is not None]
             errors = {}
             for cell, server in suspects:
-                if failure := self._send_alone(working[0] if working else cell, server):
+                # Cells on one node may fail alike, so the first and the last must both fail before the server is blamed.
+                for sender in dict.fromkeys(working[:1] + working[-1:] or [cell]):
+                    failure = self._send_alone(sender, server)
+                    if not all(one.alive for one in cells) or self._pool.has_lost_a_server():
+                        return True
+                    if failure is None:
+                        break
+                else:
                     errors[server.number] = failure
-                if not all(one.alive for one in cells) or self._pool.has_lost_a_server():
-                    return True
             if len(errors) == len(self._pool.engines()):
                 if self.cells.version:  # They have accepted weights before, so new processes may do so again.
                     raise NoLiveEngines(f"no server accepts the weights any more ({first_line(error)})") from error
