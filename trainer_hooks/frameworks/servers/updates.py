@@ -86,7 +86,7 @@ class UpdatingCells(FrameworkCells):
                         return True
                     if failure is None:
                         break
-                else:
+                if failure is not None:
                     errors[server.number] = failure
             if len(errors) == len(self._pool.engines()):
                 if self.cells.version:  # They have accepted weights before, so new processes may do so again.
