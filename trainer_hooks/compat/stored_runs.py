@@ -30,6 +30,7 @@ def migrate_event(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
 def migrate_run_state(state: dict[str, Any], path: Path) -> None:
     """Add what earlier releases did not store to the contents of the `run.json` at `path`."""
     state["data"].setdefault("legacy_reading", True)  # Up to 31bfec3. The prompts of a run must not change.
+    state.setdefault("kl_loss_type", "k1")  # The default up to 5eb94af.
     if "day" in state["data"]:
         return
     state["tool_key"] = ""  # That release ignored the tools column, and the prompts must not change.

@@ -24,7 +24,15 @@ from trainer_hooks.cells.ranks.snapshot import CheckpointDamaged
 from trainer_hooks.cells.supervision.health import death_of, first_line
 from trainer_hooks.compat.stored_runs import migrate_data_position
 from trainer_hooks.formats import CHECKPOINT_FORMAT
-from trainer_hooks.trainer.checkpoint_files import STATE, complete, model_dimensions, read_state, save_directory, shards
+from trainer_hooks.trainer.checkpoint_files import (
+    KEPT_OPTIONS,
+    STATE,
+    complete,
+    model_dimensions,
+    read_state,
+    save_directory,
+    shards,
+)
 from trainer_hooks.trainer.data import PromptData, Sample
 from trainer_hooks.trainer.spill import Spill
 from trainer_hooks.trainer.step.driver import ModelGroup
@@ -202,7 +210,7 @@ class Checkpoints:
         state = {
             "format": CHECKPOINT_FORMAT,
             "run": self.run,
-            "tool_key": self.args.tool_key,
+            **{name: getattr(self.args, name) for name in sorted(KEPT_OPTIONS)},
             "model": model_dimensions(self.args),
             "shards": shards(self.args),
             "rollout_id": rollout_id,

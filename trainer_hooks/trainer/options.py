@@ -162,7 +162,7 @@ def _add_training(parser: argparse.ArgumentParser) -> None:
     add("--eps-clip", amount, "Lower PPO clip range.", 0.2)
     add("--eps-clip-high", amount, "Upper PPO clip range (default: --eps-clip).")
     add("--eps-clip-c", dual_clip, "Dual-clip bound on the ratio for negative advantages (default: none).")
-    add("--kl-loss-type", KL_LOSS_TYPES, "KL estimator.", "k1")
+    add("--kl-loss-type", KL_LOSS_TYPES, "KL estimator (default: low_var_kl in the loss, and k1 for --kl-coef).")
     add("--entropy-coef", amount, "Weight of the entropy bonus.", 0.0)
     add("--use-tis", None, "Correct the train-rollout mismatch with truncated importance sampling (TIS).")
     add("--use-rollout-logprobs", None, "Take the old logprobs from the rollout instead of recomputing them.")

@@ -17,7 +17,9 @@ from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.flags import field_values
 from megatron_rollout.model.hf_config import read_architecture
 from trainer_hooks.faults import parse_fault
+from trainer_hooks.trainer.advice import warn_about_options
 from trainer_hooks.trainer.checkpoint_files import (
+    KEPT_OPTIONS,
     check_checkpoints,
     first_day,
     goes_on,
@@ -69,8 +71,9 @@ def prepare(args: argparse.Namespace) -> Job:
         count_steps(args)
         check_cells(args)
         add_dimensions(args)
-        if args.load is not None and "tool_key" not in args.given:
-            args.tool_key = loaded_state(args).get("tool_key", args.tool_key)
+        if args.load is not None:
+            saved = loaded_state(args)
+            vars(args).update({name: saved[name] for name in saved.keys() & KEPT_OPTIONS - args.given})
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
@@ -86,6 +89,7 @@ def prepare(args: argparse.Namespace) -> Job:
         if not goes_on(args):
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
+        warn_about_options(args)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup, opened.pop_all())
 
 
@@ -286,7 +290,7 @@ def train_spec(args: argparse.Namespace) -> TrainSpec:
         max_sequence_length=args.rollout_max_context_len + 1,
         with_reference=args.use_kl_loss or args.kl_loss_coef > 0 or args.kl_coef > 0,
         temperature=args.rollout_temperature,
-        loss=PolicyLossConfig(**_same_names(PolicyLossConfig, args)),
+        loss=PolicyLossConfig(**{k: v for k, v in _same_names(PolicyLossConfig, args).items() if v is not None}),
         optimizer=OptimizerSpec(
             **_same_names(OptimizerSpec, args),
             lr_warmup_steps=args.lr_warmup_iters,

@@ -182,9 +182,8 @@ def freeze_columns(
     penalties = None
     if args.kl_coef:
         pairs = zip(data["log_probs"], data["ref_log_probs"], strict=True)
-        penalties = [
-            args.kl_coef * approx_kl(torch.as_tensor(a), torch.as_tensor(b), args.kl_loss_type) for a, b in pairs
-        ]
+        kind = args.kl_loss_type or "k1"  # A penalty is not differentiated, and k1 then gives the KL's gradient.
+        penalties = [args.kl_coef * approx_kl(torch.as_tensor(a), torch.as_tensor(b), kind) for a, b in pairs]
     advantages, returns = compute_advantages(args, data["rewards"], masks, penalties, old or ())
     columns = {} if old is None else {"values": old, "returns": returns}
     columns["advantages"] = whiten(advantages, masks) if args.normalize_advantages else advantages

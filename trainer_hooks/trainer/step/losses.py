@@ -35,22 +35,24 @@ class PolicyLossConfig:
         eps_clip_high: The ratio is clipped above at 1 + eps_clip_high. The default is `eps_clip`.
         eps_clip_c: Dual clip: the maximum ratio for negative advantages, or None.
         kl_loss_coef: Weight of the KL to the reference.
-        kl_loss_type: One of `KL_LOSS_TYPES`.
+        kl_loss_type: One of `KL_LOSS_TYPES`. The gradient of k1 does not depend on the reference, so it suits no loss.
         entropy_coef: Weight of the entropy bonus.
         use_tis: Truncated importance sampling (TIS): weight tokens by exp(old logprob - rollout logprob).
         tis_clip: The maximum TIS weight.
         tis_clip_low: The minimum TIS weight.
+        use_rollout_logprobs: The old logprobs are the rollout's, so the mismatch is measured on the current ones.
     """
 
     eps_clip: float = 0.2
     eps_clip_high: float | None = None
     eps_clip_c: float | None = None
     kl_loss_coef: float = 0.0
-    kl_loss_type: str = "k1"
+    kl_loss_type: str = "low_var_kl"
     entropy_coef: float = 0.0
     use_tis: bool = False
     tis_clip: float = 2.0
     tis_clip_low: float = 0.0
+    use_rollout_logprobs: bool = False
 
 
 def loss_weights(
@@ -156,9 +158,10 @@ def policy_loss(
 
     if rollout_logprobs is not None:
         rollout = _where(live, rollout_logprobs.detach())
-        metrics["train_rollout_logprob_abs_diff"] = _sum(weights, (old - rollout).abs())
+        trained = lp.detach() if config.use_rollout_logprobs else old
+        metrics["train_rollout_logprob_abs_diff"] = _sum(weights, (trained - rollout).abs())
         # This is KL(rollout ‖ train), because the rollout policy sampled the tokens.
-        metrics["train_rollout_kl"] = _sum(weights, approx_kl(rollout, old, "k3"))
+        metrics["train_rollout_kl"] = _sum(weights, approx_kl(rollout, trained, "k3"))
         if config.use_tis:
             importance = (old - rollout).clamp(-_LOG_RATIO_BOUND, _LOG_RATIO_BOUND).exp()
             truncated = importance.clamp(config.tis_clip_low, config.tis_clip)
