@@ -340,6 +340,8 @@ class GenerationOutput:
         images: The images of the prompt, in outputs that were captured with `capture_media`.
         drafts: What speculative decoding did in this call. All counts are zero without it.
         cache_version: With `prefix_cache_versions`, the oldest weight version of the KV cache that this call used.
+        queue_s, decode_s: The seconds that it waited for its first step, and those from its first token to its end.
+        preemptions: How often it lost its KV blocks.
     """
 
     request_id: str
@@ -366,6 +368,9 @@ class GenerationOutput:
     packed_top_logprobs: tuple[bytes, ...] = ()
     indexer_topk: bytes | None = None
     cache_version: int | None = None
+    queue_s: float = field(default=0.0, compare=False)
+    decode_s: float = field(default=0.0, compare=False)
+    preemptions: int = field(default=0, compare=False)
 
 
 class EngineFailed(RuntimeError):

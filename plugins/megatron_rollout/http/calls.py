@@ -67,6 +67,7 @@ class Sample:
         begun, sent_tokens, sent_characters: Whether a stream has sent an event, and how much it has sent.
         nuclei, nucleus_logprobs: Each token's top-p nucleus as int32 bytes, and its logprob within that nucleus.
         deltas: Streamed tokens that `decode` has not processed yet.
+        latency_s: The seconds from the call's arrival to the sample's end.
     """
 
     index: int
@@ -85,6 +86,7 @@ class Sample:
     nucleus_logprobs: list[float] = field(default_factory=list)
     decoded_tokens: int = 0
     deltas: list[TokenDelta] = field(default_factory=list)
+    latency_s: float = 0.0
 
     def add(self, news: TokenDelta | Future[GenerationOutput]) -> None:
         """Add a delta or the final output. Raises the error of a failed sample."""
@@ -376,6 +378,7 @@ class Frontend:
         inbox: Inbox[tuple[Sample, TokenDelta | Future[GenerationOutput]] | RequestError] = Inbox()
 
         def post(sample: Sample, item: TokenDelta | Future[GenerationOutput]) -> None:
+            sample.latency_s = time.monotonic() - call.arrived_at
             inbox.put((sample, item), urgent=isinstance(item, Future))
 
         call: Call = getattr(request.state, "call", None) or Call()

@@ -344,6 +344,7 @@ ROUTES: tuple[Endpoint, ...] = (
     ),
     ("POST", "/post_process_weights", post_process_weights),
     ("POST", "/weights_checker", check_weights),
+    command("/reference_logprobs", input_ids=(list[int], ...), start=(int, 1)),
     command("/start_profile", Profile),
     command("/stop_profile"),
     command("/load_lora_adapter_from_tensors", NewAdapter, Payloads),

@@ -47,6 +47,7 @@ class Call:
         self.futures: dict[str, Future[GenerationOutput]] = {}
         self.aborts: list[Abort] = []
         self.fail: Callable[[RequestError], None] = lambda error: None
+        self.arrived_at = time.monotonic()
         self.submitted_at = 0.0
         self.adapter = ""
         self._rid: Any = None

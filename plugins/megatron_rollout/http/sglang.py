@@ -269,6 +269,7 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
         meta["weight_versions"] = [
             {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
         ]
+        meta["e2e_latency"] = sample.latency_s
     if output is not None and output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:

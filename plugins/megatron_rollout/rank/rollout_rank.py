@@ -34,7 +34,7 @@ from megatron_rollout.refit.peer_copy import PeerCopy
 from megatron_rollout.refit.sglang_updates import SGLangUpdates
 from megatron_rollout.refit.tensors import HFLoader, ModelPart
 from megatron_rollout.refit.transports import RefitMember
-from megatron_rollout.types import RolloutSpec, TokenDelta
+from megatron_rollout.types import GenerationRequest, PromptScoring, RolloutSpec, SamplingParams, TokenDelta
 
 #: SGLang's memory tags that can be released separately.
 _PARTS = frozenset({"weights", "kv_cache"})
@@ -180,6 +180,14 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Return `Engine.partial_responses` on the leader. Between two steps, no request has reached its end."""
         leads_group = self.groups.tp.rank() == self.groups.pp.rank() == 0
         return self.engine.partial_responses(known) if leads_group else []
+
+    def do_reference_logprobs(self, input_ids: Sequence[int], start: int = 1) -> dict[str, Any]:
+        """Return the `logprobs` of `input_ids[start:]` from `Engine.reference_scores`. Nothing decodes meanwhile."""
+        if self.engine.suspended or not self.has_weights:
+            raise ValueError("reference logprobs need a server that is awake and has complete weights")
+        sampling = SamplingParams(max_new_tokens=0, prompt_logprobs=True, prompt_scoring=PromptScoring(start))
+        self.engine.check(request := GenerationRequest("reference", tuple(input_ids), sampling))
+        return {"logprobs": self.engine.reference_scores(request)["prompt_logprobs"][start:]}
 
     def do_pause(self, mode: str | None = None) -> None:
         """Stop stepping until `resume`.
