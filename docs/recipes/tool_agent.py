@@ -32,6 +32,8 @@ async def generate(args: Namespace, sample: Sample, sampling_params: dict[str, A
     """Run one episode. Its tokens are never tokenized again, so each turn finds the earlier ones in the prefix cache."""
     tokenizer = sglang_rollout.GenerateState(args).tokenizer
     budget = sampling_params["max_new_tokens"]
+    # By default, slime keeps the end token in the text, where it would be graded as a part of the answer.
+    sampling_params = sampling_params | {"skip_special_tokens": True}
     while True:
         # slime's own function continues the sample, also on another server if its server dies.
         sample.status = Sample.Status.PENDING
