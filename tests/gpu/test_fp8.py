@@ -13,11 +13,10 @@ from fp8_support import (
     send,
 )
 from lora_support import load_adapter, random_adapter
-from megatron_ranks import build_rank, drain
+from megatron_ranks import build_rank
 from sizes import sized
 
 from megatron_rollout.kernels.fp8_tilings import DENSE
-from megatron_rollout.types import GenerationRequest, SamplingParams
 
 
 def test_fused_and_separate_quantization_agree():
@@ -75,10 +74,7 @@ def test_graphs_follow_sleep_refits_and_lora(world, tmp_path, family):
 
     load_adapter(rank, random_adapter(rank, 0, std=0.08))
     outputs = generate(rank, 24)
-    for o in outputs:  # Prompt scoring runs the plain forward.
-        scoring = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
-        rank.engine.add(GenerationRequest(o.request_id, o.prompt_ids + o.output_ids, scoring))
-    scored = drain(rank.engine)
-    expected = torch.tensor([scored[o.request_id].prompt_logprobs[-24:] for o in outputs])
+    scored = (rank.do_reference_logprobs(o.prompt_ids + o.output_ids, len(o.prompt_ids)) for o in outputs)
+    expected = torch.tensor([one["logprobs"] for one in scored])
     near = (torch.tensor([o.logprobs for o in outputs]) - expected).abs().mean()
     assert near < 2 * noise < errors(outputs, first / "plain").mean() / 2

@@ -6,8 +6,6 @@ from engine_support import generate, greedy, prompts
 from lora_support import check_expert_kernel, kept_share, load_adapter, random_adapter
 from sizes import sized
 
-from megatron_rollout.types import SamplingParams
-
 
 @pytest.mark.parametrize("tokens", [7, 400])
 def test_expert_kernel_applies_adapters(tokens):
@@ -21,10 +19,9 @@ def test_graphs_use_the_current_adapter(make_rank, model, std):
     rank = make_rank(model, max_requests=8, num_cuda_graphs=2)
 
     def distance(outputs):
-        """Compare with prompt scoring, which uses no graph and none of the generation kernels."""
-        texts = [output.prompt_ids + output.output_ids for output in outputs]
-        scored = generate(rank, texts, lambda _: SamplingParams(max_new_tokens=0, prompt_logprobs=True))
-        expected = torch.tensor([output.prompt_logprobs[-16:] for output in scored])
+        """Compare with the plain forward pass, which uses no graph and none of the generation kernels."""
+        scored = (rank.do_reference_logprobs(o.prompt_ids + o.output_ids, len(o.prompt_ids)) for o in outputs)
+        expected = torch.tensor([one["logprobs"] for one in scored])
         return (torch.tensor([output.logprobs for output in outputs]) - expected).abs().mean()
 
     graphs = [rank.engine.runner.graphs]

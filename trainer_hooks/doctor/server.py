@@ -116,15 +116,8 @@ class Server:
 
     def score(self, responses: Sequence[Response]) -> list[float]:
         """Return the logprobs of all their tokens from the model's plain forward pass, which uses no cache or graph."""
-        body = dict(
-            input_ids=[one.prompt + one.ids for one in responses],
-            logprob_start_len=[len(one.prompt) - 1 for one in responses],
-            sampling_params=dict(max_new_tokens=0),
-            return_logprob=True,
-        )
-        return [
-            entry[0] for one in self.call("/generate", body) for entry in one["meta_info"]["input_token_logprobs"][1:]
-        ]
+        bodies = (dict(input_ids=one.prompt + one.ids, start=len(one.prompt)) for one in responses)
+        return [logprob for body in bodies for logprob in self.call("/reference_logprobs", body)["logprobs"]]
 
     def update(self, tensors: Mapping[str, Tensor]) -> None:
         """Replace some weights, by their Hugging Face names."""
