@@ -26,6 +26,8 @@ RUNS = {
         --on-cell-failure wait --heartbeat-misses 60 --enable-fault-injection
         --inject-fault before_vote:SIGKILL:trainer:1@1""",
     "ppo": "--advantage-estimator ppo --use-distributed-optimizer --colocate --num-trainer-cells 1",
+    # Its checkpoints and spill files hold open samples.
+    "ahead": "--max-rollouts-ahead 2 --use-tis --colocate --num-trainer-cells 1 --heartbeat-misses 60",
 }
 
 
