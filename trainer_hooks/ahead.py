@@ -10,9 +10,12 @@ import logging
 import math
 from argparse import Namespace
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain, pairwise, zip_longest
 from typing import Any, Protocol
+
+from trainer_hooks.compat.open_samples import migrate_open_rollouts
+from trainer_hooks.sample_digest import changed_options, sample_digest
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +34,9 @@ class Response(Protocol):
 class OpenRollouts[S: Response]:
     """The rollouts that have been drawn and not trained. Its `vars` are all the state that a checkpoint needs."""
 
-    def __init__(self, args: Namespace, groups_per_draw: int) -> None:
+    def __init__(self, args: Namespace, groups_per_draw: int, *, prompts: Iterable[Any] | None = None) -> None:
+        """`prompts` are the records of the dataset, for the digest."""
+        self.digest = sample_digest(args, prompts)
         self.ahead: int = args.max_rollouts_ahead
         self.limit: int = args.rollout_max_response_len
         self.sizes = [args.n_samples_per_prompt, args.rollout_batch_size, groups_per_draw]
@@ -42,10 +47,16 @@ class OpenRollouts[S: Response]:
         #: The longest response of each recently trained rollout.
         self.longest: list[int] = []
 
+    def changes(self, saved: Mapping[str, Any]) -> list[str]:
+        """Return the flags that keep this run from continuing the samples of a run with the `vars` in `saved`."""
+        fits = 0 < saved["ahead"] <= self.ahead or saved["ahead"] == self.ahead
+        return changed_options(saved["digest"], self.digest) + ([] if fits else ["--max-rollouts-ahead"])
+
     def restore(self, saved: Mapping[str, Any]) -> None:
-        """Continue from saved `vars`. If they are empty or break this run's bounds, leave no rollout open."""
-        if saved and (saved["ahead"] > self.ahead or (saved["limit"], saved["sizes"]) != (self.limit, self.sizes)):
-            logger.warning("The options have changed, so any open samples start again from their prompts.")
+        """Continue from saved `vars`. If they are empty or were made with other options, leave no rollout open."""
+        saved = migrate_open_rollouts(saved)
+        if saved and (flags := self.changes(saved)):
+            logger.warning("The open samples are drawn again, because of changes to %s.", ", ".join(flags))
             saved = {}
         for name in ("groups", "lengths", "longest"):
             setattr(self, name, saved.get(name, []))

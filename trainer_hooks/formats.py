@@ -13,7 +13,7 @@ EVENT_LOG_FORMAT = 2
 #: The files in `spill/`.
 SPILL_FORMAT = 2
 #: The samples that slime or Miles has drawn and not trained, beside its dataset position.
-OPEN_SAMPLES_FORMAT = 1
+OPEN_SAMPLES_FORMAT = 2
 
 
 class UnsupportedFormat(ValueError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import pickle
 import pkgutil
 import threading
@@ -13,7 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.ahead import OpenRollouts, Response
+from trainer_hooks.compat.open_samples import migrate_open_samples
 from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
+
+logger = logging.getLogger(__name__)
 
 _FILE = "rollout/open_samples_{}.pickle"
 
@@ -41,17 +45,23 @@ class KeepsOpenSamples:
     """A mixin for the framework's data source. `rollouts` is the state of `--max-rollouts-ahead`."""
 
     dataset: Any
+    #: The position of the framework's own data source.
+    epoch_id: int
+    sample_offset: int
+    sample_group_index: int
+    sample_index: int
 
     def __init__(self, args: Namespace) -> None:
         self._options = args
         filters = args.dynamic_sampling_filter_path
         self.groups_per_draw = args.over_sampling_batch_size if filters else args.rollout_batch_size
-        self.rollouts: OpenRollouts[Any] = OpenRollouts(args, self.groups_per_draw)
         #: The groups that the rollout function has, as they were drawn, by the index of their first sample.
         self._drawn: dict[int, list[Response]] = {}
         self._lock = threading.RLock()  # A fully asynchronous rollout draws in its own thread.
         self._base: Any = super()
         super().__init__(args)  # type: ignore[call-arg]
+        self._prompts = getattr(getattr(self, "dataset", None), "origin_samples", None)
+        self.rollouts: OpenRollouts[Any] = OpenRollouts(args, self.groups_per_draw, prompts=self._prompts)
 
     def get_samples(self, num_samples: int) -> list[list[Any]]:
         with self._lock:
@@ -72,19 +82,55 @@ class KeepsOpenSamples:
         path.parent.mkdir(parents=True, exist_ok=True)
         with self._lock:
             groups = self._drawn | {group[0].index: group for group in getattr(self, "buffer", ())}
-            state = {"format": OPEN_SAMPLES_FORMAT, "groups": groups, "rollouts": vars(self.rollouts)}
+            places = {group[0].group_index: (group[0].index, len(group)) for group in groups.values()}
+            state = {"format": OPEN_SAMPLES_FORMAT, "places": places, "epoch_size": len(self._prompts or ())}
+            state |= {"groups": groups, "rollouts": vars(self.rollouts)}
             path.with_suffix(".partial").write_bytes(pickle.dumps(state))
             path.with_suffix(".partial").replace(path)
             self._base.save(rollout_id)
 
     def load(self, rollout_id: int | None = None) -> None:
-        """Also continue the open rollouts, or else put the saved groups into the buffer, which is drawn from first."""
+        """Also continue the saved samples. If other options or data have shaped them, draw them again instead."""
         self._base.load(rollout_id)
-        if self._options.load and (path := Path(self._options.load, _FILE.format(rollout_id))).exists():
-            state = pickle.loads(path.read_bytes())
-            check_format(state["format"], OPEN_SAMPLES_FORMAT, path)
-            self.rollouts.restore(state["rollouts"])
-            is_open = {group[0].index for groups in self.rollouts.groups for group in groups}
-            self._drawn = {index: group for index, group in state["groups"].items() if index in is_open}
-            if waiting := [group for index, group in state["groups"].items() if index not in is_open]:
-                self._base.add_samples(waiting)
+        if not (self._options.load and (path := Path(self._options.load, _FILE.format(rollout_id))).exists()):
+            return
+        state = pickle.loads(path.read_bytes())
+        check_format(state["format"], OPEN_SAMPLES_FORMAT, path)
+        if state["format"] == 1:
+            state = migrate_open_samples(state, self._options, self._prompts)
+        if flags := self.rollouts.changes(state["rollouts"]):
+            self._draw_again(state["places"], state["epoch_size"], f"of changes to {', '.join(flags)}")
+            return
+        self.rollouts.restore(state["rollouts"])
+        is_open = {group[0].index for groups in self.rollouts.groups for group in groups}
+        self._drawn = {index: group for index, group in state["groups"].items() if index in is_open}
+        if waiting := [group for index, group in state["groups"].items() if index not in is_open]:
+            self._base.add_samples(waiting)
+
+    def _draw_again(self, places: dict[int, tuple[int, int]], epoch_size: int | None, reason: str) -> None:
+        """Rewind the position to the first open group, and pass over the later groups that are not open.
+
+        `places` has the first sample's index and the size of each open group, by group index.
+        """
+        if not places:
+            return
+        end = getattr(self, "sample_group_index", 0)
+        if not self._prompts or not all(isinstance(index, int) and index < end for index in places):
+            logger.warning(
+                "%d open groups are dropped, because %s. The data source cannot rewind.", len(places), reason
+            )
+            return
+        logger.warning("%d open groups are drawn again, because %s.", len(places), reason)
+        first, size = min(places), epoch_size or len(self._prompts)
+        drawn = max(0, self.epoch_id * size + self.sample_offset - (end - first))
+        self.epoch_id = max(0, drawn - 1) // size  # An epoch ends only when the next one is drawn from.
+        self.sample_offset = drawn - self.epoch_id * size
+        self.sample_group_index = first
+        if self._options.rollout_shuffle:
+            self.dataset.shuffle(self.epoch_id)
+        closed = set(range(first, end)) - places.keys()
+        if not closed or places[first][1] == self._options.n_samples_per_prompt:  # Otherwise indices would repeat.
+            self.sample_index = places[first][0]
+        groups = (self._base.get_samples(1)[0] for _ in range(first, max(closed, default=-1) + 1))
+        if waiting := [group for group in groups if group[0].group_index in places]:
+            self._base.add_samples(waiting)

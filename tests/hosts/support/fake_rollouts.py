@@ -1,0 +1,174 @@
+"""A rollout manager's data source and rollout function, with the framework's own parser and client, and fake servers."""
+
+import asyncio
+import functools
+import json
+import pkgutil
+import random
+import sys
+from base64 import b64encode
+from collections import Counter
+from itertools import chain
+
+import httpx
+import numpy as np
+
+from trainer_hooks.audit.staleness import AheadRules
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.launch import install
+from trainer_hooks.frameworks.servers.staleness import VersionCheck
+from trainer_hooks.log import Event
+
+AHEAD = "--max-rollouts-ahead 2 --use-tis"
+FILTERED = f"{AHEAD} --over-sampling-batch-size 6 --dynamic-sampling-filter-path {__name__}.keeps_some"
+PARTIAL = "--partial-rollout --over-sampling-batch-size 8"
+#: Tokens are bytes. 0 ends a text, and 1 is a special token without text. A prompt has three.
+END = b"\0"
+PROMPTS = 19
+REWARDED = []
+
+
+class Bytes:
+    def encode(self, text, **_):
+        return list(text.encode())
+
+    def decode(self, ids, skip_special_tokens=False, **_):
+        return bytes(token for token in ids if token > 1 or not skip_special_tokens).decode(errors="replace")
+
+
+def response_of(prompt, seed):
+    """Return the response that no limit ends. With a first quota of 8, many have something in them that spans a cut."""
+    rng = random.Random(f"{prompt}/{seed}")
+    start = rng.choice([b"\1" * 9, b"a" * rng.randrange(4, 9), b"a" * rng.randrange(20, 30), b""])
+    return start + rng.choice(["", "</é>", "</é<</é>", "é答", "</b"]).encode() + b"z" * rng.randrange(3) + END
+
+
+async def reward(args, sample):
+    if isinstance(sample, list):
+        return [await reward(args, one) for one in sample]
+    REWARDED.append(sample.index)
+    return float(len(sample.response))
+
+
+def keeps_some(args, group):
+    return group[0].group_index % 5 in (0, 3)
+
+
+def write_prompts(path, letter="q", count=PROMPTS):
+    path.write_text("".join(json.dumps({"prompt": f"{letter}{i:02d}", "answer": ""}) + "\n" for i in range(count)))
+    return path
+
+
+@functools.cache
+def _tokenizer(path, **named):
+    return framework_module("utils.processing_utils").load_tokenizer(path, **named)
+
+
+def _encoded(numbers):
+    return b64encode(np.array(list(numbers), np.int32).tobytes()).decode()
+
+
+class Servers:
+    """A router with two servers, whose answers come in random order. A token's logprob is minus the weight version."""
+
+    URLS = ("http://127.0.0.1:1", "http://127.0.0.1:2")
+
+    def __init__(self):
+        self.context, self.cache, self.version = 999, 40, 0
+        #: The share of requests that are aborted unasked.
+        self.aborts = 0.0
+        #: The prompts whose requests last until they are aborted.
+        self.held = ()
+        self.tokens = self._abort_calls = 0
+
+    async def answer(self, request):
+        path, is_server = request.url.path, str(request.url).startswith(tuple(f"{url}/" for url in self.URLS))
+        if path == "/generate":
+            return httpx.Response(200, json=await self._generate(json.loads(request.content)))
+        self._abort_calls += path == "/abort_request"
+        limits = {"context_length": self.context, "max_total_num_tokens": self.cache}
+        of_server = {"/get_server_info": limits, "/abort_request": {}, "/v1/loads": {}}
+        of_router = {"/get_server_info": {}, "/workers": {"workers": [{"url": url} for url in self.URLS]}}
+        body = (of_server if is_server else of_router).get(path)
+        return httpx.Response(404) if body is None else httpx.Response(200, json=body)
+
+    async def _generate(self, body):
+        ids, params, calls = bytes(body["input_ids"]), body["sampling_params"], self._abort_calls
+        await asyncio.sleep(random.SystemRandom().random() / 200)
+        while ids[:3].decode() in self.held and calls == self._abort_calls:
+            await asyncio.sleep(0.005)
+        room = min(params["max_new_tokens"], max(1, self.context - len(ids)))
+        new = (response_of(ids[:3], params["sampling_seed"])[len(ids) - 3 :] or b"after the end" + END)[:room]
+        stops = [stop.encode() for stop in params["stop"] or ()]
+        for stop in stops:
+            new = b"".join(new.partition(stop)[:2])
+        reason = "stop" if new.endswith((END, *stops)) else "length"
+        if calls != self._abort_calls or random.SystemRandom().random() < self.aborts:
+            new, reason = new[: len(new) // 2], "abort"
+        self.tokens += len(new)
+        meta = {"finish_reason": {"type": reason}, "weight_version": str(self.version), "prompt_tokens": len(ids)}
+        meta["output_token_logprobs"] = [[-float(self.version), token] for token in new]
+        if "custom_params" in params:
+            meta |= {"top_p_token_ids": _encoded(new), "top_p_token_offsets": _encoded(range(len(new) + 1))}
+        return {"text": Bytes().decode(new, params["skip_special_tokens"]), "meta_info": meta}
+
+
+class Run:
+    """One driver. Runs in the same `directory` can resume each other, and `events` then continues their log."""
+
+    def __init__(self, job, directory, monkeypatch, more, script="train.py", events=()):
+        parser, self.module = framework_module("utils.arguments"), framework_module("rollout.sglang_rollout")
+        given = f"""--prompt-data {write_prompts(directory / "prompts.jsonl")} --custom-rm-path {__name__}.reward
+            --num-rollout 6 --rollout-shuffle --rollout-stop </é> --rollout-skip-special-tokens --save {directory}
+            --save-interval 1 --sglang-router-ip 127.0.0.1 --sglang-router-port 3 {more}"""
+        monkeypatch.setenv("MILES_USE_LEGACY_ROLLOUT_V1", "1")  # Without it, v0.1.0 has a tokenizer of its own.
+        with monkeypatch.context() as patched:
+            patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
+            patched.setattr(parser, "parse_args", parser.parse_args)
+            install(pkgutil.resolve_name(f"trainer_hooks.{FRAMEWORK}.FRAMEWORK"))
+            self.args = args = parser.parse_args()
+        vars(args).update(sglang_enable_deterministic_inference=True, load=str(directory))
+        monkeypatch.setattr(type(self.module.GenerateState), "_instances", {})
+        for module in (self.module, framework_module("rollout.data_source")):
+            monkeypatch.setattr(module, "load_tokenizer", _tokenizer)
+            monkeypatch.setattr(module, "load_processor", lambda *_, **__: None)
+        self.module.GenerateState(args).tokenizer = Bytes()
+        self.servers = Servers()
+        client = httpx.AsyncClient(transport=httpx.MockTransport(self.servers.answer))
+        monkeypatch.setattr(framework_module("utils.http_utils"), "_http_client", client)
+        self.source = pkgutil.resolve_name(args.data_source_path)(args)
+        self.events = list(events)
+        REWARDED.clear()
+
+    def log(self, kind, **fields):
+        self.events.append(Event(len(self.events) + 1, 0.0, kind, fields))
+
+    def resume(self, rollout_id):
+        self.source.load(rollout_id)
+        self.log("restored")
+        return self
+
+    def rollout(self, number):
+        """Generate a rollout, log it and save. Return its samples."""
+        self.servers.version = version = number + 1
+        self.output = pkgutil.resolve_name(self.args.rollout_function_path)(self.args, number, self.source)
+        check = VersionCheck(self.args, False, lambda one: [str(int(-x)) for x in one.rollout_log_probs or ()])
+        self.log("refit", version=version)
+        self.log("weight_versions", rollout_id=number, **check.check(self.output.samples, version, version, False))
+        self.source.save(number)
+        return list(chain(*self.output.samples))
+
+    def rollouts(self, *numbers):
+        """Return what is trained in each rollout, and audit the log."""
+        batches = [
+            [(s.index, s.tokens, s.response, s.status.value, s.reward, s.rollout_log_probs) for s in self.rollout(n)]
+            for n in range(*numbers)
+        ]
+        assert self.problems() == []
+        return batches
+
+    def problems(self):
+        rules = AheadRules(Counter())
+        return [problem for event in self.events for problem in rules.see(event)]

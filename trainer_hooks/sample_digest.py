@@ -1,0 +1,47 @@
+"""What has shaped a saved sample. A resumed run continues such samples only if it would have made them the same way."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from argparse import Namespace
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+#: The options of all trainers that decide which samples are drawn and what is recorded for their tokens.
+_GENERATION = (
+    "n_samples_per_prompt", "rollout_seed", "rollout_shuffle", "apply_chat_template", "apply_chat_template_kwargs",
+    "chat_template_path", "rollout_temperature", "rollout_top_p", "rollout_top_k", "rollout_stop",
+    "rollout_stop_token_ids", "rollout_skip_special_tokens", "rollout_max_response_len", "rollout_max_context_len",
+    "sglang_context_length", "use_rollout_routing_replay", "use_rollout_indexer_replay", "use_opd",
+    "opd_log_prob_top_k", "opd_top_k_strategy", "custom_generate_function_path", "partial_rollout",
+    "mask_offpolicy_in_partial_rollout", "fully_async",
+)  # fmt: skip
+_REWARDS = ("rm_type", "custom_rm_path", "group_rm", "reward_key", "rollout_sample_hook_path")
+
+
+def sample_digest(args: Namespace, prompts: Iterable[Any] | None = None) -> dict[str, str]:
+    """Return a text for each option that shapes samples. That of `prompt_data` is a hash of the rendered `prompts`."""
+    option = vars(args).get
+    if not option("max_rollouts_ahead"):
+        names = (*_GENERATION, *_REWARDS, "rollout_function_path")
+    else:  # Only the surplus of a filter is rewarded before its rollout is due.
+        rewards = _REWARDS if option("dynamic_sampling_filter_path") else ()
+        names = (*_GENERATION, *rewards, "rollout_batch_size", "dynamic_sampling_filter_path")
+    digest = {name: _text(option(name)) for name in names}
+    if prompts is not None:
+        content = hashlib.sha256()
+        for one in prompts:
+            content.update(_text([one.prompt, one.label, one.metadata]).encode())
+        digest["prompt_data"] = content.hexdigest()[:16]
+    return digest
+
+
+def changed_options(saved: Mapping[str, str], own: Mapping[str, str]) -> list[str]:
+    """Return the flags whose entries differ. One that an earlier release did not record counts as unchanged."""
+    return [f"--{name.replace('_', '-')}" for name, text in own.items() if saved.get(name, text) != text]
+
+
+def _text(value: object) -> str:
+    """Return the same text in every process. An object's `repr` may hold its address."""
+    return json.dumps(value, skipkeys=True, default=lambda one: getattr(one, "tolist", lambda: type(one).__name__)())
