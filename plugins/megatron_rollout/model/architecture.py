@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Collection
+from dataclasses import dataclass, fields, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -10,6 +11,9 @@ from megatron_rollout.compat._adapters import renamed_fields
 from megatron_rollout.model.activation import SILU, Activation
 from megatron_rollout.model.families import ExpertNames, Family
 from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_indexers
+
+#: The fields of `AttentionConfig` that the layer's projections and RoPE implement, whatever computes the scores.
+_COMMON_ATTENTION = ("num_kv_heads", "head_dim", "scale", "kv_copies", "rope", "keys_are_values")
 
 
 @renamed_fields(count="num_experts", chosen="top_k")
@@ -120,6 +124,12 @@ class AttentionConfig:
     kv_copies: int = 1
     rope: tuple[tuple[str, Any], ...] = ()
     keys_are_values: bool = False
+
+    def require(self, implementation: str, variants: Collection[str]) -> None:
+        """Raise NotImplementedError if a field is set that is neither common to all attention nor among `variants`."""
+        for field in fields(self):
+            if field.name not in (*_COMMON_ATTENTION, *variants) and (value := getattr(self, field.name)):
+                raise NotImplementedError(f"{implementation} does not implement attention with {field.name}={value}")
 
 
 @dataclass(frozen=True)

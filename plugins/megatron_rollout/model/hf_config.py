@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import UserDict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -104,10 +105,33 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
     stated = dict(config) if family.text_only else _text_config(config)
     if missing := [f"{key} is missing" for key in _REQUIRED if not isinstance(stated.get(key), int)]:
         raise ValueError("; ".join(missing))
-    resolved = resolve(family.config_type or model_type, stated)
+    own_keys = {key: stated[key] for key in family.reads if key in stated}  # transformers' class may lack them.
+    resolved = own_keys | resolve(family.config_type or model_type, stated)
     if problems := list(_problems(resolved, stated, family)):
         raise ValueError("; ".join(problems))
+    tracked = _TrackedConfig(resolved)
+    architecture = _architecture(tracked, stated, family, config.get("eos_token_id"))
+    if ignored := [key for key, value in own_keys.items() if value and key not in tracked.read]:
+        raise ValueError(f"{', '.join(ignored)} is listed in the family's `reads`, but is not implemented")
+    return architecture
 
+
+class _TrackedConfig(UserDict[str, Any]):
+    """A resolved config that records which of its keys are read."""
+
+    def __init__(self, resolved: Mapping[str, Any]) -> None:
+        super().__init__(resolved)
+        self.read = {"per_layer_config"}  # `resolve` has turned it into "layers".
+
+    def __getitem__(self, key: str) -> Any:
+        self.read.add(key)
+        return super().__getitem__(key)
+
+
+def _architecture(
+    resolved: Mapping[str, Any], stated: Mapping[str, Any], family: Family, outer_eos: int | list[int] | None
+) -> Architecture:
+    """Describe the model of a supported config. `outer_eos` is the end token at the top level of a VLM's config."""
     rope, heads = main_rope(resolved, family), resolved["num_attention_heads"]
     names = _expert_names(resolved, family)
     latent = _latent(resolved) if family.latent else None
@@ -124,7 +148,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         norm_eps=resolved["rms_norm_eps"],
         rope_theta=float(rope["rope_theta"]),
         rope_scaling=() if rope["rope_type"] == "default" else hashable(rope),
-        tied_embeddings=bool((stated | resolved)["tie_word_embeddings"]),
+        tied_embeddings=bool((resolved if "tie_word_embeddings" in resolved else stated)["tie_word_embeddings"]),
         qkv_bias=_is_set(resolved, family.qkv_bias),
         qk_norm=_is_set(resolved, family.qk_norm),
         rotary_share=latent.qk_rope_head_dim / latent.key if latent else rotary_share(rope),
@@ -140,7 +164,7 @@ def architecture_from_config(config: Mapping[str, Any]) -> Architecture:
         activation=_activation(resolved, family),
         logit_cap=resolved.get("final_logit_softcapping"),
         # A config class's default token ids belong to one tokenizer, which need not be this checkpoint's.
-        eos_token_ids=tuple(dict.fromkeys(_ids(stated.get("eos_token_id")) + _ids(config.get("eos_token_id")))),
+        eos_token_ids=tuple(dict.fromkeys(_ids(stated.get("eos_token_id")) + _ids(outer_eos))),
         pad_token_id=stated.get("pad_token_id"),
     )
 

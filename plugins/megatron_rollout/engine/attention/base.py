@@ -69,11 +69,15 @@ class Attention(ABC):
         rope: That layer's tables.
     """
 
+    #: The further fields of `AttentionConfig` that this class implements. A layer that sets another one is refused.
+    variants: tuple[str, ...] = ("window", "sinks", "soft_cap")
+
     def __init__(self, context: Context, layer: Any, rope: Rope) -> None:
         self.context = context
         self.module = layer.self_attention
         self.number: int = layer.layer_number - 1
         self.kind = context.architecture.attention(self.number)
+        self.kind.require(type(self).__name__, self.variants)
         self._rope = rope
 
     @property

@@ -184,6 +184,7 @@ class CoreAttention(MegatronModule):
         **_: Any,
     ) -> None:
         super().__init__(config=config)
+        self.kind = attention
         self.softmax_scale = attention.scale if attention else softmax_scale
         self.window = attention.window if attention else None
         self.soft_cap = attention.soft_cap if attention else None
@@ -198,6 +199,8 @@ class CoreAttention(MegatronModule):
         self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
     ) -> torch.Tensor:
         """Apply attention. megatron-core's mask arguments are ignored, because the mask is always causal."""
+        if self.kind:  # The engine builds this module also for variants that only its own attention implements.
+            self.kind.require("The forward pass for training", ("window", "sinks", "soft_cap"))
         cp = self.cp_group.size()
         if packed_seq_params is not None and packed_seq_params.qkv_format == "thd":
             out = self._packed(query, key, value, padded_lengths(packed_seq_params), cp)
