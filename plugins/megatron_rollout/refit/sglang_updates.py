@@ -175,10 +175,13 @@ class SGLangUpdates:
         model_path: str,
         load_format: str | None = None,
         weight_version: int | None = None,
+        *,
+        any_version: bool = False,
     ) -> None:
         """Load all weights from a Hugging Face checkpoint directory.
 
-        Every rank reads its own slices of the same version.
+        Every rank reads its own slices of the same version. With `any_version`, it may be older than the current one, as
+        after a new run has begun.
 
         Raises:
             ValueError: The directory is unreadable or does not match the model. No weight has changed.
@@ -202,7 +205,11 @@ class SGLangUpdates:
             self.loader.load_files(self.loader.names_in(reader), reader)
             self.vision.load_files(reader)
 
-        self.updates.refit(version, check, load)
+        goes_back = any_version and version < self.engine.version
+        self.updates.refit(self.engine.version if goes_back else version, check, load)
+        if goes_back:  # No step has run since the write.
+            self.engine.drop_prefix_cache()
+            self.engine.set_version(version)
 
     def _broadcast(
         self,
