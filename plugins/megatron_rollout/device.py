@@ -14,6 +14,9 @@ import torch
 
 from megatron_rollout.patches.cpu_runtime import install_cpu_runtime
 
+#: torch's names for its NCCL backends before and since 2.15. They cannot connect to each other.
+FORMER_NCCL, NEW_NCCL = "nccl-legacy", "nccl2"
+
 
 def on_gpu() -> bool:
     """Return whether this process can use a CUDA GPU."""
@@ -81,14 +84,26 @@ def nccl_version() -> int | None:
     return version.value or None
 
 
+def nccl_backend() -> str:
+    """Return which of torch's two backends "nccl" means in this process."""
+    torch.distributed.BackendConfig("nccl")  # Newer releases register a backend on its first use.
+    plugin = torch.distributed.Backend._plugins.get("NCCL")
+    return NEW_NCCL if plugin and NEW_NCCL in plugin.creator_fn.__name__ else FORMER_NCCL
+
+
 def release_cached_memory() -> None:
     """Return the unused memory of torch's CUDA allocator to the driver."""
     torch.cuda.empty_cache()  # A no-op without a GPU.
 
 
+def gpu_contexts() -> list[int]:
+    """Return the GPUs on which this process has a CUDA context, which takes several hundred MB. Asking creates none."""
+    return [index for index in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(index)]
+
+
 def holds_gpu_memory() -> bool:
-    """Return whether this process has a CUDA context, which takes several hundred MB. Asking creates none."""
-    return any(torch._C._cuda_hasPrimaryContext(index) for index in range(torch.cuda.device_count()))
+    """Return whether this process has a CUDA context."""
+    return bool(gpu_contexts())
 
 
 def preload(*modules: str) -> None:
