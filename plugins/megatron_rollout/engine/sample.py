@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
@@ -25,6 +27,8 @@ class Sample:
         needs_only_tokens: Whether a new token needs nothing but to be appended, and compared with the stop ids.
         spans: The weight versions, as in `GenerationOutput`.
         scores: The fields of the output that come from scoring the prompt.
+        score_parts: The scores of the chunks of its prefill so far.
+        added_at, admitted_at, first_token_at: The `time.monotonic()` of its arrival, first step and first token.
         id: The id in the scheduler. A preemption changes it, which voids a token that is on its way.
         arrival: The number of requests that the engine got before it.
         due: The step of its arrival, plus a delay that grows with its budget.
@@ -61,6 +65,10 @@ class Sample:
         self.error: str | None = None
         self.grammar_error = ""
         self.scores: dict[str, Any] = {}
+        self.score_parts: list[Any] = []
+        self.added_at = time.monotonic()
+        self.admitted_at = self.first_token_at = math.inf
+        self.preemptions = 0
         self.cached_tokens = self.decode_steps = self.drafted = self.accepted = 0
         self.done = self.stale = False
         self.id = self.arrival = self.due = -1
@@ -86,6 +94,16 @@ class Sample:
     def started(self) -> bool:
         """Whether this engine has given it a token."""
         return self.generated > len(self.request.output_ids)
+
+    @property
+    def needs_scores(self) -> bool:
+        """Whether its prefill has to score the prompt."""
+        return self.params.prompt_logprobs and not self.scores
+
+    @property
+    def reusable_tokens(self) -> int:
+        """How many leading tokens may come from the prefix cache. The others are computed for their logits."""
+        return min(len(self.tokens), self.params.prompt_scoring.start if self.needs_scores else len(self.tokens)) - 1
 
     @property
     def seniority(self) -> int:
@@ -129,6 +147,7 @@ class Sample:
 
     def output(self, reason: str, matched: str | int | None, routed_experts: bytes | None) -> GenerationOutput:
         """Build the final output with this finish reason, matched stop and MoE routing."""
+        now = time.monotonic()
         return GenerationOutput(
             request_id=self.request.request_id,
             prompt_ids=self.request.prompt_ids,
@@ -146,5 +165,8 @@ class Sample:
             cached_tokens=self.cached_tokens,
             routed_experts=routed_experts,
             drafts=DraftCounts(self.decode_steps, self.drafted, self.accepted),
+            queue_s=min(self.admitted_at, now) - self.added_at,
+            decode_s=max(0.0, now - self.first_token_at),
+            preemptions=self.preemptions,
             **self.scores,
         )

@@ -109,7 +109,8 @@ class Scheduler(DynamicInferenceEngine):
         if self.context.enable_prefix_caching:
             self._hash_blocks(sample)
             prompt = sample.request.prompt_ids
-            sample.continuation = self._conversations.recognize(prompt, sample.hashes, self.context.step_count)
+            hashes = sample.hashes[: sample.reusable_tokens // self.context.block_size_tokens]
+            sample.continuation = self._conversations.recognize(prompt, hashes, self.context.step_count)
         if sample.continuation:
             sample.known_blocks = sample.continuation.blocks
             if self.context.windows is not None:
@@ -134,6 +135,7 @@ class Scheduler(DynamicInferenceEngine):
         sample.id = next(self._ids) % 2**31
         sample.stale = False
         self.samples[sample.id] = sample
+        self.context.reusable_tokens[sample.id] = sample.reusable_tokens
         if self.context.enable_prefix_caching:
             self._hash_blocks(sample)
         request = DynamicInferenceRequest(
@@ -295,7 +297,7 @@ class Scheduler(DynamicInferenceEngine):
         for sample in samples:
             if self.samples.pop(sample.id, None) is None:
                 continue
-            del self.requests[sample.id]
+            del self.requests[sample.id], context.reusable_tokens[sample.id]
             self._deadlines.pop(sample.id, None)
             if sample.id in context.slots:
                 resident.append(sample.id)

@@ -29,6 +29,7 @@ class PagedContext(ContextWithoutCache):
 
     Attributes:
         slots: For each request id that holds KV blocks, its index in the per-request tables on the device.
+        reusable_tokens: By request id, how many leading tokens may come from the prefix cache.
         windows: The pages of the layers with a sliding window, if they have their own.
         max_ends: How many sequences can keep the last window or recurrent state that a prefix hit needs.
     """
@@ -82,6 +83,7 @@ class PagedContext(ContextWithoutCache):
             self.max_ends = min(self.max_ends, pages // (size.window // config.block_size_tokens + 2))
         self._lookahead = config.lookahead
         self.slots: dict[int, int] = {}
+        self.reusable_tokens: dict[int, int] = {}
         self._free_slots = list(reversed(range(config.max_requests)))
         #: For each row, its slot and the number of its leading blocks that other rows have too.
         self._row_slots, self._row_shared = np.zeros((2, config.max_requests), np.int32)
@@ -107,7 +109,8 @@ class PagedContext(ContextWithoutCache):
     ) -> tuple[list[int], int]:
         if req.finished_chunk_token_count:
             return [], 0
-        hashes = req.precomputed_block_hashes[: min(end_block, self._reusable_blocks(req))]
+        reusable = self.reusable_tokens.get(req.request_id, len(req.prompt_tokens) - 1) // self.block_size_tokens
+        hashes = req.precomputed_block_hashes[: min(end_block, reusable)]
         blocks = self.kv_block_allocator.match(hashes)
         if self.windows is not None:
             blocks = self.windows.usable(blocks)
