@@ -52,7 +52,7 @@ class EngineConfig:
         use_cuda_graphs_for_non_decode_steps: Whether steps with prefills get CUDA graphs too.
     """
 
-    max_sequence_length: int = option(4096, count)
+    max_sequence_length: int = option(4096, count, exact=True)
     max_requests: int = option(
         256,
         count,
@@ -60,6 +60,7 @@ class EngineConfig:
         "Most requests that a server runs at once (default: by memory; 256 in the built-in trainer; 64 on the CPU).",
         server_names="--max-running-requests --rollout-max-requests",
         basic=True,
+        exact=True,
     )
     max_tokens: int | None = option(
         None,
@@ -67,14 +68,16 @@ class EngineConfig:
         "--chunked-prefill-size",
         "Token budget of a step (default: 8192). In the server, -1 means the context length, up to 65536.",
         only=("server", "trainer"),
+        exact=True,
     )
-    block_size_tokens: int = option(64, count)
+    block_size_tokens: int = option(64, count, exact=True)
     buffer_size_gb: float = option(
         20.0,
         positive,
         "--rollout-kv-cache-gb",
         "GiB per rank for the KV cache and recurrent states (default: from the static memory fraction, else 20).",
         basic=True,
+        exact=True,
     )
     kv_cache_management_mode: str = option(
         "persist",
@@ -84,13 +87,18 @@ class EngineConfig:
         trainer_default="recompute",
         server_default="offload",
         always_passed=True,
+        exact=True,
     )
     enable_prefix_caching: bool | None = option(
-        None, None, "--rollout-prefix-cache", "Use the prefix cache. It is on by default, unless --deterministic."
+        None,
+        None,
+        "--rollout-prefix-cache",
+        "Use the prefix cache. It is on by default, unless --deterministic.",
+        exact=True,
     )
-    cuda_graph_impl: str = option("local", ("local", "none"))
-    num_cuda_graphs: int | None = option(None, count)
-    dtype: str = option("bfloat16", ("float32", "bfloat16"))
+    cuda_graph_impl: str = option("local", ("local", "none"), exact=True)
+    num_cuda_graphs: int | None = option(None, count, exact=True)
+    dtype: str = option("bfloat16", ("float32", "bfloat16"), exact=True)
     attention_backend: str = option(
         "auto",
         ("auto", "flash", "triton", "torch"),
@@ -99,8 +107,9 @@ class EngineConfig:
         trainer_default="auto",
         server_default="auto",
         always_passed=True,
+        exact=True,
     )
-    logprobs_mode: str = option("processed_logprobs", ("processed_logprobs", "raw_logprobs"))
+    logprobs_mode: str = option("processed_logprobs", ("processed_logprobs", "raw_logprobs"), exact=False)
     deterministic: bool = option(
         False,
         None,
@@ -109,6 +118,7 @@ class EngineConfig:
         server_names="--deterministic --enable-deterministic-inference",
         needs="",
         basic=True,
+        exact=True,
     )
     true_on_policy: bool = option(
         False,
@@ -117,6 +127,7 @@ class EngineConfig:
         "Make rollout and training logprobs bitwise equal, with batch-invariant Triton kernels on both sides.",
         only=("server", "trainer", "launcher"),
         basic=True,
+        exact=True,
     )
     return_routed_experts: bool = option(
         False,
@@ -126,8 +137,9 @@ class EngineConfig:
         server_names="--enable-return-routed-experts --use-rollout-routing-replay",
         only=("server", "trainer"),
         needs="",
+        exact=True,
     )
-    async_scheduling: bool | None = None
+    async_scheduling: bool | None = option(None, None, exact=True)
     fp8_weights: str = option(
         "auto",
         FP8_MODES,
@@ -135,6 +147,7 @@ class EngineConfig:
         "Whether an FP8 checkpoint stays in FP8. auto keeps it on Hopper GPUs, unless --true-on-policy.",
         trainer_default="auto",
         server_default="auto",
+        exact=True,
     )
     speculative_algorithm: str | None = option(
         None,
@@ -143,6 +156,7 @@ class EngineConfig:
         "Draft with the MTP head (mtp) or suffix matches (ngram). The server also takes EAGLE and NEXTN for mtp.",
         only=("server", "trainer"),
         server_kind=str,
+        exact=True,
     )
     speculative_num_steps: int = option(
         3,
@@ -152,13 +166,15 @@ class EngineConfig:
         only=("server", "trainer"),
         trainer_default=3,
         needs="--speculative-algorithm",
+        exact=True,
     )
-    speculative_adaptive: bool = True
+    speculative_adaptive: bool = option(True, None, exact=True)
     sampling_noise: str = option(
         "uniform",
         ("uniform", "gumbel"),
         "--rollout-sampling-noise",
         "With gumbel, more drafts are accepted, but a seed gives other tokens of the same distribution.",
+        exact=True,
     )
     one_shot_all_reduce: bool = option(
         False,
@@ -166,9 +182,10 @@ class EngineConfig:
         "--enable-torch-symm-mem",
         "Use a one-shot all-reduce for small messages, if a check at the start finds it right and faster than NCCL.",
         only=("server",),
+        exact=False,
     )
     _: KW_ONLY
-    use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False)
+    use_cuda_graphs_for_non_decode_steps: bool = field(default=True, compare=False, metadata={"exact": True})
     return_indexer_topk: bool = option(
         False,
         None,
@@ -176,6 +193,7 @@ class EngineConfig:
         "Return the keys that sparse attention selects for each token, for indexer replay.",
         server_names="--enable-return-indexer-topk --use-rollout-indexer-replay",
         only=("server",),
+        exact=False,
     )
     kv_cache_dtype: str = option(
         "auto",
@@ -184,12 +202,14 @@ class EngineConfig:
         "fp8_e4m3 about halves the KV cache and changes samples. Other values mean the weights' type.",
         only=("server", "trainer"),
         server_kind=("auto", "bfloat16", "bf16", "fp8_e4m3"),
+        exact=False,
     )
     max_hold_steps: int = option(
         65536,
         natural,
         "--rollout-max-hold-steps",
         "Most steps for which a request waits so that conversations stay cached; 0 turns that off.",
+        exact=True,
     )
     prefix_cache_versions: int = option(
         0,
@@ -197,6 +217,7 @@ class EngineConfig:
         "--rollout-prefix-cache-versions",
         "Keep the prefix cache through in_place updates, until it is more than N versions old.",
         only=("server", "launcher"),
+        exact=False,
     )
 
     def __post_init__(self) -> None:

@@ -149,12 +149,16 @@ class Flag:
         return value if entry_point in self.only and value is not False else None
 
 
-def option(default: object, kind: Kind, name: str = "", help: str = "", **settings: Any) -> Any:
+def option(
+    default: object, kind: Kind, name: str = "", help: str = "", *, exact: bool | None = None, **settings: Any
+) -> Any:
     """Declare a dataclass field with its values and, if `name` is given, its flag. `settings` are those of `Flag`.
 
-    A switch turns its field on, or off if `default` is True.
+    A switch turns its field on, or off if `default` is True. `exact` says whether `--true-on-policy` accepts other values
+    of an engine's option than its default.
     """
-    return field(default=default, metadata={"kind": kind, "flag": Flag(name, kind, help, **settings) if name else None})
+    flag = Flag(name, kind, help, **settings) if name else None
+    return field(default=default, metadata={"kind": kind, "flag": flag, "exact": exact})
 
 
 def flags_of(config: type) -> list[Flag]:

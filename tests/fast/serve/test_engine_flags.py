@@ -1,7 +1,7 @@
 """A flag that `EngineConfig` declares reaches its field from every entry point that has it."""
 
 import argparse
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 import pytest
 
@@ -48,6 +48,24 @@ def test_each_name_of_a_flag_sets_its_field(checkpoints, flag, entry_point):
     for name in flag.names(entry_point).split():
         engine = engine_of(entry_point, [name, *words], checkpoints["qwen3"])
         assert {field: getattr(engine, field) for field in expected} == expected
+
+
+def test_each_field_declares_whether_true_on_policy_accepts_it():
+    assert [one.name for one in fields(EngineConfig) if one.metadata.get("exact") is None] == []
+
+
+@pytest.mark.parametrize(
+    "flag", [flag for flag in flags_of(EngineConfig) if "server" in flag.only], ids=lambda f: f.name
+)
+def test_true_on_policy_accepts_the_flags_that_cannot_change_a_logprob(checkpoints, flag):
+    words, expected = (["triton"], {flag.sets: "triton"}) if flag.sets == "attention_backend" else example(flag)
+    words = ["--true-on-policy", flag.name, *words]
+    if flag.sets in ("return_indexer_topk", "kv_cache_dtype", "prefix_cache_versions"):
+        with pytest.raises(ConfigError):
+            engine_of("server", words, checkpoints["qwen3"])
+        return
+    engine = engine_of("server", words, checkpoints["qwen3"])
+    assert getattr(engine, flag.sets) == (False if flag.sets == "one_shot_all_reduce" else expected[flag.sets])
 
 
 @pytest.mark.parametrize(

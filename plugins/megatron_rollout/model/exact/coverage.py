@@ -27,10 +27,7 @@ _KNOWN = {
     "Family": """qkv_bias qk_norm experts normalized sigmoid interleaved_rope norms_after joint_gate_up prefix head
         partial_rotary config_type mtp norms windows reads output_bias latent delta""",
     "MoEConfig": "layers num_experts top_k ffn_hidden_size shared_size normalized sigmoid scale names",
-    "EngineConfig": """max_sequence_length max_requests max_tokens block_size_tokens buffer_size_gb
-        kv_cache_management_mode enable_prefix_caching cuda_graph_impl num_cuda_graphs dtype attention_backend
-        deterministic true_on_policy return_routed_experts async_scheduling fp8_weights speculative_algorithm
-        speculative_num_steps speculative_adaptive sampling_noise use_cuda_graphs_for_non_decode_steps""",
+    "EngineConfig": " ".join(one.name for one in dataclasses.fields(EngineConfig) if one.metadata.get("exact")),
 }
 _NAMES = {
     "latent": "MLA",
