@@ -28,7 +28,7 @@ LAYERS = {
         "generation nemo_rl nemo_rl_refit serve",
     ],
     "trainer_hooks": [
-        "formats log_schema log ledger run_health log_summary stored_samples sample_digest arguments ahead",
+        "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead",
         "cells faults",
         "audit view control",
         "trainer frameworks",
