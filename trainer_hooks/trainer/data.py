@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 import random
 import re
 import warnings
@@ -24,7 +25,9 @@ from megatron_rollout.compat._adapters import old_arguments, old_members
 from trainer_hooks.compat import _adapters as _old
 from trainer_hooks.trainer.prompt_files import read_records
 from trainer_hooks.trainer.prompt_files import split_slice as split_slice
-from trainer_hooks.trainer.prompt_values import decoded
+from trainer_hooks.trainer.prompt_values import column_of, decoded
+
+logger = logging.getLogger(__name__)
 
 # Matches calls of `strftime_now`, through which chat templates get the current date.
 _TODAY = re.compile(r"""strftime_now\(\s*(?P<quote>["'])(?P<form>.*?)(?P=quote)\s*\)""")
@@ -112,7 +115,7 @@ class PromptData:
     """An endless source of prompt batches, each prompt as a group of `n_samples_per_prompt` samples.
 
     Args:
-        path: A file that `prompt_files.py` reads. `FILE@[0:100]` selects a slice.
+        path: A file, folder or glob that `prompt_files.py` reads. `FILE@[0:100]` selects a slice.
         option: The flag that error messages name.
         tokenizer: Its chat template renders the prompts, with `template_kwargs`. None uses them as they are.
         shuffle: Whether to shuffle each epoch. The order depends only on `seed` and the epoch.
@@ -152,7 +155,7 @@ class PromptData:
         self.day = day or datetime.now()
         self.legacy_reading = legacy_reading
         self.prompts: list[Prompt] = []
-        content = hashlib.sha256()
+        content, answered = hashlib.sha256(), 0
         keys = [input_key, label_key] if label_key else [input_key]
         optional = [metadata_key, tool_key, *(metadata_columns or ())]
         takes_all = metadata_columns is None and not legacy_reading
@@ -177,6 +180,7 @@ class PromptData:
                 if tools:
                     options["tools"] = used["tools"] = _checked_tools(tools, tool_key, tokenizer, where)
                 text = _templated(value, input_key, tokenizer, options, where)
+                answered += isinstance(value, list) and value[-1]["role"] == "assistant"
             if isinstance(tools, list) or (tools and not legacy_reading):
                 metadata = {"tools": tools} | metadata
             further = [name for name in record if name not in (*keys, *optional)] if takes_all else metadata_columns
@@ -186,6 +190,10 @@ class PromptData:
         self._content = content.hexdigest()[:16]
         if not self.prompts:
             raise ValueError(f"{option} {path}: the file has no prompts")
+        if answered:
+            logger.warning(
+                "%s: %d prompts end with the assistant's message, which gives the answer away.", option, answered
+            )
         self._samples = 0
         self._groups = 0  # Prompts handed out so far, over all epochs.
 
@@ -258,7 +266,9 @@ def on_day(chat_template: str, day: datetime) -> str:
 
 def _value(record: Mapping[str, Any], key: str, option: str, where: str) -> Any:
     if key not in record:
-        raise ValueError(f"{where}: no key {key!r} ({option}); it has {', '.join(sorted(record)) or 'none'}")
+        inner = decoded(record.get(column := column_of(key)))
+        known = [f"{column}.{name}" for name in inner] if isinstance(inner, dict) else record
+        raise ValueError(f"{where}: no key {key!r} ({option}); it has {', '.join(sorted(known)) or 'none'}")
     return record[key]
 
 

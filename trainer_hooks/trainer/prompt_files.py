@@ -6,8 +6,10 @@ Any of them may be compressed with gzip. The records of every format go through 
 from __future__ import annotations
 
 import codecs
+import glob
 import gzip
 import json
+import logging
 import re
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,9 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from trainer_hooks.trainer.prompt_tables import SUFFIXES, read_table, respelled
-from trainer_hooks.trainer.prompt_values import conversation, is_empty
+from trainer_hooks.trainer.prompt_values import column_of, conversation, is_empty, nested_values
+
+logger = logging.getLogger(__name__)
 
 _SLICE = re.compile(r"(?P<path>.*)@\[(?P<start>-?\d*):(?P<stop>-?\d*)\]")
+_IN_FOLDER = re.compile(r"[^._].*\.(jsonl?|parquet|csv|tsv)(\.gz)?", re.IGNORECASE)
+_HELD_OUT = re.compile(r"(.*[\W_])?(test|eval|val(id|idation)?)[\W_]", re.IGNORECASE)
 _JSON = re.compile(rb'\s*(\{\s*["}]|\[\s*[{\]])')
 #: Files that were joined keep their byte order marks, and DOS ends a file with Ctrl-Z.
 _VALUE_START = re.compile(r"[^\s\ufeff\x1a]")
@@ -56,6 +62,16 @@ def split_slice(path: str | Path) -> tuple[str, slice]:
     return match["path"], slice(*bounds)
 
 
+def files_of(path: str | Path) -> list[str]:
+    """List the files that a file name, a folder or a glob stands for, sorted. A folder's subfolders do not count."""
+    name = split_slice(path)[0]
+    if Path(name).is_dir():
+        found = [str(file) for file in Path(name).iterdir() if _IN_FOLDER.fullmatch(file.name)]
+    else:
+        found = [name] if Path(name).exists() else glob.glob(name, recursive=True)
+    return sorted(file for file in found if Path(file).is_file())
+
+
 def read_records(
     path: str | Path,
     option: str,
@@ -65,10 +81,11 @@ def read_records(
     further: bool = True,
     legacy: bool = False,
 ) -> list[tuple[str, dict[str, Any]]]:
-    """Return each record of a file with its location for error messages, such as "--prompt-data FILE, line 3".
+    """Return each record of `files_of(path)` with its location for errors, such as "--prompt-data FILE, line 3".
 
     Args:
         keys: The columns that must not be empty, the prompt's first. They match in any case, as do the `optional` ones.
+            A key such as "a.b" is a column of that name, or else the field "b" of the column "a".
         further: Whether the other columns are needed too. If not, they may be missing from the records.
         legacy: Whether to skip the checks and corrections that 31bfec3 lacked, so that its runs keep their prompts.
 
@@ -76,12 +93,21 @@ def read_records(
         OSError: The file cannot be read.
         ValueError: The file is damaged or ambiguous, or a record is not an object or has an empty value.
     """
-    path, part = split_slice(path)
-    request = _Request(f"{option} {path}", part, keys, optional, further, legacy)
+    name, part = split_slice(path)
+    files = files_of(path) or [name]
+    if len({bool(_HELD_OUT.match(Path(file).name)) for file in files}) > 1:
+        logger.warning("%s %s mixes held-out files with others. A glob can choose among them.", option, name)
+    request = _Request(option, part if len(files) == 1 else slice(None), keys, optional, further, legacy)
+
+    def joined() -> Iterator[tuple[str, object]]:
+        for name in files:
+            request.source = f"{option} {name}"
+            with open(name, "rb") as file:
+                yield from _read(file, request, may_be_table=name.lower().removesuffix(".gz").endswith(SUFFIXES))
+
     try:
-        with open(path, "rb") as file:
-            records = _read(file, request, may_be_table=path.lower().removesuffix(".gz").endswith(SUFFIXES))
-            return [(where, _checked(record, where, request)) for where, record in records]
+        records = joined() if len(files) == 1 else _sliced(joined(), part)
+        return [(where, _checked(record, where, request)) for where, record in records]
     except (gzip.BadGzipFile, EOFError, zlib.error) as error:
         raise ValueError(f"{request.source}: the gzip file is damaged or incomplete: {error}") from error
     except OSError as error:
@@ -95,10 +121,12 @@ def _checked(record: object, where: str, request: _Request) -> dict[str, Any]:
         raise ValueError(f"{where}: a JSON object is needed, got {type(record).__name__}")
     if request.legacy:
         return record
-    names = respelled(list(record), [*request.keys, *request.optional])
-    if twice := [name for name in (*request.keys, *request.optional) if names.count(name) > 1]:
+    wanted = [*request.keys, *request.optional]
+    names = respelled(list(record), [*map(column_of, wanted), *wanted])
+    if twice := [name for name in wanted if names.count(name) > 1]:
         raise ValueError(f"{where}: two columns are called {twice[0]!r}; rename one")
     named = dict(zip(names, record.values(), strict=True))
+    named = nested_values(named, wanted) | named
     for key in filter(named.__contains__, request.keys):
         if is_empty(named[key]):
             raise ValueError(f"{where}: the column {key!r} is empty; fill it, or remove the row")
@@ -177,8 +205,9 @@ def _parquet_rows(file: BufferedReader, request: _Request) -> Iterator[tuple[str
 
 def _parquet_columns(types: dict[str, str], request: _Request) -> list[str] | None:
     """Choose the columns to read. Binary ones, such as images, and the index of pandas are read only by name."""
-    named = {name.casefold() for name in (*request.keys, *request.optional)}
-    if not request.keys or not {key.casefold() for key in request.keys} <= set(map(str.casefold, types)):
+    named = {name.casefold() for key in (*request.keys, *request.optional) for name in (key, column_of(key))}
+    there = set(map(str.casefold, types))
+    if not request.keys or not all({key, column_of(key)} & there for key in map(str.casefold, request.keys)):
         return None  # The error will list the columns that there are.
     further = {name for name, kind in types.items() if "binary" not in kind and not name.startswith("__index_level_")}
     return [name for name in types if name.casefold() in named or (request.further and name in further)]

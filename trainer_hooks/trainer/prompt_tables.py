@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from trainer_hooks.compat.stored_runs import legacy_conversation
+from trainer_hooks.trainer.prompt_values import column_of
 
 logger = logging.getLogger(__name__)
 
@@ -120,7 +121,7 @@ def _headers(lines: list[str], source: str, keys: Sequence[str]) -> list[_Header
         return sum(key in header.names for key in keys), -header.index, len(header.names)
 
     best = max(found, key=merit, default=None)
-    if best is None or (keys and keys[0] not in best.names):
+    if best is None or (keys and not {keys[0], column_of(keys[0])} & set(best.names)):
         columns = ", ".join(best.names)[:200] if best else "none"
         raise ValueError(
             f"{source}: no column {''.join(keys[:1])!r} (--input-key); a header row must name the columns, "

@@ -1,4 +1,4 @@
-"""Decode the lists and objects that a prompt file holds as text: JSON, or what Python and NumPy print."""
+"""Read the lists and objects in a prompt file, also from text: JSON, or what Python and NumPy print."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ast
 import json
 import math
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 
 #: Strings, which stay as they are, and the parts of NumPy's output that are not Python literals.
@@ -41,6 +42,25 @@ def decoded(value: object) -> object:
 
 def _as_literal(match: re.Match[str]) -> str:
     return {"string": match[0], "missing_comma": ",", "nan": "None"}.get(match.lastgroup or "", "")
+
+
+def column_of(key: str) -> str:
+    """Return the column in which a dotted key begins."""
+    return key.partition(".")[0]
+
+
+def nested_values(record: dict[str, object], keys: Iterable[str]) -> dict[str, object]:
+    """Return the values of the dotted `keys` that lead somewhere in `record`."""
+    found = {}
+    for key in keys:
+        value: object = record
+        for name in key.split("."):
+            if not isinstance(value := decoded(value), dict) or name not in value:
+                break
+            value = value[name]
+        else:
+            found[key] = value
+    return found
 
 
 def conversation(prompt: object, where: str) -> object:
