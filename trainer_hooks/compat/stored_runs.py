@@ -16,6 +16,16 @@ from pathlib import Path
 from typing import Any
 
 _TASK_FILES = {"prompt_data": "train.jsonl", "warmup_data": "warmup.jsonl", "eval_prompt_data": "evaluation.jsonl"}
+#: The defaults of the built-in task up to 5eb94af, whose checkpoints do not record them.
+_RECIPE: dict[str, Any] = dict(
+    num_rollout=70, rollout_batch_size=32, n_samples_per_prompt=8, num_steps_per_rollout=2, rollout_max_response_len=6,
+    micro_batch_size=64, lr=1e-3, warmup_steps=80, warmup_batch_size=64, warmup_lr=3e-3, lr_warmup_iters=5,
+    eps_clip_high=0.28, num_trainer_cells=2, rollout_max_requests=128,
+)  # fmt: skip
+_PPO_CHANGES = dict(
+    rollout_batch_size=256, n_samples_per_prompt=1, num_rollout=80, rollout_temperature=0.5, num_steps_per_rollout=8,
+    lr=8e-5, lr_decay_style="linear", critic_lr=1e-3,
+)  # fmt: skip
 
 
 def migrate_event(kind: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -31,6 +41,7 @@ def migrate_run_state(state: dict[str, Any], path: Path) -> None:
     """Add what earlier releases did not store to the contents of the `run.json` at `path`."""
     state["data"].setdefault("legacy_reading", True)  # Up to 31bfec3. The prompts of a run must not change.
     state.setdefault("kl_loss_type", "k1")  # The default up to 5eb94af.
+    state.setdefault("task_defaults", {"grpo": _RECIPE, "ppo": _RECIPE | _PPO_CHANGES})
     if "day" in state["data"]:
         return
     state["tool_key"] = ""  # That release ignored the tools column, and the prompts must not change.

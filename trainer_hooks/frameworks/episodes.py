@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 from argparse import Namespace
 from collections.abc import Iterable
@@ -11,10 +10,9 @@ from numbers import Real
 from pathlib import Path
 from typing import Any
 
+from trainer_hooks.failures import optional_file
 from trainer_hooks.frameworks.servers.staleness import flattened
 from trainer_hooks.stored_samples import store_samples
-
-logger = logging.getLogger(__name__)
 
 #: Episodes are long, so only the first ones of a rollout share its character budget.
 _SHOWN = 256
@@ -24,11 +22,9 @@ def record_episodes(args: Namespace, rollout_id: int, samples: Iterable[object])
     """Write the first samples of a rollout below --output-dir. A failure is only logged."""
     if not (directory := getattr(args, "dashboard_samples_dir", None)):
         return
-    try:
+    with optional_file(Path(directory)):  # A sample may hold anything, and this node may lack the directory.
         lines = [_line(args, sample) for sample in itertools.islice(flattened(samples), _SHOWN)]
         store_samples(Path(directory), rollout_id, lines)
-    except Exception as error:  # The user's code may put anything into a sample, and this node may lack the directory.
-        logger.warning("the dashboard gets no samples of rollout %d: %r", rollout_id, error)
 
 
 def _line(args: Namespace, sample: Any) -> dict[str, object]:

@@ -23,6 +23,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.patches import PatchError, patch
 from trainer_hooks.cells.supervision.hardware import near_driver
 from trainer_hooks.compat._adapters import host_keyword
+from trainer_hooks.failures import needed_directory, reject, reject_usage, suggestion
 from trainer_hooks.frameworks.ahead import use_rollouts_ahead
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, trainer_cell_problems, wants_megatron
 from trainer_hooks.frameworks.auth import choose_token
@@ -105,22 +107,24 @@ def launch(framework: Framework, argv: Sequence[str]) -> None:
     sys.argv = list(argv)
     sys.path.insert(0, os.path.dirname(os.path.abspath(argv[0])))
     source = Path(argv[0]).read_text()
-    if "execute_train" in source:
-        end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
-        with _explained(framework):
-            framework.submit(shlex.join(sys.argv[end + 1 :]))
-        del sys.argv[end:]
-    # The script would bypass the launcher and run SGLang.
-    elif "--" in argv or ("ray job submit" in source and framework.arguments not in source):
-        hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
-        raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
-    else:
-        with _explained(framework):
-            install(framework)
     try:
+        if "execute_train" in source:
+            end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
+            with _explained(framework):
+                framework.submit(shlex.join(sys.argv[end + 1 :]))
+            del sys.argv[end:]
+        # The script would bypass the launcher and run SGLang.
+        elif "--" in argv or ("ray job submit" in source and framework.arguments not in source):
+            hint = f"where it starts train.py, write -m trainer_hooks.{framework.name} train.py and our options"
+            raise SystemExit(f"{Path(argv[0]).name} does not call execute_train; {hint}")
+        else:
+            with _explained(framework):
+                install(framework)
         runpy.run_path(argv[0], run_name="__main__")
     except Exception as error:
-        # A program that calls `launch` itself gets the exception instead of being run again.
+        # A program that calls `launch` itself gets the exception instead of being ended or run again.
+        if isinstance(error, ConfigError) and _is_command(framework):
+            raise SystemExit(reject(error)) from None
         if _cell_runs and _is_command(framework):
             if isinstance(error, MoreGpus):
                 grow()
@@ -147,6 +151,7 @@ def install(framework: Framework) -> None:
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
             add_launcher_arguments(parser)
             seen.append(parser)
+            parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
         with _explained(framework):
@@ -189,7 +194,8 @@ def refuse_unknown(
     given = [text.partition("=")[0] for text in argv if text.startswith("--") and len(text) > 2]
     unknown = [option for option in given if not any(name.startswith(option.replace("_", "-")) for name in known)]
     if unknown:
-        raise ConfigError([f"{framework} does not know {', '.join(unknown)} and would ignore it"])
+        problem = f"{framework} does not know {', '.join(unknown)} and would ignore it"
+        raise ConfigError([problem + suggestion(unknown, known)])
 
 
 @adapted(host_keyword)
@@ -202,6 +208,11 @@ def use_trainer_cells(framework: Framework, args: argparse.Namespace) -> None:
     args.output_dir = args.output_dir or f"runs/{framework.name}-{time.strftime('%Y%m%d-%H%M%S')}"
     args.dashboard_samples_dir = os.path.abspath(f"{args.output_dir}/samples")  # Ray's actors may start elsewhere.
     _cell_runs.append(copy.copy(args))
+    try:
+        with needed_directory("--output-dir", args.output_dir):
+            pass
+    except OSError as error:
+        raise ConfigError([str(error)]) from None
     resumes = prepare_resume(args)
     _keep_wandb_run(args, resumes)
     if resumes and _is_command(framework) and not framework.keeps_gpus():

@@ -12,6 +12,8 @@ import sys
 from collections.abc import Sequence
 
 from megatron_rollout import __version__
+from trainer_hooks.failures import reject
+from trainer_hooks.trainer.waiting import waiting_for
 
 os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")  # Otherwise every worker runs uv again.
 os.environ.setdefault("RAY_ENABLE_AUTO_CONNECT", "0")  # Otherwise a late cell restart starts a second Ray node.
@@ -23,16 +25,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        from trainer_hooks.trainer.options import parse_args
-        from trainer_hooks.trainer.setup import prepare
+        with waiting_for(lambda: "this process to import its libraries and to read the model, prompts and reward"):
+            from trainer_hooks.trainer.options import parse_args
+            from trainer_hooks.trainer.setup import prepare
 
-        try:
-            job = prepare(parse_args(argv))
-        except (OSError, ValueError) as error:
-            print("\n".join(f"error: {line}" for line in str(error).splitlines()), file=sys.stderr)
-            return 2
-        from trainer_hooks.trainer.loop import run
-
+            try:
+                job = prepare(parse_args(argv))
+            except (OSError, ValueError) as error:
+                return reject(error)
+            from trainer_hooks.trainer.loop import run
         return run(job)
     except KeyboardInterrupt:
         print("interrupted; everything was ended", file=sys.stderr)

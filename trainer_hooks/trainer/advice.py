@@ -4,15 +4,104 @@ from __future__ import annotations
 
 import argparse
 import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from trainer_hooks.trainer.data import PromptData, Sample, prompt_ids, response_text
+from trainer_hooks.trainer.rewards import by_type
 
 logger = logging.getLogger(__name__)
 
+_GRADED_LABELS = 16
+#: The number of consecutive rollouts without a signal that gets a warning.
+_PATIENCE = 3
+
 
 def warn_about_options(args: argparse.Namespace) -> None:
-    """Warn about options that work against their purpose."""
+    """Warn about options that have no effect, or that keep the policy from learning. The defaults must be filled in."""
+    estimator, single = args.advantage_estimator, args.num_steps_per_rollout == 1
+    for names, is_ignored, when in (
+        ("gamma", estimator not in ("ppo", "reinforce_plus_plus"), f"with {estimator}"),
+        ("disable-grpo-std-normalization", estimator != "grpo", f"with {estimator}"),
+        ("min-lr lr-decay-iters", args.lr_decay_style == "constant", "with --lr-decay-style constant"),
+        ("kl-loss-type", not (args.kl_coef or args.kl_loss_coef or args.use_kl_loss), "without a KL term"),
+        ("micro-batch-size", args.use_dynamic_batch_size, "with --use-dynamic-batch-size"),
+        ("global-batch-size", args.use_dynamic_global_batch_size, "with --use-dynamic-global-batch-size"),
+        ("eps-clip eps-clip-high eps-clip-c", single and not args.use_rollout_logprobs, "with one step per rollout"),
+        ("value-clip", single, "with one step per rollout"),
+    ):
+        for name in names.split():
+            if is_ignored and name.replace("-", "_") in args.given:
+                logger.warning("--%s has no effect %s.", name, when)
+    if unknown := [token for token in args.rollout_stop_token_ids if not 0 <= token < args.vocab_size]:
+        logger.warning("--rollout-stop-token-ids %d has no effect, because the model has no such token.", unknown[0])
     if args.kl_loss_coef and args.kl_loss_type == "k1":
+        began = "" if "kl_loss_type" in args.given else ", with which this run began"
         logger.warning(
-            "The KL loss uses k1%s. Its gradient does not depend on the reference, so it only adds noise. "
-            "Pass --kl-loss-type low_var_kl.",
-            "" if "kl_loss_type" in args.given else ", with which this run began",
+            "The KL loss uses k1%s. It only adds noise to the gradient. Pass --kl-loss-type low_var_kl.", began
         )
+    if args.lr == 0 or 0 < args.num_rollout <= args.num_critic_only_steps:
+        logger.warning("The policy cannot learn with %s.", "that many --num-critic-only-steps" if args.lr else "--lr 0")
+    if args.rollout_temperature == 0 or args.rollout_top_k == 1:
+        logger.warning("Greedy rollouts give every prompt one response, so nothing is explored. Sample instead.")
+    if args.n_samples_per_prompt == 1 and estimator in ("grpo", "reinforce_plus_plus_baseline"):
+        logger.warning("With --n-samples-per-prompt 1, the baseline cancels every reward. Give 2 or more.")
+    if estimator == "reinforce_plus_plus" and not args.normalize_advantages:
+        logger.warning("reinforce_plus_plus has no baseline without --normalize-advantages.")
+
+
+def warn_about_prompts(args: argparse.Namespace, tokenizer: Any, data: PromptData) -> None:
+    """Count the prompts that fill the context, and let a built-in reward grade some labels as if they were responses."""
+    limit, prompts = args.rollout_max_context_len, data.prompts
+    long = (one.prompt for one in prompts if len(one.prompt.encode()) + 1 >= limit)  # A token has at least one byte.
+    if count := sum(len(prompt_ids(tokenizer, text)) >= limit for text in long):
+        problem = f"{count} of {len(prompts)} prompts leave no room for a response, and cannot earn a reward"
+        logger.warning("%s: %s. Remove them, or raise --rollout-max-context-len %d.", data.option, problem, limit)
+    for prompt in () if args.custom_rm_path else prompts[:: -(-len(prompts) // _GRADED_LABELS)]:
+        sample = prompt.sample(0, 0)
+        answer = prompt.label[0] if isinstance(prompt.label, list) and prompt.label else prompt.label
+        ids = [] if answer is None or isinstance(answer, dict) else prompt_ids(tokenizer, str(answer))
+        sample.response = response_text(tokenizer, ids[: args.rollout_max_response_len])
+        if (reward := by_type(args, sample)) < 1:
+            remedy = "Check --label-key, --rollout-max-response-len and the tokenizer."
+            if isinstance(answer, dict) and answer:
+                remedy = f"Give --label-key one of {', '.join(f'{args.label_key}.{key}' for key in answer):.200}."
+            logger.warning("%s: repeating the label %.80r earns only %g. %s", data.option, prompt.label, reward, remedy)
+            return
+
+
+class SignalWatch:
+    """Warns when the rewards of consecutive rollouts favor no response, and again after 10 and 100 times as many."""
+
+    def __init__(self, total: int) -> None:
+        self._patience = min(_PATIENCE, total)
+        self._rewards: set[float] = set()
+        self._rollouts = 0
+
+    def see(self, samples: Sequence[Sample], data: Mapping[str, Any]) -> None:
+        """Take a rollout's samples and their batch, whose `rewards` are relative if the estimator uses groups."""
+        # The advantages would hide the lack of a signal behind a critic's errors or a KL penalty.
+        rewards = {reward for reward, mask in zip(data["rewards"], data["loss_masks"], strict=True) if any(mask)}
+        self._rollouts = (self._rollouts if len(self._rewards | rewards) <= 1 else 0) + (len(rewards) <= 1)
+        self._rewards = rewards
+        if self._rollouts in (self._patience, 10 * _PATIENCE, 100 * _PATIENCE):
+            shown = max(samples, key=lambda sample: sample.response_length > 0)
+            logger.warning(
+                "The reward favored no response in the last %d rollouts, so it teaches nothing. %s "
+                "For example, the response %r with the label %.80r got %g.",
+                self._rollouts, _cause(samples), shown.response[-200:], shown.label, shown.reward,
+            )  # fmt: skip
+
+
+def _cause(samples: Sequence[Sample]) -> str:
+    answered = [sample for sample in samples if sample.response_length and not sample.remove_sample]
+    groups = {sample.group_index for sample in answered}
+    if not answered:
+        return "No response is trained: the prompts fill the context, or the reward removes the samples."
+    if len({(sample.group_index, sample.response) for sample in answered}) == len(groups) < len(answered):
+        return "The responses to each prompt are identical: the policy has converged, or the temperature is too low."
+    if max(sample.reward for sample in answered) > 0:
+        return "All responses to a prompt get the same reward: the task is too easy, or the reward too coarse."
+    if all(sample.status == Sample.Status.TRUNCATED for sample in answered):
+        return "Every response is cut off: raise --rollout-max-response-len, or apply the chat template."
+    return "No response earns a reward: the reward expects another format, or the task is too hard."

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 #: The driver's state. It is written last, so its presence marks a checkpoint as complete.
 STATE = "run.json"
 #: The options whose defaults have changed. The state records them, and a resumed run keeps them unless they are given.
-KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type"})
+KEPT_OPTIONS = frozenset({"tool_key", "kl_loss_type", "task_defaults"})
 _FIELDS = {"run": str, "shards": str, "rollout_id": int, "version": int, "data": dict, "steps": dict, "files": dict}
 _DIMENSIONS = ("num_layers", "hidden_size", "ffn_hidden_size", "num_attention_heads", "num_query_groups", "vocab_size")
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import random
-import sys
-import traceback
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+
+import ray
 
 from megatron_rollout.patches import PatchError, patched
 from trainer_hooks.cells.quorum import NoLiveCells, Step
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.failures import save_traceback
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
@@ -31,6 +31,7 @@ from trainer_hooks.trainer.rollout import (
 )
 from trainer_hooks.trainer.runtime import Runtime
 from trainer_hooks.trainer.setup import Job
+from trainer_hooks.trainer.waiting import waiting_for
 
 
 def run(job: Job) -> int:
@@ -42,12 +43,12 @@ def run(job: Job) -> int:
         try:
             with ExitStack() as started:
                 _hide_worker_deaths(started)
-                train(job, Runtime(args, started), report)
-        except Exception as error:  # Print one line and keep the traceback in a file.
-            log = Path(args.output_dir) / "error.log"
-            with suppress(OSError):  # The original error may be a full disk.
-                log.write_text("".join(traceback.format_exception(error)))
-            print(f"error: {first_line(error)} (details: {log})", file=sys.stderr)
+                cells = "the cells to get their resources, import torch and megatron-core, and load the model"
+                with waiting_for(lambda: cells if ray.is_initialized() else "Ray to start"):
+                    runtime = Runtime(args, started)
+                train(job, runtime, report)
+        except Exception as error:
+            report.note(f"error: {first_line(error)}{save_traceback(error, args.output_dir)}")
             return 1
     report.summary()
     return 0
@@ -145,6 +146,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         compact(samples)
         data = convert_samples_to_train_data(args, samples)
         report.add(rollout_metrics(data))
+        report.signal.see(samples, data)
     with report.phase("freeze"):
         data, frozen = freeze(args, runtime.groups, data)
         report.add(frozen)

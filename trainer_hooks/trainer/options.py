@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from safetensors import SafetensorError
 
@@ -25,11 +25,13 @@ from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.packing import packing_problems
 from trainer_hooks import arguments
 from trainer_hooks.arguments import BACKENDS, add_cell_arguments, add_engine_arguments, amount, fraction, out_of_range
+from trainer_hooks.failures import reject_usage
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.data import split_slice
+from trainer_hooks.trainer.prompt_files import files_of
 from trainer_hooks.trainer.rewards import REWARDS
 from trainer_hooks.trainer.step.advantages import ADVANTAGE_ESTIMATORS
 from trainer_hooks.trainer.step.losses import KL_LOSS_TYPES
+from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE
 from trainer_hooks.trainer.tiny_checkpoint import KINDS
 
 share = Number(float, "in (0, 1]", lambda x: 0 < x <= 1)
@@ -56,21 +58,16 @@ def json_object(text: str) -> dict[str, Any]:
     return value
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        """Print the error in one line, without argparse's usage text."""
-        self.exit(2, f"error: {message}\n")
-
-
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of the built-in trainer, with the advanced option groups last."""
-    parser = _Parser(
+    parser = argparse.ArgumentParser(
         prog="python -m trainer_hooks.trainer",
         usage="%(prog)s [OPTION ...]",
         description="RL post-training with Megatron rollouts on independent DP cells. Without data and checkpoint it "
         "trains a tiny model on a built-in task, which also works on the CPU.",
         formatter_class=partial(argparse.HelpFormatter, max_help_position=44),
     )
+    parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
     _add_model_and_data(parser)
     _add_rollout(parser)
     _add_training(parser)
@@ -88,10 +85,10 @@ def _add_model_and_data(parser: argparse.ArgumentParser) -> None:
     policy = "Directory or Hub name of the initial policy (default: a tiny model)."
     add("--hf-checkpoint", _checkpoint, policy, metavar="MODEL")
     add("--model-family", tuple(KINDS), "Architecture of the built-in tiny model.", "qwen3")
-    add("--prompt-data", str, "JSONL, JSON, Parquet, CSV or TSV. FILE@[0:100] is a slice (default: built-in).")
+    add("--prompt-data", str, "JSONL, Parquet or CSV file, folder or glob. FILE@[0:9] is a slice (default: built-in).")
     add("--eval-prompt-data", str, "Held-out prompt file, decoded greedily before and after training.")
     add("--input-key", str, "Field that holds the prompt.", "input", needs="--prompt-data")
-    add("--label-key", str, "Field that holds the label for the reward.", needs="--prompt-data")
+    add("--label-key", str, "Field that holds the reward's label. A.B is nested.", needs="--prompt-data")
     add("--metadata-key", str, "Field that holds extra data for the reward.", "metadata", needs="--prompt-data")
     further = "Further fields that the reward gets in its metadata (default: all). Without names, it gets none."
     add("--metadata-columns", str, further, nargs="*", metavar="NAME", needs="--custom-rm-path")
@@ -262,6 +259,7 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
         args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
+    args.task_defaults = {"grpo": RECIPE, "ppo": PPO_RECIPE}  # A checkpoint replaces them with its own.
     args.use_critic = args.use_critic or args.advantage_estimator == "ppo"
     for name in (*(f"rollout_{n}" for n in _LAYOUT[:2]), *(f"critic_{n}" for n in _LAYOUT)):
         if name not in args.given:
@@ -321,8 +319,8 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
             yield f"{action.option_strings[0]} is empty: name a directory"
     for name in ("prompt_data", "eval_prompt_data", "warmup_data"):
         path = getattr(args, name)
-        if path is not None and not Path(split_slice(path)[0]).is_file():
-            yield f"--{name.replace('_', '-')} {path}: no such file"
+        if path is not None and not files_of(path):
+            yield f"--{name.replace('_', '-')} {path}: no such file, and no folder or glob of prompt files"
     if args.load and not Path(args.load).is_dir():
         yield f"--load {args.load}: no such directory"
     if args.hf_checkpoint is None and args.prompt_data is not None:
@@ -447,11 +445,6 @@ def _layout(args: argparse.Namespace) -> Iterator[str]:
             )
         if transport != "reshard":
             yield f"--refit-transport {transport} is for separate processes, not for --colocate"
-        if args.num_rollout_cells not in (None, args.num_trainer_cells):
-            yield (
-                f"--colocate: each trainer cell is its own rollout cell, but --num-rollout-cells is "
-                f"{args.num_rollout_cells} and --num-trainer-cells {args.num_trainer_cells}"
-            )
     if args.num_gpus_per_actor < 1:  # NCCL rejects two ranks on one GPU.
         sharing = f"--num-gpus-per-actor {args.num_gpus_per_actor:g}"
         if max(ranks, tp * pp) > 1:

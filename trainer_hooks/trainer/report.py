@@ -7,7 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,9 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
 from megatron_rollout.tracing import span
+from trainer_hooks.failures import optional_file
 from trainer_hooks.stored_samples import store_samples
+from trainer_hooks.trainer.advice import SignalWatch
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.data import Sample
@@ -43,11 +45,12 @@ class Report:
         self.console = Console(stderr=True)
         self.rows: list[dict[str, Any]] = []
         self.evaluations: list[dict[str, Any]] = []
-        if self.path.exists():
-            whole, newline, _ = self.path.read_text().rpartition("\n")  # A crash may have left a partial line.
-            self.path.write_text(whole + newline)
-            for row in map(json.loads, whole.splitlines()):
-                self._keep(row)
+        self.signal = SignalWatch(total)
+        # A crash or a full disk may have left a partial line, which the next write replaces.
+        whole = b"".join(self.path.read_bytes().rpartition(b"\n")[:2]) if self.path.exists() else b""
+        self._size, self._unwritten = len(whole), ""
+        for row in map(json.loads, whole.splitlines()):
+            self._keep(row)
         self._row: dict[str, Any] = {}
         self._started = time.monotonic()
         self.bar = Progress(
@@ -109,7 +112,8 @@ class Report:
             }
             for sample in samples
         ]
-        store_samples(self.directory / "samples", rollout_id, lines)
+        with optional_file(directory := self.directory / "samples"):
+            store_samples(directory, rollout_id, lines)
 
     def end(self, *, tokens: int, version: int) -> float:
         """Write the row, and return the generation throughput in tokens/s, given the `tokens` generated."""
@@ -134,7 +138,8 @@ class Report:
 
     def note(self, text: str) -> None:
         """Print a line to stderr without disturbing the progress bar."""
-        self.console.print(text, highlight=False, markup=False, soft_wrap=True)
+        with suppress(OSError):  # It may be a file on a full disk.
+            self.console.print(text, highlight=False, markup=False, soft_wrap=True)
 
     def _keep(self, row: dict[str, Any]) -> None:
         """Keep a row for the summary, dropping the rows that a rollback has superseded."""
@@ -145,8 +150,11 @@ class Report:
 
     def _write(self, row: dict[str, Any]) -> None:
         self._keep(row)
-        with open(self.path, "a") as file:
-            file.write(json.dumps(row, allow_nan=False, default=float) + "\n")
+        self._unwritten += json.dumps(row, allow_nan=False, default=float) + "\n"
+        with optional_file(self.path), open(self.path, "a") as file:
+            file.truncate(self._size)
+            print(self._unwritten, end="", file=file, flush=True)
+            self._size, self._unwritten = self._size + len(self._unwritten), ""
 
     # -- final summary -------------------------------------------------------------------------------------------------
 
@@ -167,8 +175,11 @@ class Report:
         for phase in _PHASES:
             spent = sum(r.get(f"seconds/{phase}", 0.0) for r in self.rows)
             table.add_row(f"share of {phase}", "", f"{spent / total:.1%}")
-        Console().print(table)
-        Console().print(f"metrics: {self.path}\nplot:    {self.plot()}", highlight=False, soft_wrap=True)
+        files = f"metrics: {self.path}"
+        with optional_file(self.directory / "run.png"):
+            files += f"\nplot:    {self.plot()}"
+        with suppress(OSError):
+            Console().print(table, files, highlight=False, markup=False, soft_wrap=True)
 
     def plot(self) -> Path:
         """Plot reward, loss, logprob mismatch and phase times to a PNG file, and return its path."""

@@ -16,8 +16,9 @@ from megatron_rollout.device import gpu_count, on_gpu
 from megatron_rollout.directories import claim, lock, set_aside
 from megatron_rollout.flags import field_values
 from megatron_rollout.model.hf_config import read_architecture
+from trainer_hooks.failures import needed_directory
 from trainer_hooks.faults import parse_fault
-from trainer_hooks.trainer.advice import warn_about_options
+from trainer_hooks.trainer.advice import warn_about_options, warn_about_prompts
 from trainer_hooks.trainer.checkpoint_files import (
     KEPT_OPTIONS,
     check_checkpoints,
@@ -31,7 +32,7 @@ from trainer_hooks.trainer.options import model_problems, processes, rollout_ran
 from trainer_hooks.trainer.rewards import RewardProcess, check_types
 from trainer_hooks.trainer.step.driver import OptimizerSpec, TrainSpec
 from trainer_hooks.trainer.step.losses import PolicyLossConfig
-from trainer_hooks.trainer.task import PPO_RECIPE, RECIPE, make_task, task_files, task_options
+from trainer_hooks.trainer.task import make_task, task_files, task_options
 
 
 @dataclass
@@ -64,6 +65,9 @@ def prepare(args: argparse.Namespace) -> Job:
         # With --load, nothing is written to the run's directories until every check has passed.
         if args.load is None:
             lock_directories(args, opened)
+        else:
+            saved = loaded_state(args)
+            vars(args).update({name: saved[name] for name in saved.keys() & (KEPT_OPTIONS - args.given)})
         tries_task = args.hf_checkpoint is None and args.load is not None and not _has_own_task(args)
         if args.hf_checkpoint is None:
             use_task(args, Path(scratch) if tries_task else None)
@@ -71,9 +75,6 @@ def prepare(args: argparse.Namespace) -> Job:
         count_steps(args)
         check_cells(args)
         add_dimensions(args)
-        if args.load is not None:
-            saved = loaded_state(args)
-            vars(args).update({name: saved[name] for name in saved.keys() & KEPT_OPTIONS - args.given})
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
@@ -85,11 +86,13 @@ def prepare(args: argparse.Namespace) -> Job:
         if args.load is not None:
             lock_directories(args, opened)
         if tries_task:
-            make_task(task, seed=args.seed, kind=args.model_family)
+            _write_task(args, task)
         if not goes_on(args):
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
         warn_about_options(args)
+        for data in filter(None, (prompts, held_out)):
+            warn_about_prompts(args, tokenizer, data)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup, opened.pop_all())
 
 
@@ -107,16 +110,13 @@ def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
             continue
         option = f"--{name.replace('_', '-')}"
         try:
-            os.makedirs(directory, exist_ok=True)
-            with tempfile.TemporaryFile(dir=directory):
-                pass
-            if name == "save_hf":
-                check_target(args)
-            opened.enter_context(lock(Path(directory)))
+            with needed_directory(option, directory):
+                os.makedirs(directory, exist_ok=True)
+                if name == "save_hf":
+                    check_target(args)
+                opened.enter_context(lock(Path(directory)))
         except BlockingIOError:
             raise OSError(f"{option}: another run is writing {directory}") from None
-        except OSError as error:
-            raise type(error)(f"{option} {directory}: cannot be written: {error.strerror}") from error
         locked.add(os.path.realpath(directory))
 
 
@@ -135,14 +135,19 @@ def _has_own_task(args: argparse.Namespace) -> bool:
     return goes_on(args) and (Path(args.output_dir) / "task").is_dir()
 
 
+def _write_task(args: argparse.Namespace, directory: Path) -> dict[str, str]:
+    with needed_directory("--output-dir", directory.parent):
+        return make_task(directory, seed=args.seed, kind=args.model_family)
+
+
 def use_task(args: argparse.Namespace, parent: Path | None = None) -> None:
     """Set the options that were not given to those of the built-in task.
 
     The task is written under `parent`, by default the output directory. A resumed run keeps the files that it has.
     """
     task = Path(parent or args.output_dir) / "task"
-    options = task_options(task) if _has_own_task(args) else make_task(task, seed=args.seed, kind=args.model_family)
-    options |= PPO_RECIPE if args.use_critic else RECIPE
+    options = task_options(task) if _has_own_task(args) else _write_task(args, task)
+    options |= args.task_defaults["ppo" if args.use_critic else "grpo"]
     given = set(args.given)
     if args.custom_rm_path:
         given.add("rm_type")
@@ -163,6 +168,11 @@ def count_cells(args: argparse.Namespace) -> None:
         ValueError: The GPUs cannot be divided into whole cells, or there are too few.
     """
     args.num_trainer_cells = _cells(args.num_trainer_cells, args.trainer_cell_size, "actor", args.actor_num_gpus) or 1
+    if args.colocate and args.num_rollout_cells not in (None, args.num_trainer_cells):
+        raise ValueError(
+            f"--colocate: each trainer cell is its own rollout cell, but --num-rollout-cells is "
+            f"{args.num_rollout_cells} and --num-trainer-cells {args.num_trainer_cells}"
+        )
     if args.rollout_backend == "sglang":
         args.num_rollout_cells = len(args.rollout_external_engine_addrs)
     else:

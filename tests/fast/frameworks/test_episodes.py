@@ -27,4 +27,4 @@ def test_the_first_samples_of_nested_groups_are_stored(tmp_path):
 
 def test_a_node_without_the_directory_only_warns(tmp_path, caplog):
     record_episodes(Namespace(dashboard_samples_dir=tmp_path / "run/samples"), 7, [_sample(0, 1)])
-    assert "the dashboard gets no samples of rollout 7" in caplog.text and not any(tmp_path.iterdir())
+    assert "cannot be written" in caplog.text and not any(tmp_path.iterdir())

@@ -50,7 +50,7 @@ def refuse(capsys: pytest.CaptureFixture[str], *argv: str) -> list[str]:
         status = stopped.code  # type: ignore[assignment]
     assert status == 2
     assert not ray.is_initialized()
-    lines = capsys.readouterr().err.splitlines()
+    lines = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("waiting for ")]
     assert all(line.startswith("error: ") for line in lines), lines
     return lines
 

@@ -11,7 +11,6 @@ import contextlib
 import os
 import re
 import sys
-import traceback
 from argparse import Namespace
 from pathlib import Path
 from typing import NoReturn
@@ -20,6 +19,7 @@ from megatron_rollout.patches import require
 from trainer_hooks.cells.quorum import NoLiveCells
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.train_group import StepFailed
+from trainer_hooks.failures import save_traceback
 from trainer_hooks.frameworks.checkpoints.resume import History
 from trainer_hooks.log import iter_events
 
@@ -60,12 +60,7 @@ def restart(args: Namespace, error: Exception) -> NoReturn:
         SystemExit: There is no checkpoint, or --max-run-restarts is used up. The message says what to do.
     """
     log = Path(args.output_dir, "events.jsonl")
-    details = Path(args.output_dir, "error.log")
-    with contextlib.suppress(OSError):
-        details.parent.mkdir(parents=True, exist_ok=True)
-        with details.open("a") as file:
-            traceback.print_exception(error, file=file)
-    failure = f"The run failed: {fatal_loss(error)} (traceback: {details})."
+    failure = f"The run failed: {fatal_loss(error)}{save_traceback(error, args.output_dir)}."
     history = History(iter_events(log) if log.exists() else ())
     if (rollout := history.resume_point(args)) is None:
         raise SystemExit(f"error: {failure} {history.explain_loss(args)}")

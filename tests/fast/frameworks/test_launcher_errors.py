@@ -1,0 +1,58 @@
+"""The launcher's command ends a mistake with one line and status 2, as the built-in trainer does."""
+
+import argparse
+import sys
+import types
+
+import pytest
+
+from megatron_rollout.config import ConfigError
+from trainer_hooks.frameworks import launch as launcher
+
+
+@pytest.fixture
+def launch(tmp_path, monkeypatch):
+    """Return a function that launches a script whose framework ignores unknown options, or if `strict` rejects them."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("from fake_host import parse_args\nparse_args()\n")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "trainer_hooks.fake"])
+    monkeypatch.setattr(launcher, "trainer_cell_problems", lambda args: [])
+    monkeypatch.setattr(launcher, "_cell_runs", [])
+
+    def run(options, strict=False):
+        def parse_args(add_custom_arguments=None):
+            parser = add_custom_arguments(argparse.ArgumentParser())
+            return parser.parse_args() if strict else parser.parse_known_args()[0]
+
+        monkeypatch.setitem(sys.modules, "fake_host", module := types.ModuleType("fake_host"))
+        module.parse_args = parse_args
+        parsers = None if strict else list
+        framework = launcher.Framework("fake", "fake_host", print, lambda args: [], print, parsers, cells="unused")
+        launcher.launch(framework, ["train.py", *options.split()])
+
+    return run
+
+
+@pytest.mark.parametrize("strict", [False, True], ids=["as slime", "as Miles"])
+@pytest.mark.parametrize(
+    ("options", "part"),
+    [
+        ("--num-trainer-cell_s=2", "; did you mean --num-trainer-cells?"),
+        ("--nothing-like-it", "; --help lists the options"),
+        ("--rollout-backend megatorn", "invalid choice: 'megatorn'"),
+        ("--num-trainer-cells 2 --output-dir train.py/run", "cannot be written: Not a directory; choose a writable"),
+    ],
+)
+def test_a_mistake_gets_one_line(launch, capsys, options, part, strict):
+    with pytest.raises(SystemExit) as ended:
+        launch(options, strict)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert ended.value.code == 2 and line.startswith("error: ") and part in line
+
+
+def test_a_program_that_calls_the_launcher_gets_the_exception(launch, monkeypatch):
+    monkeypatch.setattr(sys, "orig_argv", ["python", "program.py"])
+    with pytest.raises(ConfigError, match="does not know --nothing-like-it"):
+        launch("--nothing-like-it")

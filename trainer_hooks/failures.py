@@ -1,0 +1,78 @@
+"""How the built-in trainer and the launchers report a failure, and which failed writes they outlast."""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import logging
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NoReturn
+
+from megatron_rollout.flags import ConfigError
+
+logger = logging.getLogger(__name__)
+_reported: set[Path] = set()
+
+
+def reject(error: Exception) -> int:
+    """Print one line for each problem with a command's options or inputs, and return the exit status."""
+    for line in error.problems if isinstance(error, ConfigError) else str(error).splitlines():
+        print(f"error: {line}", file=sys.stderr)
+    return 2
+
+
+def reject_usage(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+    """Exit with one line instead of argparse's usage text. This replaces `parser.error`."""
+    if message.startswith("unrecognized arguments"):
+        message += suggestion(message.split(), parser._option_string_actions)
+    raise SystemExit(reject(ValueError(message)))
+
+
+def suggestion(words: Iterable[str], known: Iterable[str]) -> str:
+    """Return the end of a message about unknown options, which names the `known` ones that resemble them."""
+    options = (word.partition("=")[0].replace("_", "-") for word in words if word.startswith("--"))
+    similar = [name for option in options for name in difflib.get_close_matches(option, known, 1, 0.8)]
+    return f"; did you mean {', '.join(similar)}?" if similar else "; --help lists the options"
+
+
+@contextmanager
+def needed_directory(option: str, directory: str | Path) -> Iterator[None]:
+    """Check that `directory` is writable, without creating it. Give that failure, or one in the block, a remedy."""
+    try:
+        path = Path(directory).absolute()
+        tempfile.TemporaryFile(dir=next(own for own in (path, *path.parents) if own.exists())).close()
+        yield
+    except Exception as error:
+        if not isinstance(error, OSError) and "(os error" not in str(error):  # As safetensors and tokenizers say it.
+            raise
+        kind, cause = (type(error), error.strerror) if isinstance(error, OSError) else (OSError, str(error))
+        raise kind(
+            f"{option} {directory}: cannot be written: {cause}; choose a writable directory with room"
+        ) from error
+
+
+@contextmanager
+def optional_file(path: Path) -> Iterator[None]:
+    """Guard the writing of something that the run can do without. Only its first failure is reported."""
+    try:
+        yield
+    except Exception as error:
+        if path not in _reported:
+            _reported.add(path)
+            logger.warning("%s cannot be written, but the run does not need it: %r", path, error)
+
+
+def save_traceback(error: BaseException, output_dir: str) -> str:
+    """Append a traceback to the run's error.log, and return the words that refer to it, or "" if that failed."""
+    path = Path(output_dir, "error.log")
+    with optional_file(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            traceback.print_exception(error, file=file)
+        return f" (details: {path})"
+    return ""
