@@ -1,12 +1,13 @@
-"""The supervisor's I/O with a router: sglang-router, or Miles' own."""
+"""The supervisor's I/O with a router, which is sglang-router or Miles' own, and with its clients."""
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import multiprocessing
 import multiprocessing.connection
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from multiprocessing.process import BaseProcess
@@ -14,7 +15,7 @@ from typing import Any
 
 import httpx
 
-from megatron_rollout.patches import patched
+from megatron_rollout.patches import patch, patched
 from trainer_hooks.frameworks.auth import _uses_miles_router, token_of
 from trainer_hooks.frameworks.servers.actors import Background
 
@@ -28,6 +29,28 @@ class RouterProcess:
     process: BaseProcess
     run: Callable[[Namespace], object]
     options: Namespace
+
+
+def extend_retries(args: Namespace) -> None:
+    """Make sglang-router retry for 5 s instead of 0.4 s, unless the user has chosen. It may choose the dead server again."""
+    if (vars(args).get("router_retry_max_retries"), vars(args).get("router_retry_max_backoff_ms")) == (5, 30_000):
+        args.router_retry_max_retries, args.router_retry_max_backoff_ms = 12, 1000
+
+
+def hold_requests(wait: Callable[[Any], Awaitable[None]]) -> None:
+    """Make the asynchronous HTTP clients of this process await `wait(url)` before each request."""
+
+    def hold(client: str, method: str, url_of: Callable[..., object]) -> None:
+        async def send_when_served(*given: object, **named: object) -> object:
+            await wait(url_of(*given, **named))
+            return await send(*given, **named)
+
+        if importlib.util.find_spec(client.partition(".")[0]):
+            send = patch(client, method, send_when_served, reason="Requests wait for a new server or router.")
+
+    for client in ("httpx.AsyncClient", "httpx2.AsyncClient"):
+        hold(client, "send", lambda _, request, **options: request.url)
+    hold("aiohttp.ClientSession", "_request", lambda session, method, str_or_url, **_: session._build_url(str_or_url))
 
 
 @contextlib.contextmanager
@@ -121,8 +144,10 @@ class HttpRouter:
         return worker
 
     def _change_list(self, add: Sequence[str], remove: Sequence[str]) -> set[str]:
-        """Use the routes of Miles' router and of old sglang-routers. Only their health checks remove a worker."""
+        """Use the routes of Miles' router and of old sglang-routers. One that the user runs may not remove workers."""
         self._left_to_health_check = (self._left_to_health_check | set(remove)) - set(add)
+        for url in remove:
+            self._http.post("/remove_worker", params={"url": url})
         for url in add:
             self._http.post("/add_worker", params={"url": url})
         return set(self._http.get("/list_workers").raise_for_status().json()["urls"]) - self._left_to_health_check
