@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
+import functools
+import json
 import time
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
@@ -19,6 +22,7 @@ from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import JSONReply, RequestModel
 from megatron_rollout.http.sglang import version_name
+from megatron_rollout.model.vision.config import read_vision_config
 
 Handler = Callable[[Frontend, Request], Awaitable[Response]]
 # A route is (HTTP methods, paths, handler). Several methods or paths are separated by spaces.
@@ -46,11 +50,37 @@ async def health_generate(frontend: Frontend, request: Request) -> Response:
 
 async def server_info(frontend: Frontend, request: Request) -> Response:
     """Describe the model and the server with SGLang's field names."""
-    from megatron_rollout.device import nccl_version  # Imported late so that this module loads without torch.
+    return JSONReply(_server_facts(frontend))
+
+
+async def model_info(frontend: Frontend, request: Request) -> Response:
+    """Like `server_info`, with more about the model. slime would compare these fields of that route with its options."""
+    settings = frontend.settings
+    reasoning = "auto" if settings.separate_reasoning else None  # The tokenizer decides on the tags.
+    parsers = {"tool_call_parser": settings.tool_call_parser, "reasoning_parser": reasoning}
+    facts = await asyncio.to_thread(_checkpoint_facts, frontend.client.spec.hf_checkpoint)
+    return JSONReply(_server_facts(frontend) | facts | parsers | {"load_format": "auto"})
+
+
+@functools.cache
+def _checkpoint_facts(checkpoint: str) -> dict[str, Any]:
+    config, vision = {}, None
+    with contextlib.suppress(OSError, ValueError):
+        config = json.loads(Path(checkpoint, "config.json").read_text())
+        vision = read_vision_config(checkpoint)
+    names = {name: config.get(name) for name in ("model_type", "architectures")}
+    return names | {"has_image_understanding": vision is not None, "has_audio_understanding": False}
+
+
+def _server_facts(frontend: Frontend) -> dict[str, Any]:
+    from megatron_rollout.device import (
+        nccl_backend,
+        nccl_version,
+    )  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
     speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if spec.engine.draft_tokens else {}
-    known = {
+    return {
         "model_path": spec.hf_checkpoint,
         "tokenizer_path": spec.tokenizer_path or spec.hf_checkpoint,
         "served_model_name": frontend.model_name,
@@ -80,9 +110,9 @@ async def server_info(frontend: Frontend, request: Request) -> Response:
         "backend": "megatron",
         "plugin_version": __version__,
         "nccl_version": nccl_version(),
+        "nccl_backend": nccl_backend(),
         "true_on_policy": frontend.client.fingerprint if spec.engine.true_on_policy else None,
     }
-    return JSONReply(known)
 
 
 async def get_weight_version(frontend: Frontend, request: Request) -> Response:
@@ -318,7 +348,8 @@ async def unsupported_route(frontend: Frontend, request: Request) -> Response:
 ROUTES: tuple[Endpoint, ...] = (
     ("GET", "/health", health),
     ("GET", "/health_generate", health_generate),
-    ("GET", "/server_info /get_server_info /model_info /get_model_info", server_info),
+    ("GET", "/server_info /get_server_info", server_info),
+    ("GET", "/model_info /get_model_info", model_info),
     ("GET", "/parallelism_config", parallelism_config),
     ("GET", "/v1/loads", loads),
     ("GET", "/get_load", get_load),
@@ -335,7 +366,7 @@ ROUTES: tuple[Endpoint, ...] = (
     command("/end_weight_update"),
     command("/update_weights_from_distributed", Update, Bucket),
     command("/update_weights_from_tensor", Update, Payloads),
-    command("/update_weights_from_disk", Update, model_path=(str, Field(min_length=1))),
+    command("/update_weights_from_disk", Update, model_path=(str, Field(min_length=1)), any_version=(bool, True)),
     command(
         "/update_weight_version",
         name="set_weight_version",
@@ -345,6 +376,7 @@ ROUTES: tuple[Endpoint, ...] = (
     ("POST", "/post_process_weights", post_process_weights),
     ("POST", "/weights_checker", check_weights),
     command("/reference_logprobs", input_ids=(list[int], ...), start=(int, 1)),
+    command("/gpu_contexts"),
     command("/start_profile", Profile),
     command("/stop_profile"),
     command("/load_lora_adapter_from_tensors", NewAdapter, Payloads),

@@ -12,7 +12,8 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout import __version__
-from megatron_rollout.device import on_gpu, release_cached_memory
+from megatron_rollout.device import device, gpu_contexts, on_gpu, release_cached_memory
+from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.engine.attention_dp.engine import GroupedEngine
 from megatron_rollout.engine.cache.memory import WeightMemory
 from megatron_rollout.engine.engine import Engine
@@ -187,7 +188,14 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             raise ValueError("reference logprobs need a server that is awake and has complete weights")
         sampling = SamplingParams(max_new_tokens=0, prompt_logprobs=True, prompt_scoring=PromptScoring(start))
         self.engine.check(request := GenerationRequest("reference", tuple(input_ids), sampling))
-        return {"logprobs": self.engine.reference_scores(request)["prompt_logprobs"][start:]}
+        try:
+            return {"logprobs": self.engine.reference_scores(request)["prompt_logprobs"][start:]}
+        except torch.OutOfMemoryError as error:
+            raise RuntimeError(f"the device has too little free memory to score {len(input_ids)} tokens") from error
+
+    def do_gpu_contexts(self) -> dict[str, Any]:
+        """Return each rank's own GPU and the GPUs on which it has a CUDA context, by index. Collective over the cell."""
+        return {"ranks": from_all_ranks((device().index, gpu_contexts()), self.cell_group)}
 
     def do_pause(self, mode: str | None = None) -> None:
         """Stop stepping until `resume`.
