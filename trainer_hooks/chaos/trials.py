@@ -335,11 +335,12 @@ class TrainerRun:
 
 
 # This small run of the built-in task has everything that a failure could break: two steps per rollout, a reference
-# model and checkpoints. The entropy bonus makes every step change the weights, whatever the rewards.
+# model and checkpoints. The entropy bonus makes every step change the weights, whatever the rewards. A decaying
+# learning rate would differ between a session and its longer baseline.
 RUN = """--rollout-backend megatron --rollout-batch-size 8 --n-samples-per-prompt 4 --global-batch-size 16
     --kl-loss-coef 0.05 --entropy-coef 0.05 --lr-warmup-iters 0 --warmup-steps 0 --rollout-max-requests 32 --save-interval 1
     --deterministic --check-weights --use-fault-tolerance --enable-fault-injection --max-cell-restarts 20
-    --heartbeat-misses 40"""
+    --heartbeat-misses 40 --lr-decay-style constant"""
 
 
 @dataclass

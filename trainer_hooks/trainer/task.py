@@ -17,20 +17,22 @@ _LETTERS = "abcdefghijkl"
 _LENGTH = 3
 _HELD_OUT = 256
 _WARM_UP = 512
-# The warm-up reverses all strings that start with these letters, and the fraction _SOMETIMES of the others.
+# The warm-up reverses all strings that start with these letters. It shows each other string reversed once and copied
+# _COPIES times. If it drew one answer per string, the model would memorize those and fail on new strings.
 _BACKWARDS = "ab"
-_SOMETIMES = 0.4
+_COPIES = 2
 
-#: Defaults that learn the task on two CPU cores within minutes.
+#: Defaults that learn the task on two CPU cores within minutes. They are chosen by the worst seed, whose warm-up is slow.
 RECIPE: dict[str, Any] = dict(
-    num_rollout=70,
+    num_rollout=45,
     rollout_batch_size=32,
     n_samples_per_prompt=8,
     num_steps_per_rollout=2,
     rollout_max_response_len=6,
     micro_batch_size=64,
-    lr=1e-3,
-    warmup_steps=80,
+    lr=6e-4,
+    lr_decay_style="linear",
+    warmup_steps=400,
     warmup_batch_size=64,
     warmup_lr=3e-3,
     lr_warmup_iters=5,
@@ -43,11 +45,10 @@ RECIPE: dict[str, Any] = dict(
 PPO_RECIPE = RECIPE | dict(
     rollout_batch_size=256,
     n_samples_per_prompt=1,
-    num_rollout=80,
-    rollout_temperature=0.5,
+    num_rollout=50,
+    rollout_temperature=0.6,
     num_steps_per_rollout=8,
-    lr=8e-5,
-    lr_decay_style="linear",
+    lr=4e-5,
     critic_lr=1e-3,
 )
 
@@ -60,8 +61,7 @@ def make_task(directory: Path, *, seed: int, kind: str = "qwen3") -> dict[str, s
     held-out prompts therefore comes from the reward. The three sets of prompts are disjoint.
     """
     strings = ["".join(letters) for letters in itertools.product(_LETTERS, repeat=_LENGTH)]
-    rng = random.Random(seed)
-    rng.shuffle(strings)
+    random.Random(seed).shuffle(strings)
     parts = {
         "eval_prompt_data": strings[:_HELD_OUT],
         "warmup_data": strings[_HELD_OUT : _HELD_OUT + _WARM_UP],
@@ -72,8 +72,8 @@ def make_task(directory: Path, *, seed: int, kind: str = "qwen3") -> dict[str, s
         made = Path(temporary) / directory.name
         make_checkpoint(made / "checkpoint", characters=f"{_LETTERS}>", seed=seed, kind=kind)
         for name, part in parts.items():
-            answers = [_warmup_answer(s, rng) if name == "warmup_data" else s[::-1] for s in part]
-            lines = [json.dumps({"input": f"{s}>", "label": a}) for s, a in zip(part, answers, strict=True)]
+            pairs = ((s, a) for s in part for a in (_warmup_answers(s) if name == "warmup_data" else [s[::-1]]))
+            lines = [json.dumps({"input": f"{s}>", "label": a}) for s, a in pairs]
             (made / f"{name}.jsonl").write_text("\n".join(lines) + "\n")
         if _contents(directory) != _contents(made):
             set_aside(directory)
@@ -93,9 +93,8 @@ def task_options(directory: Path) -> dict[str, str]:
     return task_files(directory) | migrate_task_files(directory) | keys
 
 
-def _warmup_answer(string: str, rng: random.Random) -> str:
-    backwards = string[0] in _BACKWARDS or rng.random() < _SOMETIMES
-    return string[::-1] if backwards else string
+def _warmup_answers(string: str) -> list[str]:
+    return [string[::-1], *[string[::-1] if string[0] in _BACKWARDS else string] * _COPIES]
 
 
 def _contents(directory: Path) -> dict[str, bytes]:

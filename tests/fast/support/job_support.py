@@ -74,4 +74,4 @@ def learned(metrics: list[dict[str, Any]]) -> bool:
     """Check that the held-out reward improved over the run."""
     evaluations = [m["eval/reward"] for m in metrics if "eval/reward" in m]
     before, after = evaluations[0], evaluations[-1]
-    return before >= 0.02 and after >= max(2 * before, before + 0.2)
+    return before >= 0.02 and after >= max(0.75, before + 0.25)

@@ -63,13 +63,14 @@ ONE_CELL = ["--num-trainer-cells", "1"]
 @pytest.mark.timeout(DEADLINE_S + 60)
 @pytest.mark.e2e
 def test_without_a_learning_rate_nothing_is_learned(tmp_path: Path) -> None:
-    assert not learned(run(tmp_path / "run", *ONE_CELL, "--lr", "0", "--num-rollout", "4"))
+    first, *_, last = run(tmp_path / "run", *ONE_CELL, "--lr", "0", "--num-rollout", "4", "--warmup-steps", "80")
+    assert first["eval/reward"] == last["eval/reward"] > 0
 
 
 @pytest.mark.timeout(DEADLINE_S + 60)
 @pytest.mark.e2e
 def test_without_rollouts_it_only_evaluates(tmp_path: Path) -> None:
-    (evaluation,) = run(tmp_path / "run", *ONE_CELL, "--num-rollout", "0")
+    (evaluation,) = run(tmp_path / "run", *ONE_CELL, "--num-rollout", "0", "--warmup-steps", "1")
     assert evaluation["eval/samples"] == 256 and "rollout/reward" not in evaluation
 
 
@@ -129,7 +130,7 @@ def test_moe_model_learns_through_a_cell_failure(tmp_path: Path) -> None:
 @pytest.mark.timeout(3 * DEADLINE_S)
 @pytest.mark.parametrize("colocate", [False, True], ids=["paired", "colocated"])
 def test_resumed_run_is_bitwise_identical(tmp_path: Path, colocate: bool) -> None:
-    common = ["--deterministic", "--seed", "3", *(["--colocate"] if colocate else [])]
+    common = ["--deterministic", "--seed", "3", "--warmup-steps", "80", *(["--colocate"] if colocate else [])]
     whole = run(tmp_path / "whole", *common, "--num-rollout", "4")
     first = run(tmp_path / "first", *common, "--num-rollout", "4", "--save-interval", "2", "--save-retain", "9")
     checkpoints = tmp_path / "first" / "checkpoints"
