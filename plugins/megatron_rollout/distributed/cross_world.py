@@ -20,7 +20,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from megatron_rollout.device import device, enter_thread, on_gpu, synchronize
+from megatron_rollout.device import device, enter_thread, on_gpu, release_cached_memory, synchronize
+from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches.gloo import gloo_listens_on
 
 #: The tag of the receive that `end_waits` posts and no peer answers.
@@ -91,8 +92,9 @@ class CrossWorldGroup:
         self._end: Future[str] = Future()  # Resolves with the reason why the group ended.
         self._abort: threading.Thread | None = None  # Runs NCCL's abort.
         self._group: Any = None
-        self._has_broadcast = False
+        self._is_connected = False
         self._probe: Future[Any] | None = None
+        bind_groups_to_own_gpu()
         self.within()
 
     def __str__(self) -> str:
@@ -228,8 +230,7 @@ class CrossWorldGroup:
         """Start broadcasting a contiguous tensor. Pass the result to `wait`."""
         with self._explained("posting a broadcast"):
             start = partial(dist.broadcast, tensor, src=root, group=self._group, async_op=True)
-            first, self._has_broadcast = not self._has_broadcast, True
-            return _posted(self._connect(start) if first else start(), tensor)
+            return _posted(start() if self._is_connected else self._connect(start), tensor)
 
     def post(
         self, sends: Sequence[tuple[torch.Tensor, int]], receives: Sequence[tuple[torch.Tensor, int]]
@@ -277,11 +278,14 @@ class CrossWorldGroup:
         """
         group, inference = self._group, torch.is_inference_mode_enabled()
         stream = torch.cuda.current_stream() if on_gpu() else None
+        first, self._is_connected = not self._is_connected, True
 
         def run() -> T:
             if stream is not None:
                 torch.cuda.set_device(stream.device)
                 torch.cuda.set_stream(stream)
+            if first:
+                release_cached_memory()  # NCCL allocates outside torch's cache.
             with torch.inference_mode(inference), torch.no_grad():
                 return start()
 

@@ -19,6 +19,8 @@ from typing import Any
 import torch
 from torch.distributed import Store
 
+from megatron_rollout.device import release_cached_memory
+
 # Constants from nccl.h.
 _SUCCESS, _IN_PROGRESS = 0, 7
 _SUM = 0
@@ -89,6 +91,7 @@ class NcclCommunicator:
     def connect(self, store: Store, rank: int, world: int) -> None:
         """Create the communicator, and return when all ranks have joined."""
         torch.cuda.set_device(self._device)
+        release_cached_memory()  # NCCL allocates outside torch's cache.
         unique_id = _UniqueId()
         if rank == 0:
             _check(_library().ncclGetUniqueId(byref(unique_id)))

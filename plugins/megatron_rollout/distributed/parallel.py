@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from megatron_rollout.device import collective_backend, on_gpu
 from megatron_rollout.distributed.cross_world import survive_peer_failures
+from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.gloo import gloo_listens_on
@@ -22,6 +23,7 @@ from megatron_rollout.types import OtherRankFailed
 def init_world(store: dist.Store, *, rank: int, world_size: int, timeout_s: float = 600.0) -> None:
     """Join this cell's default process group, whose collectives time out after `timeout_s`."""
     survive_peer_failures()
+    bind_groups_to_own_gpu()
     gloo_listens_on("")
     dist.init_process_group(
         collective_backend(),
