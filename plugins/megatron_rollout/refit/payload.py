@@ -22,7 +22,7 @@ from megatron_rollout.refit.tensors import BadWeights, Entry, Named
 _ALLOWED = {
     "collections": {"OrderedDict"},
     "torch": {"Size", "device", "Tensor", "UntypedStorage", "FloatStorage", "HalfStorage", "BFloat16Storage"},
-    "torch._utils": {"_rebuild_tensor", "_rebuild_tensor_v2", "_rebuild_parameter"},
+    "torch._utils": {"_rebuild_tensor", "_rebuild_tensor_v2", "_rebuild_tensor_v3", "_rebuild_parameter"},
     "torch._tensor": {"_rebuild_from_type_v2"},
     "torch.nn.parameter": {"Parameter"},
     "torch.storage": {"UntypedStorage", "TypedStorage"},
@@ -69,9 +69,28 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
     return rebuild_cuda_tensor(*arguments)
 
 
+class _StorageHeader(pickle.Unpickler):
+    """Reads a part of a saved storage's header. The name of its class becomes a dtype, and nothing is looked up."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return torch.uint8 if name == "UntypedStorage" else torch.serialization.StorageType(name).dtype
+
+    def persistent_load(self, description: Any) -> Any:
+        return description
+
+
 def _load_storage(data: bytes) -> Any:
-    """Replace torch's `_load_from_bytes`, which unpickles without restrictions."""
-    return torch.load(io.BytesIO(data), weights_only=True)
+    """Replace torch's `_load_from_bytes`, which unpickles without restrictions. The storage stays on the CPU.
+
+    Since torch 2.16, `torch.load` refuses this format with `weights_only`. It has five pickles, a count and the values.
+    """
+    stream = io.BytesIO(data)
+    _, _, _, (_, dtype, _, _, count, _), _ = (_StorageHeader(stream).load() for _ in range(5))
+    values = memoryview(data)[stream.tell() + 8 :]
+    if len(values) != count * dtype.itemsize:
+        raise BadWeights(f"a storage of {count} values of {dtype} has {len(values)} bytes")
+    storage = torch.UntypedStorage.from_buffer(values, dtype=torch.uint8) if count else torch.UntypedStorage()
+    return torch.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
 
 
 #: Replacements for the senders' own classes and patched functions, matched by name in any module.
