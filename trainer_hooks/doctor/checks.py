@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from trainer_hooks.frameworks.nccl import BACKEND_REMEDY, backend_mismatch, dotted
+
 OK, WARNING, ERROR = "ok", "warning", "error"
 Facts = Mapping[str, Any]
 
@@ -76,10 +78,12 @@ def check_pair(trainer: Facts, server: Facts, python: str) -> Iterator[Finding]:
         text = f"the trainer has megatron-rollout {trainer['plugin']}, the servers have {server['plugin']}"
         level = WARNING if "+unknown" in text else ERROR  # A copy of the source without .git may be the same code.
         yield Finding(level, "plugin", text, "Run install.py again, which updates both environments.")
+    if problem := backend_mismatch(trainer.get("nccl_backend"), server.get("nccl_backend")):
+        yield Finding(ERROR, "NCCL backend", problem, BACKEND_REMEDY)
     if not (trainer["nccl"] and server["nccl"]):
         yield Finding(WARNING, "NCCL", "its version could not be read", "Compare the output of NCCL_DEBUG=VERSION.")
         return
-    wanted, found = (f"{v // 10000}.{v // 100 % 100}.{v % 100}" for v in (trainer["nccl"], server["nccl"]))
+    wanted, found = dotted(trainer["nccl"]), dotted(server["nccl"])
     mismatch = (
         "" if wanted == found else f"the trainer has {wanted} and the servers have {found}; broadcasts need the same"
     )

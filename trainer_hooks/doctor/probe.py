@@ -34,13 +34,14 @@ def _failure(action: Callable[..., object], *arguments: object) -> str:
 def _environment() -> dict[str, Any]:
     import torch
 
-    from megatron_rollout.device import nccl_version
+    from megatron_rollout.device import nccl_backend, nccl_version
 
     return {
         "plugin": megatron_rollout.__version__,
         "torch": torch.__version__,
         "cuda": torch.version.cuda,
         "nccl": nccl_version(),
+        "nccl_backend": nccl_backend(),
         "gpus": torch.cuda.device_count(),  # This also counts GPUs whose driver is too old.
         "cuda_works": torch.cuda.is_available(),
     }

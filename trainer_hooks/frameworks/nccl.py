@@ -1,4 +1,4 @@
-"""Compare the NCCL of the trainer with that of the servers, because NCCL cannot connect different versions of itself."""
+"""Compare the NCCL of the trainer with that of the servers. Different versions or backends of it cannot connect."""
 
 from __future__ import annotations
 
@@ -9,16 +9,26 @@ from argparse import Namespace
 from megatron_rollout.config import ConfigError
 
 _PROBE_S = 300.0
-#: Prints the NCCL version of an environment whose NCCL package is not the version in `sys.argv[1]`. Importing torch takes
-#: seconds, so the usual case avoids it.
+#: Prints the NCCL version and backend of an environment, unless its packages show that they are those in `sys.argv`.
+#: Importing torch takes seconds, so the usual case avoids it.
 _PROBE = """
 import importlib.metadata, sys
 installed = {one.version for one in importlib.metadata.distributions() if one.name.startswith("nvidia-nccl-")}
-if installed != {sys.argv[1]}:
+if installed != {sys.argv[1]} or sys.argv[2] != "nccl-legacy" or importlib.metadata.version("torch") >= "2.14":
     import torch
-    from megatron_rollout.device import nccl_version
-    print(nccl_version(), torch.version.cuda)
+    from megatron_rollout import device
+    print(device.nccl_version(), torch.version.cuda, getattr(device, "nccl_backend", lambda: sys.argv[2])())
 """
+BACKEND_REMEDY = (
+    "Install the trainer's release of torch in the environment of --rollout-python on every node. With torch 2.15, "
+    "TORCH_DIST_USE_NCCL2=0 selects nccl-legacy instead."
+)
+
+
+def backend_mismatch(trainer: str | None, servers: str | None) -> str:
+    """Say why these NCCL backends of torch would wait for each other forever, or return "" if they would not."""
+    text = f"the trainer's torch has the NCCL backend {trainer} and the servers' has {servers}"
+    return f"{text}, so weights cannot be broadcast" if trainer and servers and trainer != servers else ""
 
 
 def dotted(version: int) -> str:
@@ -40,18 +50,20 @@ def check_nccl(args: Namespace) -> None:
     python = getattr(args, "rollout_python", None)
     if not python or getattr(args, "rollout_external_engine_addrs", None) or not always_broadcasts(args):
         return
-    from megatron_rollout.device import nccl_version  # The framework must import torch first.
+    from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
 
     if not (ours := nccl_version()):
         return
     environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
     try:
-        command = [python, "-P", "-c", _PROBE, dotted(ours)]
+        command = [python, "-P", "-c", _PROBE, dotted(ours), nccl_backend()]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_PROBE_S)
     except (OSError, subprocess.TimeoutExpired):
         return
-    match done.stdout.split()[-2:]:
-        case [theirs, cuda] if theirs.isdecimal() and int(theirs) != ours:
+    match done.stdout.split()[-3:]:
+        case [theirs, _, backend] if theirs.isdecimal() and (problem := backend_mismatch(nccl_backend(), backend)):
+            raise ConfigError([f"{problem}. {BACKEND_REMEDY}"])
+        case [theirs, cuda, _] if theirs.isdecimal() and int(theirs) != ours:
             package = f"nvidia-nccl-cu{cuda.partition('.')[0]}=={dotted(ours)}"
             problem = f"the trainer has NCCL {dotted(ours)} and --rollout-python has {dotted(int(theirs))}"
             remedy = f"run install.py again, or: uv pip install --no-config --python {python} {package}"

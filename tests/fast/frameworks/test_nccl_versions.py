@@ -1,14 +1,15 @@
-"""Different NCCL versions in the trainer and its servers are reported at the start of a run."""
+"""Different NCCL versions or backends in the trainer and its servers are reported at the start of a run."""
 
 import sys
 from argparse import Namespace
 
 import httpx
 import pytest
+import torch
 
 from megatron_rollout import __version__
 from megatron_rollout.config import ConfigError
-from megatron_rollout.device import nccl_version
+from megatron_rollout.device import FORMER_NCCL, NEW_NCCL, nccl_backend, nccl_version
 from trainer_hooks.frameworks.nccl import check_nccl, dotted
 from trainer_hooks.frameworks.servers.process import check_backend
 
@@ -32,6 +33,20 @@ def test_a_run_that_can_work_gets_a_warning(caplog, colocate, transport):
     assert ("servers of a dead cell" in caplog.text) == colocate
 
 
+def test_another_backend_of_torch_is_rejected_although_the_versions_are_equal(monkeypatch):
+    other = NEW_NCCL if nccl_backend() == FORMER_NCCL else FORMER_NCCL
+    facts = {"backend": "megatron", "nccl_version": 22705, "nccl_backend": other, "plugin_version": __version__}
+    monkeypatch.setattr(httpx, "get", lambda *_, **__: httpx.Response(200, json=facts))
+    with pytest.raises(RuntimeError, match=f"the servers' has {other}.*release of torch"):
+        check_backend("server", args=Namespace(colocate=False))
+    facts["nccl_backend"] = nccl_backend()
+    check_backend("server", args=Namespace(colocate=False))
+
+
+def test_the_backend_is_that_of_the_release():
+    assert nccl_backend() == (NEW_NCCL if torch.__version__ >= "2.15" else FORMER_NCCL)
+
+
 @pytest.mark.e2e
 def test_the_launcher_examines_the_servers_environment_before_it_starts_anything(monkeypatch):
     args = Namespace(rollout_python=sys.executable, colocate=False)
@@ -42,3 +57,7 @@ def test_the_launcher_examines_the_servers_environment_before_it_starts_anything
     check_nccl(Namespace(rollout_python="/only/on/other/nodes", colocate=False))
     monkeypatch.setattr("megatron_rollout.device.nccl_version", nccl_version)
     check_nccl(args)
+    other = NEW_NCCL if nccl_backend() == FORMER_NCCL else FORMER_NCCL
+    monkeypatch.setattr("megatron_rollout.device.nccl_backend", lambda: other)
+    with pytest.raises(ConfigError, match=f"the NCCL backend {other} and the servers' has {nccl_backend()}"):
+        check_nccl(args)

@@ -9,7 +9,7 @@ import pytest
 from megatron_rollout import __version__
 from trainer_hooks.doctor import cli
 
-COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, gpus=8, cuda_works=True)
+COMMON = dict(plugin="1", torch="2.11.0", cuda="13.0", nccl=22809, nccl_backend="nccl-legacy", gpus=8, cuda_works=True)
 HEALTHY = {
     "server": {**COMMON, "unmet_pins": {}, "engine": "", "model": ""},
     "framework": {
@@ -35,6 +35,7 @@ HEALTHY = {
         ("server", {"plugin": "0"}, 1, "Run install.py again"),
         ("framework", {"plugin": "0.2.0.1+unknown"}, 0, "the trainer has megatron-rollout 0.2.0.1+unknown"),
         ("framework", {"nccl": 22705}, 1, "--python servers/python nvidia-nccl-cu13==2.27.5"),
+        ("framework", {"nccl_backend": "nccl2"}, 1, "the NCCL backend nccl2 and the servers' has nccl-legacy"),
         ("framework", {"tested": False}, 0, "not a tested version"),
         ("framework", {"cells": "train_one_step does not exist"}, 1, "train_one_step does not exist"),
         ("framework", {"import": "No module named 'megatron'"}, 1, "PYTHONPATH"),

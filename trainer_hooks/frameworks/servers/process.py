@@ -24,7 +24,7 @@ from megatron_rollout.distributed.ports import TOKEN_VARIABLE
 from megatron_rollout.flags import server_words
 from megatron_rollout.model.exact.agreement import compare_in_job
 from trainer_hooks.frameworks.auth import token_of
-from trainer_hooks.frameworks.nccl import always_broadcasts
+from trainer_hooks.frameworks.nccl import BACKEND_REMEDY, always_broadcasts, backend_mismatch
 from trainer_hooks.frameworks.servers.port_claims import claim_free_port
 from trainer_hooks.frameworks.servers.states import EXIT_S
 from trainer_hooks.frameworks.servers.versions import compare_version
@@ -93,10 +93,10 @@ def _client(url: str, token: str | None, timeout_s: float) -> httpx.Client:
 def check_backend(url: str, api_key: str | None = None, args: Namespace | None = None) -> None:
     """Raise RuntimeError unless the engine at `url` is a Megatron server that can receive the trainer's weights.
 
-    NCCL cannot connect different versions of itself. A mismatch is an error if the framework's options `args` broadcast
+    Different versions or backends of NCCL cannot connect. That is an error if the framework's options `args` broadcast
     every weight update, and otherwise a warning.
     """
-    from megatron_rollout.device import nccl_version  # The framework must import torch first.
+    from megatron_rollout.device import nccl_backend, nccl_version  # The framework must import torch first.
 
     headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
     answer = httpx.get(f"{url}/server_info", headers=headers, timeout=30.0, trust_env=False)
@@ -111,9 +111,11 @@ def check_backend(url: str, api_key: str | None = None, args: Namespace | None =
         compare_in_job(f"the server at {url}", fingerprint)
     ours = nccl_version()
     theirs = answer.json().get("nccl_version")
-    if ours and theirs and ours != theirs:
+    problem, remedy = backend_mismatch(nccl_backend(), answer.json().get("nccl_backend")), BACKEND_REMEDY
+    if not problem and ours and theirs and ours != theirs:
         problem = f"the trainer has NCCL {ours}, the server at {url} has {theirs}, so weights cannot be broadcast"
         remedy = "Install the trainer's NCCL version in the environment of --rollout-python."
+    if problem:
         if args is not None and always_broadcasts(args):
             raise RuntimeError(f"{problem}. {remedy}")
         if getattr(args, "num_trainer_cells", None) and getattr(args, "update_weight_transport", "nccl") == "nccl":
