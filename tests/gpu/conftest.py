@@ -25,10 +25,13 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks"))  # The tests import shapes.py from there.
 os.environ["RAY_ENABLE_AUTO_CONNECT"] = "0"  # A test that needs Ray must start it explicitly.
 
+from on_simulated_gpu import touched_gpus  # noqa: E402
 from sizes import SIMULATED, narrow_the_shapes, sized  # noqa: E402
 
 #: The reasons that the marker `real_gpu` may give.
 NOT_SIMULATED = ("speed", "real sizes", "the bits of tensor cores", "a backward pass", "a CUDA library")
+#: The GPU of pytest's own process. On GPU 0, code that has lost its device would pass.
+OWN_GPU = sized(0, 5)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -73,6 +76,24 @@ def _narrow_shapes() -> None:
         narrow_the_shapes()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def gpu_reports(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Provide the directory in which each process reports the simulated GPUs that it touches."""
+    directory = tmp_path_factory.mktemp("gpus")
+    if SIMULATED:
+        os.environ["SIMULATED_CUDA_REPORT"] = str(directory)
+        torch.cuda.set_device(OWN_GPU)
+    return directory
+
+
+@pytest.fixture(autouse=True)
+def _one_gpu_per_process(gpu_reports: Path) -> Iterator[None]:
+    """Fail the test in which a process touches a second GPU."""
+    before = touched_gpus(gpu_reports)
+    yield
+    assert not [gpus for pid, gpus in touched_gpus(gpu_reports).items() if len(gpus) > 1 and gpus != before.get(pid)]
+
+
 @pytest.fixture
 def long_prompts(monkeypatch: pytest.MonkeyPatch) -> tuple[list[tuple[int, ...]], dict[str, int]]:
     """Return three groups of three equal prompts, and engine settings with which their steps exceed the largest graph."""
@@ -92,7 +113,7 @@ def world() -> Iterator[None]:
     from megatron_rollout import device
     from megatron_rollout.distributed import parallel
 
-    device.setup_process()
+    device.setup_process(local_rank=OWN_GPU)
     store, _ = parallel.serve_store("127.0.0.1")
     parallel.init_world(store, rank=0, world_size=1)
     parallel.init_megatron()

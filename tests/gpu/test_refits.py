@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from dist_utils import RankPool, loopback_store
 from gpu_ranks import rank_pool
 from refit_cases import Case, Pools, check
@@ -64,13 +65,13 @@ def _receive(rank: int, world: int, checkpoint: str, payload: bytes) -> Any:
     return checksums(rollout), rollout.engine.version, rollout.has_weights, os.getpid()
 
 
-@pytest.mark.real_gpu("a CUDA library", "CUDA IPC")
-def test_another_process_refits_by_cuda_ipc(pools: Pools, tmp_path: Path) -> None:
+def test_another_process_refits_by_cuda_ipc(tmp_path: Path) -> None:
     """Like a colocated slime or Miles trainer, the sender puts CUDA IPC handles in the payload."""
     checkpoint = str(make_model("qwen3", tmp_path / "checkpoint"))
     weights = {name: tensor.cuda() for name, tensor in _weights(checkpoint, 2.0, "float32").items()}
     payload = _payload(list(weights.items()))
     assert len(payload) < sum(tensor.nbytes for tensor in weights.values()) / 4, "the weights themselves do not travel"
-    ((found, version, landed, pid),) = pools("source", 1).run(_receive, checkpoint, payload)
+    with rank_pool(1, first=torch.cuda.current_device()) as server:
+        ((found, version, landed, pid),) = server.run(_receive, checkpoint, payload)
     assert found == _checksums(weights)
     assert (version, landed) == (7, True) and pid != os.getpid()

@@ -1,12 +1,16 @@
 """The rules of the simulated GPU, one small example each."""
 
 import multiprocessing
+import os
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.reduction import ForkingPickler
 
 import pytest
 import torch
 import torch.distributed as dist
 import triton
 import triton.language as tl
+from simulated_cuda import collectives, devices
 from simulated_cuda.gpu import Fault
 
 
@@ -19,6 +23,32 @@ def captured(run):
     with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
         run()
     return graph
+
+
+@pytest.fixture
+def on_two_ranks(tmp_path, monkeypatch):
+    """Provide the results or errors of `function(rank, join, *args)` in two new processes. `join` creates their world."""
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    context = multiprocessing.get_context("fork")
+    results = context.Queue()
+
+    def serve(rank, function, args):
+        def join(backend="cpu:gloo,cuda:nccl", **options):
+            dist.init_process_group(backend, f"file://{tmp_path}/store", rank=rank, world_size=2, **options)
+
+        try:
+            results.put((rank, function(rank, join, *args)))
+        except Fault as fault:
+            results.put((rank, str(fault)))
+
+    def run(function, *args):
+        for rank in range(2):
+            context.Process(target=serve, args=(rank, function, args), daemon=True).start()
+        return [result for _, result in sorted(results.get(timeout=60) for _ in range(2))]
+
+    return run
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float8_e4m3fn])
@@ -113,10 +143,11 @@ def test_collectives_follow_nccl():
     assert out.sum().item() == 12
 
 
-def _exchange(rank, store, results):
+def _exchange(rank, join):
     from megatron_rollout.model.layers.expert_exchange import ExpertExchange
 
-    dist.init_process_group("cpu:gloo,cuda:nccl", f"file://{store}", rank=rank, world_size=2)
+    torch.cuda.set_device(rank)
+    join()
     exchange, x = ExpertExchange(dist.group.WORLD), torch.full((3, 4), rank + 1.0, device="cuda").bfloat16()
     exchange.real_tokens, out = torch.tensor(3, device="cuda"), torch.empty_like(x)
     routing = x[:, :1].float(), x[:, :1].long()
@@ -131,15 +162,103 @@ def _exchange(rank, store, results):
     found = out[:, 0].tolist()
     with pytest.raises(Fault, match="different collectives"):
         graph.replay() if rank else run()
-    results.put((rank, found))
+    return found
 
 
-def test_attention_dp_exchanges_tokens_in_a_graph_that_all_ranks_must_replay(tmp_path, monkeypatch):
-    if dist.is_initialized():
-        dist.destroy_process_group()
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    context = multiprocessing.get_context("fork")
-    results = context.Queue()
-    for rank in range(2):
-        context.Process(target=_exchange, args=(rank, tmp_path / "store", results), daemon=True).start()
-    assert dict(results.get(timeout=20) for _ in range(2)) == {0: [2, 0, 0], 1: [4, 4, 0]}
+def test_attention_dp_exchanges_tokens_in_a_graph_that_all_ranks_must_replay(on_two_ranks):
+    assert on_two_ranks(_exchange) == [[2, 0, 0], [4, 4, 0]]
+
+
+def test_a_tensor_prints_its_values():
+    assert repr(torch.ones(2, device="cuda:3")) == "tensor([1., 1.], device='cuda:3')"
+
+
+def test_only_copies_cross_gpus():
+    here, there = torch.ones(2, device="cuda"), torch.full((2,), 2.0, device="cuda:1")
+    with pytest.raises(Fault, match="runs on cuda:0, but uses memory of cuda:1"):
+        here + there
+    with pytest.raises(Fault, match="_convert runs on cuda:0"):
+        _convert[(1,)](there, there, 2)
+    assert (here + there.to("cuda:0")).tolist() == [3, 3]
+    assert there.copy_(here).tolist() == [1, 1]
+    assert torch.zeros_like(there, device="cuda").device == here.device
+
+
+def test_each_thread_has_its_own_current_gpu():
+    def places():
+        x = torch.tensor([1.0], device="cuda", requires_grad=True)
+        (x * x).sum().backward()
+        return {t.device.index for t in (x, x.grad, torch.ones(1).cuda(), torch.as_tensor([1], device="cuda"))}
+
+    with torch.cuda.device(2), ThreadPoolExecutor(1) as other:
+        assert (places(), other.submit(places).result()) == ({2}, {0})
+    assert places() == {0}
+
+
+def test_streams_events_and_graphs_belong_to_one_gpu():
+    there = torch.ones(2, device="cuda:1")
+    back = there.to("cpu", non_blocking=True)
+    torch.cuda.synchronize()
+    with pytest.raises(Fault, match="before it has waited"):
+        back.tolist()
+    torch.cuda.synchronize(1)
+    assert back.tolist() == [1, 1]
+    with pytest.raises(Fault, match="event of cuda:0"):
+        torch.cuda.current_stream().record_event().record(torch.cuda.current_stream(1))
+    with pytest.raises(Fault, match="not part of the capture"):
+        captured(lambda: there.add_(1))
+
+
+def _see(rank, join):
+    os.environ["CUDA_VISIBLE_DEVICES"] = ["6,3", "2,9,1"][rank]
+    torch.cuda.get_device_properties(0)
+    os.environ["CUDA_VISIBLE_DEVICES"] = "0"  # This comes too late.
+    torch.ones(1, device="cuda:1")
+    return torch.cuda.device_count(), list(devices.touched)
+
+
+def test_a_process_sees_and_touches_only_some_gpus(on_two_ranks):
+    assert on_two_ranks(_see) == [(2, [3]), "invalid device ordinal: cuda:1 is not among the 1 visible GPUs"]
+
+
+def _open_handle(rank, join, payload):
+    os.environ["CUDA_VISIBLE_DEVICES"] = ["0,1", "1,0"][rank]
+    torch.multiprocessing.reductions.shared_cache.clear()  # A fork has inherited the sender's.
+    return ForkingPickler.loads(payload).tolist()
+
+
+def test_an_ipc_handle_opens_only_on_its_gpu(on_two_ranks):
+    shared = torch.arange(4.0, device="cuda:1")
+    found = on_two_ranks(_open_handle, bytes(ForkingPickler.dumps(shared[1:])))
+    assert found == [[1, 2, 3], "an IPC handle of GPU 1 is opened on cuda:1, which is GPU 0"]
+
+
+def _use_group(rank, join, backend, steps):
+    collectives.use_backend(backend)
+    torch.cuda.set_device(4 if "share" in steps else 4 + rank)
+    os.environ["SIMULATED_CUDA_SHARED"] = str(int("ask" in steps))
+    join("nccl", device_id=torch.device("cuda", 4 + rank) if "bind" in steps else None)
+    if "barrier" in steps:
+        dist.barrier()
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    dist.barrier()
+    if "across" in steps:
+        dist.distributed_c10d._new_process_group_helper(1, 0, [], "nccl", dist.HashStore(), "across")
+    return list(devices.touched)
+
+
+@pytest.mark.parametrize(
+    ("backend", "steps", "expected"),
+    [
+        ("nccl-legacy", "", "[5]"),
+        ("nccl-legacy", "barrier", "is on cuda:5, but its NCCL group is on cuda:1"),
+        ("nccl-legacy", "bind barrier", "[5]"),
+        ("nccl-legacy", "share", "two ranks of a group on one GPU"),
+        ("nccl-legacy", "ask to share", "[4]"),
+        ("nccl2", "", "is on cuda:5, but its NCCL group is on cuda:1"),
+        ("nccl2", "bind barrier", "[5]"),
+        ("nccl2", "bind across", "would split group across from the default group"),
+    ],
+)
+def test_a_group_is_on_the_gpu_that_torch_would_choose(on_two_ranks, backend, steps, expected):
+    assert expected in str(on_two_ranks(_use_group, backend, steps)[1])

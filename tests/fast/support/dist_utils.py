@@ -108,7 +108,7 @@ class RankPool:
     """A pool of `world` processes that form one process group and run functions sequentially.
 
     Use it as a context manager. A failure kills all processes, because some may hang in a collective. The next `run`
-    starts new ones.
+    starts new ones. With another backend than gloo, the ranks use the GPUs from FIRST_GPU in `env` on.
     """
 
     def __init__(
@@ -308,13 +308,14 @@ def _serve(
     faulthandler.register(signal.SIGUSR1, file=stack, all_threads=True)
     os.environ.update(
         {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "RANK": str(rank), "WORLD_SIZE": str(world)}
-        | {"LOCAL_RANK": str(rank)}
+        | {"LOCAL_RANK": str(int(env.get("FIRST_GPU", 0)) + rank)}
         | env
     )
     import torch
     import torch.distributed as dist
     from torch.distributed import distributed_c10d
 
+    from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
     from megatron_rollout.patches.gloo import SharedGloo
 
     torch.set_num_threads(1)
@@ -322,6 +323,10 @@ def _serve(
     code = 0
     try:
         distributed_c10d.ProcessGroupGloo = SharedGloo  # Real cells apply the same patch.
+        if backend != "gloo":
+            torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+        if "nccl" in backend:
+            bind_groups_to_own_gpu()
         dist.init_process_group(backend, store=store, rank=rank, world_size=world, timeout=timedelta(seconds=timeout))
         while True:
             try:

@@ -1,5 +1,6 @@
 """Start processes on the simulated GPU from a test that itself runs on the CPU."""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -13,6 +14,12 @@ def environment(capability=90, *, dry=False):
     """Return the variables that give a new Python process the simulated GPU. If `dry`, it computes only shapes."""
     paths = [str(DIRECTORY), *filter(None, [os.environ.get("PYTHONPATH")])]
     return dict(SIMULATED_CUDA=str(capability), SIMULATED_CUDA_DRY=str(int(dry)), PYTHONPATH=os.pathsep.join(paths))
+
+
+def touched_gpus(directory):
+    """Read the directory SIMULATED_CUDA_REPORT. Return by process each GPU that it touched, with the line that did so."""
+    lines = {int(path.stem): map(json.loads, path.read_text().splitlines()) for path in Path(directory).glob("*.jsonl")}
+    return {pid: {line["gpu"]: line["where"] for line in found} for pid, found in lines.items()}
 
 
 class SimulatedRanks(RankPool):

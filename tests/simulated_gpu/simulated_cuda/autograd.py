@@ -26,6 +26,6 @@ def install():
 @functools.cache
 def _replace_the_driver():
     root = Path(torch.__file__).parent
-    flags = f"-xc++ -std=c++17 -I{root}/include -L{root}/lib -Wl,--no-as-needed -lc10 -ltorch_cpu -lstdc++"
+    flags = f"-xc++ -std=c++20 -I{root}/include -L{root}/lib -Wl,--no-as-needed -lc10 -ltorch_cpu -lstdc++"
     source = f"// torch {torch.__version__}\n" + Path(__file__).with_suffix(".cpp").read_text()
     ctypes.CDLL(native.build(source, flags)).install()

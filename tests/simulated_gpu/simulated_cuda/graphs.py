@@ -21,8 +21,9 @@ class Graph:
         self._written = set()
 
     def capture_begin(self, pool=None, capture_error_mode="global"):
-        if gpu.current_stream() is gpu.default_stream:
+        if gpu.current_stream() is gpu.default_stream():
             raise Fault("CUDA graphs must be captured on a non-default stream")
+        self._device = gpu.current_stream().device_index
         self.number = next(self._numbers)
         self._pool = weakref.WeakSet() if pool is None else pool
         self._pool.add(self)
@@ -62,7 +63,7 @@ class Graph:
         for other in self._pool:
             if other.number > self.number:  # Its results may lie where this graph has its temporaries.
                 other._poison_results()
-        gpu.submit("the replay of a graph", self._run, read, written)
+        gpu.submit("the replay of a graph", self._run, read, written, self._device)
         gpu.counts["replays"] += 1
 
     def _run(self):

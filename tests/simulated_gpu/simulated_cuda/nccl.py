@@ -12,10 +12,11 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from simulated_cuda import gpu
+from simulated_cuda import devices, gpu
 
 # Constants from nccl.h.
 _SUCCESS = 0
+_INVALID_USAGE = 5
 _REMOTE_ERROR = 6
 _IN_PROGRESS = 7
 _DTYPES = {
@@ -24,18 +25,23 @@ _DTYPES = {
 }  # fmt: skip
 _NEVER = timedelta(days=1)
 _communicators = []  # A handle is an index plus 1.
+_errors = [b""]
 
 
 class _Communicator:
     def __init__(self):
         self.status = _SUCCESS
         self.group = None
+        self.device = devices.touch()
 
     def start(self, work):
         def run():
             try:
                 with torch._C._DisableTorchDispatch():
                     work()
+            except gpu.Fault as fault:
+                _errors.append(str(fault).encode())
+                self.status = _INVALID_USAGE
             except RuntimeError:
                 self.status = _REMOTE_ERROR
             else:
@@ -53,6 +59,7 @@ def install():
         ncclGetUniqueId=_get_unique_id,
         ncclCommInitRankConfig=_init_rank,
         ncclCommGetAsyncError=_get_status,
+        ncclGetLastError=lambda handle: _errors[-1],
         ncclCommAbort=_abort,
         ncclAllReduce=_all_reduce,
         ncclSend=functools.partial(_with_peer, "send"),
@@ -82,8 +89,11 @@ def _init_rank(handle, world, unique_id, rank, config):
     options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
     options._timeout = _NEVER
 
+    store.set(f"gpu/{rank}", devices.identity(communicator.device))
+
     def connect():
         communicator.group = dist.ProcessGroupGloo(store, rank, world, options)
+        devices.require_distinct([store.get(f"gpu/{member}").decode() for member in range(world)])
 
     return communicator.start(connect)
 
@@ -105,22 +115,25 @@ def _abort(handle):
 def _all_reduce(source, target, count, dtype, operation, handle, stream):
     if source != target or operation != 0:
         raise NotImplementedError("the simulated NCCL only sums in place")
-    tensor = _claim("ncclAllReduce", target, count, dtype, stream)
     communicator = _communicators[handle.value - 1]
+    tensor = _claim("ncclAllReduce", target, count, dtype, stream, communicator.device)
     return communicator.start(lambda: communicator.group.allreduce([tensor]).wait())
 
 
 def _with_peer(method, address, count, dtype, peer, handle, stream):
-    tensor = _claim(f"NCCL's {method}", address, count, dtype, stream)
     communicator = _communicators[handle.value - 1]
+    tensor = _claim(f"NCCL's {method}", address, count, dtype, stream, communicator.device)
     return communicator.start(lambda: getattr(communicator.group, method)([tensor], peer, 0).wait(_NEVER))
 
 
-def _claim(what, address, count, dtype, stream):
+def _claim(what, address, count, dtype, stream, device):
     """Check the access of an operation on a stream, and return its buffer as a CPU tensor."""
     dtype = _DTYPES[dtype]
     block = gpu.block_at(address, count * dtype.itemsize)
-    with gpu.on_stream(next(one for one in list(gpu.streams) if one.cuda_stream == stream)):
+    stream = next(one for one in list(gpu.streams) if one.cuda_stream == stream)
+    if stream.device_index != device:
+        raise gpu.Fault(f"{what} is on a stream of {stream.device}, but its communicator is on cuda:{device}")
+    with gpu.on_stream(stream):
         gpu.submit(what, lambda: None, [], [block])
     with torch._C._DisableTorchDispatch():
         offset = (address - block.host.data_ptr()) // dtype.itemsize

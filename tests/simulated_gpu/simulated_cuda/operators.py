@@ -9,11 +9,12 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from simulated_cuda import collectives, gpu
+from simulated_cuda import collectives, devices, gpu
 from simulated_cuda.gpu import Fault
 from simulated_cuda.tensors import (
     block_of,
     copy,
+    copy_between_gpus,
     is_pinned,
     map_tensors,
     on_device,
@@ -61,11 +62,15 @@ class Operators(TorchDispatchMode):
             return _run_on_host(func, args, kwargs, tensors)
         if packet is aten.copy_ and args[0].is_cuda != args[1].is_cuda:
             return copy(*args, **kwargs)
-        if packet is aten._to_copy and from_cuda != to_cuda:
-            return _move(args[0], kwargs.get("dtype"), kwargs.get("non_blocking", False))
+        if packet is aten.copy_ and args[0].device != args[1].device:
+            return copy_between_gpus(*args[:2])
+        source = next((tensor.device.index for tensor in tensors if tensor.is_cuda), None)
+        index = devices.index_of(kwargs["device"]) if to_cuda and kwargs.get("device") is not None else source
+        if packet is aten._to_copy and (not to_cuda or index != source):
+            return _move(args[0], index if to_cuda else None, kwargs.get("dtype"), kwargs.get("non_blocking", False))
         if func in (aten.set_.source_Storage, aten.set_.source_Storage_storage_offset):
             return _set_storage(*args)
-        return _run_on_device(func, operator, args, kwargs, tensors)
+        return _run_on_device(func, operator, args, kwargs, tensors, index)
 
 
 def _run_on_host(func, args, kwargs, tensors):
@@ -76,26 +81,34 @@ def _run_on_host(func, args, kwargs, tensors):
     return func(*args, **kwargs)
 
 
-def _move(source, dtype, non_blocking):
+def _move(source, index, dtype, non_blocking):
+    """Return a copy on GPU `index`, or with None on the host."""
     if not source.is_cuda:
-        return copy(on_device(torch.empty_like(source, dtype=dtype)), source, non_blocking)
+        return copy(on_device(torch.empty_like(source, dtype=dtype), index), source, non_blocking)
     target = torch.empty_like(on_host(source), dtype=dtype)
+    if index is not None:
+        return copy_between_gpus(on_device(target, index), source)
     return copy(pin(target) if non_blocking else target, source, non_blocking)
 
 
 def _set_storage(tensor, storage, offset=0, shape=None, stride=None):
+    if storage.device != tensor.device:
+        raise Fault(f"a tensor on {tensor.device} cannot be set to a storage on {storage.device}")
     shape = (storage.nbytes() // tensor.itemsize,) if shape is None else shape
     stride = stride or torch.empty(shape, device="meta").stride()
     tensor.data = view_of(storage, tensor.dtype, shape, stride, offset)
     return tensor
 
 
-def _run_on_device(func, operator, args, kwargs, tensors):
+def _run_on_device(func, operator, args, kwargs, tensors, index):
     targets = tensors_in(args[i] if i < len(args) else kwargs.get(name) for i, name in operator.written)
     read = [block_of(tensor) for tensor in tensors if tensor.is_cuda]
     if 0 < len(read) < len(tensors):
         _check_devices(func, args, tensors, targets)
-    stream = gpu.current_stream()
+    if kwargs.get("device") is not None and not targets:  # Such as `zeros_like`, which reads only the shape.
+        read = [block for block in read if block.device == index]
+    stream = gpu.current_stream(index)
+    place = functools.partial(on_device, index=index)
     waits = _waits(func, operator, args, kwargs)
     if waits:
         gpu.wait_for(stream.clock, operator.name, implicit=True)
@@ -108,22 +121,22 @@ def _run_on_device(func, operator, args, kwargs, tensors):
         return operator.compute(*views, **options)
 
     if targets:
-        gpu.submit(operator.name, compute, read, [block_of(target) for target in targets])
+        gpu.submit(operator.name, compute, read, [block_of(target) for target in targets], index)
         outs = tensors_in(options.get(name) for _, name in operator.written)
         for target, view in zip(targets, outs, strict=False):
             if view.shape != target.shape:  # An `out` argument was resized.
-                target.data = on_device(view.clone())
+                target.data = place(view.clone())
         return _returned(targets[: len(func._schema.returns)])
     if gpu.thread.graph or (gpu.DRY and not waits):
-        return _postpone(operator, compute, _shapes_only(operator, views, options), read)
+        return _postpone(operator, compute, _shapes_only(operator, views, options), read, index)
     results = []
-    gpu.submit(operator.name, lambda: results.append(compute()), read, [])
+    gpu.submit(operator.name, lambda: results.append(compute()), read, [], index)
     if waits:
         gpu.wait_for(stream.clock, operator.name)
     result = compute() if gpu.DRY else results.pop()
     if kwargs.get("device") is not None and kwargs["device"].type != "cuda":
         return map_tensors(torch.clone, result)
-    result = map_tensors(on_device, result)
+    result = map_tensors(place, result)
     for tensor in tensors_in([result]):
         block = block_of(tensor)
         block.written[stream] = block.used[stream] = stream.clock[stream]
@@ -141,7 +154,7 @@ def _check_devices(func, args, tensors, targets):
         if tensor.is_cuda or any(tensor is index for index in indices):
             continue
         if tensor.ndim or any(tensor is target for target in targets):
-            raise Fault(f"{func}: expected all tensors to be on the same device, but found cuda:0 and cpu")
+            raise Fault(f"{func}: expected all tensors to be on the same device, but found cuda and cpu")
 
 
 def _waits(func, operator, args, kwargs):
@@ -161,15 +174,15 @@ def _waits(func, operator, args, kwargs):
     return operator.depends_on_data
 
 
-def _postpone(operator, compute, places, read):
+def _postpone(operator, compute, places, read, index):
     """Return the CPU tensors `places` as CUDA tensors, into which each replay of the graph computes."""
-    result = map_tensors(on_device, places)
+    result = map_tensors(functools.partial(on_device, index=index), places)
 
     def work():
         for place, value in zip(tensors_in([places]), tensors_in([compute()]), strict=True):
             place.copy_(value)
 
-    gpu.submit(operator.name, work, read, [block_of(tensor) for tensor in tensors_in([result])])
+    gpu.submit(operator.name, work, read, [block_of(tensor) for tensor in tensors_in([result])], index)
     return result
 
 

@@ -1,6 +1,5 @@
 """The functions of `torch.cuda`."""
 
-import contextlib
 import weakref
 from collections import defaultdict
 from types import SimpleNamespace
@@ -8,9 +7,8 @@ from types import SimpleNamespace
 import torch
 import torch.utils._device
 
-from simulated_cuda import gpu, graphs
-from simulated_cuda.gpu import memory
-from simulated_cuda.tensors import block_of, map_tensors, require_arrived, resize
+from simulated_cuda import devices, gpu, graphs
+from simulated_cuda.tensors import block_of, map_tensors, on_host, require_arrived, resize
 
 #: By compute capability: the multiprocessors, the shared memory of one in KB, and the memory in GB.
 _GPUS = {80: (108, 164, 80), 89: (142, 100, 48), 90: (132, 228, 140), 100: (148, 228, 180)}
@@ -27,11 +25,12 @@ def install():
     torch.cuda.nvtx.range_push = _constant(None)
     torch.cuda.nvtx.range_pop = _constant(None)
     torch._C._host_emptyCache = _constant(None)
-    torch._C._cuda_hasPrimaryContext = lambda index: gpu.counts["allocations"] > 0
+    torch._C._cuda_hasPrimaryContext = lambda index: devices.number_of(index) in devices.touched
     torch.Generator = _Generator
     torch.Tensor.record_stream = lambda tensor, stream: setattr(block_of(tensor), "shared", True)
     torch.Tensor.tolist = _once_arrived(torch.Tensor.tolist)
     torch.Tensor.numpy = _once_arrived(torch.Tensor.numpy)
+    torch.Tensor.__repr__ = _with_values(torch.Tensor.__repr__)
     torch.utils._device._device_constructors()  # `with torch.device(...)` must know torch's own functions.
     torch.tensor = _reading_scalars_first(torch.tensor)
     resize_on_cpu = torch.UntypedStorage.resize_
@@ -67,13 +66,25 @@ def _once_arrived(read):
     return checked
 
 
-def _properties():
+def _with_values(describe):
+    """torch prints a tensor with the dispatch mode turned off."""
+
+    def text(tensor, **options):
+        if not tensor.is_cuda:
+            return describe(tensor, **options)
+        with torch._C._DisableTorchDispatch():
+            return f"{describe(on_host(tensor), **options)[:-1]}, device='{tensor.device}')"
+
+    return text
+
+
+def _properties(device=None):
     multiprocessors, shared_kb, gigabytes = _GPUS[gpu.CAPABILITY]
     return SimpleNamespace(
         name="Simulated GPU",
         major=gpu.CAPABILITY // 10,
         minor=gpu.CAPABILITY % 10,
-        uuid="simulated",
+        uuid=devices.uuid(devices.number_of(device)),
         total_memory=gigabytes << 30,
         multi_processor_count=multiprocessors if gpu.DRY else _FEW_MULTIPROCESSORS,
         shared_memory_per_multiprocessor=shared_kb << 10,
@@ -82,20 +93,19 @@ def _properties():
 
 
 def _device():
-    properties = _properties()
     return dict(
-        is_available=_constant(True),
+        is_available=lambda: bool(devices.visible()),
         is_initialized=_constant(True),
         is_bf16_supported=_constant(True),
         init=_constant(None),
         _lazy_init=_constant(None),
-        device_count=_constant(8),
-        current_device=_constant(0),
-        set_device=_constant(None),
-        device=contextlib.nullcontext,
-        get_device_properties=_constant(properties),
-        get_device_name=_constant(properties.name),
-        get_device_capability=_constant((properties.major, properties.minor)),
+        device_count=devices.count,
+        current_device=devices.current,
+        set_device=devices.set_device,
+        device=devices.Device,
+        get_device_properties=_properties,
+        get_device_name=lambda device=None: _properties(device).name,
+        get_device_capability=_constant(divmod(gpu.CAPABILITY, 10)),
     )
 
 
@@ -105,8 +115,8 @@ def _streams():
         Event=gpu.Event,
         stream=gpu.on_stream,
         current_stream=gpu.current_stream,
-        default_stream=_constant(gpu.default_stream),
-        set_stream=lambda stream: setattr(gpu.thread, "stream", stream),
+        default_stream=gpu.default_stream,
+        set_stream=gpu.set_stream,
         synchronize=gpu.synchronize,
         set_sync_debug_mode=lambda mode: setattr(gpu.thread, "forbids_waits", mode in ("error", 2)),
         CUDAGraph=graphs.Graph,
@@ -117,23 +127,29 @@ def _streams():
 
 
 def _memory():
-    total = _properties().total_memory
+    def of(device):
+        return gpu.memory[devices.index_of(device)]
+
+    def mem_get_info(device=None):
+        total = _properties(devices.touch(device)).total_memory
+        return total - of(device)["allocated"] - of(device)["mapped"], total
+
     return dict(
-        empty_cache=_constant(None),
+        empty_cache=lambda: gpu.counts.update(["emptied caches"]),
         memory_stats=lambda device=None: defaultdict(int),
-        memory_allocated=lambda device=None: memory["allocated"],
-        memory_reserved=lambda device=None: memory["allocated"],
-        max_memory_allocated=lambda device=None: memory["peak"],
-        reset_peak_memory_stats=lambda device=None: memory.__setitem__("peak", memory["allocated"]),
-        mem_get_info=lambda device=None: (total - memory["allocated"] - memory["mapped"], total),
-        host_memory_stats=lambda: {"allocated_bytes.current": memory["pinned"]},
+        memory_allocated=lambda device=None: of(device)["allocated"],
+        memory_reserved=lambda device=None: of(device)["allocated"],
+        max_memory_allocated=lambda device=None: of(device)["peak"],
+        reset_peak_memory_stats=lambda device=None: of(device).__setitem__("peak", of(device)["allocated"]),
+        mem_get_info=mem_get_info,
+        host_memory_stats=lambda: {"allocated_bytes.current": gpu.counts["pinned"]},
     )
 
 
 def _random_numbers():
     """The CPU's generator draws for the GPU too."""
     return dict(
-        default_generators=(_Generator(),),
+        default_generators=(_Generator(),) * devices.COUNT,
         manual_seed=torch.default_generator.manual_seed,
         manual_seed_all=_constant(None),
         get_rng_state=lambda *args: torch.get_rng_state(),

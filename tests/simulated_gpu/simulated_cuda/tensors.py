@@ -6,7 +6,7 @@ import weakref
 import torch
 from torch import Tensor
 
-from simulated_cuda import gpu
+from simulated_cuda import devices, gpu
 from simulated_cuda.gpu import Fault
 
 _CPU = torch.device("cpu")
@@ -17,15 +17,15 @@ def block_of(tensor):
 
 
 def view_of(storage, dtype, shape, stride, offset):
-    layout = dict(size=shape, stride=stride, dtype=dtype, storage_offset=offset, device=gpu.DEVICE)
+    layout = dict(size=shape, stride=stride, dtype=dtype, storage_offset=offset, device=storage.device)
     return torch._C._construct_CUDA_Tensor_From_Storage_And_Metadata(layout, storage)
 
 
-def on_device(tensor, block=None):
-    """Return a CUDA tensor that takes over the memory of a new CPU tensor."""
+def on_device(tensor, index, block=None):
+    """Return a tensor on GPU `index` that takes over the memory of a new CPU tensor."""
     host = tensor.untyped_storage()
-    storage = torch._C._construct_storage_from_data_pointer(host.data_ptr(), gpu.DEVICE, host.nbytes())
-    storage.block = block or gpu.Block(host)
+    storage = torch._C._construct_storage_from_data_pointer(host.data_ptr(), torch.device("cuda", index), host.nbytes())
+    storage.block = block or gpu.Block(host, index)
     return view_of(storage, tensor.dtype, tensor.shape, tensor.stride(), tensor.storage_offset())
 
 
@@ -41,7 +41,7 @@ def resize(storage, size):
     if size not in (0, host.nbytes()):
         raise NotImplementedError(f"the simulated GPU resizes this storage only to 0 or {host.nbytes()} bytes")
     if size != storage.nbytes():
-        storage.block = gpu.Block(host, from_allocator=size > 0)
+        storage.block = gpu.Block(host, storage.block.device, from_allocator=size > 0)
         storage.block.poison()
         storage.nbytes = storage.size = lambda: size
     return storage
@@ -81,9 +81,11 @@ def tensors_in(values):
 
 def pin(tensor):
     storage = tensor.untyped_storage()
+    if not devices.touched:  # torch allocates pinned memory in any context that exists.
+        devices.touch()
     storage.pinned = True
-    gpu.memory["pinned"] += storage.nbytes()
-    weakref.finalize(storage, gpu.memory.subtract, pinned=storage.nbytes())
+    gpu.counts["pinned"] += storage.nbytes()
+    weakref.finalize(storage, gpu.counts.subtract, pinned=storage.nbytes())
     return tensor
 
 
@@ -102,7 +104,8 @@ def copy(target, source, non_blocking=False):
     host, device = (source, target) if upload else (target, source)
     if not host.numel():
         return target
-    clock = gpu.current_stream().clock
+    index = device.device.index
+    clock = gpu.current_stream(index).clock
     asynchronous = non_blocking and is_pinned(host)
     staged = non_blocking and upload and not gpu.thread.graph  # The driver takes a copy of pageable memory at once.
     if not (asynchronous or staged):
@@ -112,19 +115,30 @@ def copy(target, source, non_blocking=False):
     in_background = asynchronous and not gpu.thread.graph
     if upload:
         require_arrived(host)
-        gpu.submit("an upload", lambda: view.copy_(host), [], blocks)
+        gpu.submit("an upload", lambda: view.copy_(host), [], blocks, index)
         if in_background:
-            _forbid_changes(host)
+            _forbid_changes(host, index)
     elif in_background:
-        _download_later(host, view, blocks)
+        _download_later(host, view, blocks, index)
     else:
-        gpu.submit("a download", lambda: host.copy_(view), blocks, [])
+        gpu.submit("a download", lambda: host.copy_(view), blocks, [], index)
     if not non_blocking:
         gpu.wait_for(clock, "a copy")
     return target
 
 
-def _forbid_changes(host):
+def copy_between_gpus(target, source):
+    """Copy on the source's current stream. It and the target's wait for each other."""
+    ours, theirs = (gpu.current_stream(tensor.device) for tensor in (source, target))
+    ours.wait_stream(theirs)
+    into, values = on_host(target), on_host(source)
+    blocks = [block_of(source)], [block_of(target)]
+    gpu.submit("a copy between GPUs", lambda: into.copy_(values), *blocks, ours.device_index, peer=theirs.device_index)
+    theirs.wait_stream(ours)
+    return target
+
+
+def _forbid_changes(host, index):
     before = ctypes.string_at(host.data_ptr(), span(host))
     where = gpu.caller()
 
@@ -132,13 +146,13 @@ def _forbid_changes(host):
         if ctypes.string_at(host.data_ptr(), span(host)) != before:
             raise Fault(f"the host changed a pinned buffer while its upload at {where} may have been queued")
 
-    gpu.when_finished(check)
+    gpu.when_finished(check, index)
 
 
-def _download_later(host, view, blocks):
+def _download_later(host, view, blocks, index):
     storage = host.untyped_storage()
     values = []
-    gpu.submit("a download", lambda: values.append(view.clone()), blocks, [])
+    gpu.submit("a download", lambda: values.append(view.clone()), blocks, [], index)
     storage.arriving = getattr(storage, "arriving", 0) + 1
     gpu.counts["downloads"] += 1
     if host.is_contiguous():  # This is what a NumPy view sees in the meantime.
@@ -153,4 +167,4 @@ def _download_later(host, view, blocks):
             else:
                 host.copy_(values[0])
 
-    gpu.when_finished(arrive)
+    gpu.when_finished(arrive, index)

@@ -9,7 +9,7 @@ import mmap
 import torch
 from cuda.bindings import driver
 
-from simulated_cuda import gpu
+from simulated_cuda import devices, gpu
 from simulated_cuda.tensors import block_of, on_device
 
 _SUCCESS = driver.CUresult.CUDA_SUCCESS
@@ -21,7 +21,8 @@ _regions = {}  # By address.
 class _Region(gpu.Block):
     def __init__(self, size):
         self.pages = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
-        super().__init__(torch.frombuffer(self.pages, dtype=torch.uint8).untyped_storage(), from_allocator=False)
+        host = torch.frombuffer(self.pages, dtype=torch.uint8).untyped_storage()
+        super().__init__(host, devices.current(), from_allocator=False)  # Its mapping decides its GPU.
 
     def zero(self, size):
         whole = size // mmap.PAGESIZE * mmap.PAGESIZE
@@ -32,8 +33,8 @@ class _Region(gpu.Block):
 def install():
     vars(driver).update(
         cuMemGetAllocationGranularity=lambda *_: (_SUCCESS, 2 << 20),
-        cuMemCreate=lambda *_: (_SUCCESS, 1),
-        cuMemSetAccess=lambda *_: (_SUCCESS,),
+        cuMemCreate=lambda size, properties, flags: (_SUCCESS, devices.touch(properties.location.id)),  # As the handle.
+        cuMemSetAccess=_set_access,
         cuMemRelease=lambda *_: (_SUCCESS,),
         cuMemAddressReserve=_reserve,
         cuMemAddressFree=_free,
@@ -48,16 +49,16 @@ def install():
             return as_tensor(data, *args, **options)
         region = _regions[data.__cuda_array_interface__["data"][0]]
         with torch._C._DisableTorchDispatch():
-            tensor = on_device(torch.empty(0, dtype=torch.uint8, device="cpu").set_(region.host), region)
+            tensor = on_device(torch.empty(0, dtype=torch.uint8, device="cpu").set_(region.host), region.device, region)
         tensor.untyped_storage().owner = data
-        return tensor
+        return as_tensor(tensor, *args, **options)
 
     def zero_lazily(tensor):
         if not (tensor.is_cuda and tensor.data_ptr() in _regions and tensor.is_contiguous()):
             return zero(tensor)
         region = block_of(tensor)
         size = tensor.nbytes
-        gpu.submit("zero_", lambda: region.zero(size), [], [region])
+        gpu.submit("zero_", lambda: region.zero(size), [], [region], region.device)
         return tensor
 
     torch.as_tensor = as_tensor_or_region
@@ -75,9 +76,16 @@ def _free(address, size):
     return (_SUCCESS,)
 
 
-def _map(address, size, *_):
+def _set_access(address, size, accesses, count):
+    if _regions[address].device not in [access.location.id for access in accesses]:
+        raise gpu.Fault(f"memory of cuda:{_regions[address].device} is not made accessible to that GPU")
+    return (_SUCCESS,)
+
+
+def _map(address, size, offset, handle, flags):
     _regions[address].mapped = True
-    gpu.memory["mapped"] += size
+    _regions[address].device = handle
+    gpu.memory[handle]["mapped"] += size
     gpu.poison(address, min(size, _POISONED_BYTES))
     return (_SUCCESS,)
 
@@ -88,5 +96,5 @@ def _unmap(address, size):
         raise gpu.Fault("memory is unmapped while the GPU may still use it")
     region.mapped = False
     region.zero(size)
-    gpu.memory["mapped"] -= size
+    gpu.memory[region.device]["mapped"] -= size
     return (_SUCCESS,)
