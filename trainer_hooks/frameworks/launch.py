@@ -151,7 +151,8 @@ def install(framework: Framework) -> None:
         def add(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
             add_launcher_arguments(parser)
             seen.append(parser)
-            parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
+            if _is_command(framework):
+                parser.error = partial(reject_usage, parser)  # type: ignore[method-assign, assignment]
             return parser if add_custom_arguments is None else add_custom_arguments(parser)
 
         with _explained(framework):

@@ -37,9 +37,7 @@ def warn_about_options(args: argparse.Namespace) -> None:
         logger.warning("--rollout-stop-token-ids %d has no effect, because the model has no such token.", unknown[0])
     if args.kl_loss_coef and args.kl_loss_type == "k1":
         began = "" if "kl_loss_type" in args.given else ", with which this run began"
-        logger.warning(
-            "The KL loss uses k1%s. It only adds noise to the gradient. Pass --kl-loss-type low_var_kl.", began
-        )
+        logger.warning("The KL loss uses k1%s. Its gradient is only noise. Pass --kl-loss-type low_var_kl.", began)
     if args.lr == 0 or 0 < args.num_rollout <= args.num_critic_only_steps:
         logger.warning("The policy cannot learn with %s.", "that many --num-critic-only-steps" if args.lr else "--lr 0")
     if args.rollout_temperature == 0 or args.rollout_top_k == 1:
@@ -89,7 +87,7 @@ class SignalWatch:
             logger.warning(
                 "The reward favored no response in the last %d rollouts, so it teaches nothing. %s "
                 "For example, the response %r with the label %.80r got %g.",
-                self._rollouts, _cause(samples), shown.response[-200:], shown.label, shown.reward,
+                self._rollouts, _cause(samples), str(shown.response)[-200:], shown.label, shown.reward,
             )  # fmt: skip
 
 
@@ -98,7 +96,7 @@ def _cause(samples: Sequence[Sample]) -> str:
     groups = {sample.group_index for sample in answered}
     if not answered:
         return "No response is trained: the prompts fill the context, or the reward removes the samples."
-    if len({(sample.group_index, sample.response) for sample in answered}) == len(groups) < len(answered):
+    if len({(sample.group_index, str(sample.response)) for sample in answered}) == len(groups) < len(answered):
         return "The responses to each prompt are identical: the policy has converged, or the temperature is too low."
     if max(sample.reward for sample in answered) > 0:
         return "All responses to a prompt get the same reward: the task is too easy, or the reward too coarse."

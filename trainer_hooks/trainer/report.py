@@ -152,9 +152,9 @@ class Report:
         self._keep(row)
         self._unwritten += json.dumps(row, allow_nan=False, default=float) + "\n"
         with optional_file(self.path), open(self.path, "a") as file:
-            file.truncate(self._size)
+            file.truncate(min(self._size, file.tell()))
             print(self._unwritten, end="", file=file, flush=True)
-            self._size, self._unwritten = self._size + len(self._unwritten), ""
+            self._size, self._unwritten = file.tell(), ""
 
     # -- final summary -------------------------------------------------------------------------------------------------
 

@@ -95,7 +95,7 @@ def load_reward(args: argparse.Namespace) -> Reward:
     return function  # type: ignore[no-any-return]
 
 
-def check_types(args: argparse.Namespace, prompts: Iterable[Prompt]) -> None:
+def check_types(args: argparse.Namespace, prompts: Iterable[Prompt], option: str = "--prompt-data") -> None:
     """Raise ValueError if no reward is configured, or if the options or a prompt name an unknown built-in reward."""
     if args.custom_rm_path:
         return
@@ -106,7 +106,7 @@ def check_types(args: argparse.Namespace, prompts: Iterable[Prompt]) -> None:
         raise ValueError(f"--rm-type {args.rm_type!r} is unknown; choose from {known}")
     for number, prompt in enumerate(prompts, 1):
         if (name := prompt.metadata.get("rm_type", args.rm_type)) not in REWARDS:
-            raise ValueError(f"--prompt-data, prompt {number}: rm_type {name!r} in its metadata must be one of {known}")
+            raise ValueError(f"{option}, prompt {number}: rm_type {name!r} in its metadata must be one of {known}")
 
 
 # -- the reward process ------------------------------------------------------------------------------------------------

@@ -78,7 +78,9 @@ def prepare(args: argparse.Namespace) -> Job:
         tokenizer = read_tokenizer(args)
         prompts, held_out, warmup = read_prompts(args, tokenizer)
         check_checkpoints(args, prompts)
-        check_types(args, prompts.prompts)
+        for data in filter(None, (prompts, held_out)):
+            check_types(args, data.prompts, data.option)
+            warn_about_prompts(args, tokenizer, data)
         task = Path(args.output_dir) / "task"
         if tries_task:
             vars(args).update({name: path for name, path in task_files(task).items() if name not in args.given})
@@ -91,8 +93,6 @@ def prepare(args: argparse.Namespace) -> Job:
             for name in ("events.jsonl", "metrics.jsonl", "samples", "run.png", "timeline.json", "error.log"):
                 set_aside(Path(args.output_dir) / name)
         warn_about_options(args)
-        for data in filter(None, (prompts, held_out)):
-            warn_about_prompts(args, tokenizer, data)
         return Job(args, tokenizer, rewards, prompts, held_out, warmup, opened.pop_all())
 
 

@@ -36,6 +36,7 @@ def inputs(tmp_path_factory):
         "shards/1": ["2+0="],
     }.items():
         (root / f"{name}.jsonl").write_text("".join(json.dumps({"prompt": p, "answer": "12"}) + "\n" for p in prompts))
+    (root / "typed.jsonl").write_text('{"prompt": "1+1=", "answer": "2", "metadata": {"rm_type": "math"}}\n' * 2)
     verl = {"prompt": chat[:1], "reward_model": {"style": "rule", "ground_truth": "2"}, "extra_info": {"index": 0}}
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist([verl] * 4), root / "verl.parquet")
     (root / "my_reward.py").write_text("def right(args, sample): return 1\ndef trl(completions, **more): return [1]\n")
@@ -94,6 +95,7 @@ def cases(table):
         f"{OWN} --prompt-data openai/gsm8k": "no such file",
         OWN.replace("--input-key prompt", ""): "no key 'input' (--input-key); it has answer, prompt",
         f"{OWN} --label-key anwser": "no key 'anwser' (--label-key); it has answer, prompt",
+        f"{OWN} --eval-prompt-data typed.jsonl": "--eval-prompt-data, prompt 1: rm_type 'math'",
         f"{OWN} --rm-type math": "choose from exact_match",
         OWN.replace("--rm-type exact_match", ""): "--rm-type or --custom-rm-path is needed",
         f"{OWN} --eval-prompt-data aime p.jsonl": "unrecognized arguments: p.jsonl",
