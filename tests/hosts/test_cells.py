@@ -140,16 +140,15 @@ def test_colocated_engines_get_weights_from_the_cell_on_their_gpus(dense: Path, 
 
 @slime
 def test_engines_of_a_dead_cell_get_weights_from_others() -> None:
-    from trainer_hooks.frameworks.slime.cells import SlimeCells
+    from trainer_hooks.frameworks.servers.weight_update import Pairing
 
-    cells = object.__new__(SlimeCells)
-    cells.size, cells.args = 4, SimpleNamespace(colocate=True)
+    cells = Pairing(4, colocate=True)
     counts, offsets = [2] * 7, [0, 2, 4, 6, 8, 10, 12]  # There are three cells, and the last engine has its own GPUs.
-    assert cells._pairs([0, 1, 2], counts, offsets) == {0: [0, 1, 6], 1: [2, 3], 2: [4, 5]}
-    assert cells._pairs([1, 2], counts, offsets) == {1: [2, 3, 0, 6], 2: [4, 5, 1]}
-    assert [cells._offset(1, 2, offset) for offset in offsets] == [4, 4, 0, 2, 4, 4, 4], "4 and more is elsewhere"
-    cells.args.colocate = False
-    assert cells._pairs([0, 2], counts, offsets) == {0: [0, 2, 4, 6], 2: [1, 3, 5]}
+    assert cells.pairs([0, 1, 2], counts, offsets) == {0: [0, 1, 6], 1: [2, 3], 2: [4, 5]}
+    assert cells.pairs([1, 2], counts, offsets) == {1: [2, 3, 0, 6], 2: [4, 5, 1]}
+    assert [cells.offset(1, 2, offset) for offset in offsets] == [4, 4, 0, 2, 4, 4, 4], "4 and more is elsewhere"
+    cells = Pairing(4, colocate=False)
+    assert cells.pairs([0, 2], counts, offsets) == {0: [0, 2, 4, 6], 2: [1, 3, 5]}
 
 
 @pytest.mark.parametrize(

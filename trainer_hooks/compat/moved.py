@@ -109,6 +109,7 @@ NAMES = moved_names(
     frameworks.schedule -> frameworks.schedule: cut=schedule_unstored
     frameworks.servers.pool -> frameworks.servers.control: Engine=RolloutServer
     frameworks.servers.pool -> frameworks.servers.pool: EnginePool=ServerPool
+    frameworks.servers.updates -> frameworks.servers.weight_update: LEAVE_BROADCAST_S
     frameworks.slime.cells -> frameworks.servers.engine_guard: EngineLost
     frameworks.slime.cells -> frameworks.slime.actor: SlimeRank install
     frameworks.slime.server -> frameworks.slime.server: MegatronEngine=SlimeServerActor

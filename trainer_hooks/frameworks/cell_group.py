@@ -336,28 +336,6 @@ class FrameworkCells:
         """
         raise NotImplementedError
 
-    def _pairs(self, live: Sequence[int], counts: Sequence[int], offsets: Sequence[int]) -> dict[int, list[int]]:
-        """Assign engines to live cells: colocated engines to the cell on their GPUs, and the rest round-robin.
-
-        `counts` and `offsets` describe each engine's GPUs. Each cell's list starts with its colocated engines.
-        """
-        places = dict(enumerate(zip(counts, offsets, strict=True)))
-        engines_of = {}
-        for cell in live:
-            engines_of[cell] = [engine for engine, place in places.items() if self._offset(cell, *place) < self.size]
-        remote = sorted(set(places).difference(*engines_of.values()))
-        for turn, engine in enumerate(remote):
-            engines_of[live[turn % len(live)]].append(engine)
-        return engines_of
-
-    def _offset(self, cell: int, count: int, offset: int) -> int:
-        """Return an engine's GPU offset within a cell, or the cell's size, which marks it as remote for the
-        framework.
-        """
-        begin = offset - cell * self.size
-        inside = self.args.colocate and begin >= 0 and begin + count <= self.size
-        return begin if inside else self.size
-
     def save_model(self, rollout_id: int, force_sync: bool = False) -> list[object]:
         with self.run.saving(self.args, self.role, rollout_id) as restarts:
             return self._saver.save(rollout_id, force_sync or restarts)

@@ -42,8 +42,9 @@ def test_what_keeps_failing_is_replaced(fails, death, refits, dense, tmp_path, m
         group.update_weights()
     events = read_events(tmp_path / "events.jsonl")
     assert [(event["side"], event["cell"]) for event in events if event.kind == "cell_dead"] == [death]
-    found = [(event["trainer_cell"], event["rollout_cell"]) for event in events if event.kind == "refit"]
+    found = [(event["trainer_cell"], event["rollout_cell"]) for event in events if event.get("ok")]
     assert found[-len(refits) :] == refits
+    assert {event["cause"] for event in events if event.get("ok") is False} == {"RuntimeError: the network is down"}
 
 
 @pytest.mark.only("miles-rl")
@@ -87,3 +88,24 @@ def test_a_server_that_dies_in_an_update_costs_no_cell_of_two_ranks(more, tmp_pa
     for data in shares:
         apart = torch.cat(data["log_probs"]) - torch.cat(data["rollout_log_probs"])
         assert apart.abs().mean() < 1e-5, "a server has other weights than the trainer"
+
+
+@pytest.mark.only("miles-rl")
+def test_a_server_that_hangs_while_it_disconnects_is_replaced(dense, tmp_path, monkeypatch):
+    from trainer_hooks.frameworks.miles.rollout_manager import cells as managed
+    from trainer_hooks.frameworks.servers import weight_update
+
+    monkeypatch.setattr(managed, "_start_near_driver", lambda *_: FreeLock())
+    monkeypatch.setattr(managed, "wants_megatron", lambda args: True)
+    monkeypatch.setattr(weight_update, "LEAVE_BROADCAST_S", 0.0)
+    engines = [RecordingEngine(tmp_path / str(number)) for number in range(3)]
+    engines[1].hangs_in = ("destroy_weights_update_group",)
+    manager = ManagerWithoutSpares([(engine, 1, number) for number, engine in enumerate(engines)])
+    with cells.cells_of(dense, tmp_path, manager=manager, cells=1, actor=BroadcastingActor) as (group,):
+        group.update_weights()
+        group.args.cross_cell_timeout = 2.0
+        manager.drop(2, "it died")
+        group.update_weights()
+    events = read_events(tmp_path / "events.jsonl")
+    assert [event["cell"] for event in events if event.kind == "cell_dead"] == [2, 1]
+    assert [event["rollout_cell"] for event in events if event.get("ok") and event["version"] == 2] == [0]

@@ -18,6 +18,8 @@ class RecordingEngine(Engine):
 
     dies_in = None
     rejects = ()
+    #: The methods that never answer.
+    hangs_in = ()
 
     def calls(self):
         return self.path.read_text().split() if self.path.exists() else []
@@ -34,7 +36,7 @@ class RecordingEngine(Engine):
                 result.set_exception(ray.exceptions.ActorDiedError())
             elif name in self.rejects:
                 result.set_exception(ray.exceptions.RayError("out of memory"))
-            else:
+            elif name not in self.hangs_in:
                 result.set_result(None)
             return result
 

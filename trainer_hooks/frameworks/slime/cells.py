@@ -41,7 +41,6 @@ class SlimeCells(PushingCells):
     def create(self, rollout_manager: ActorHandle | None = None) -> list[Any]:
         starts = super().create(rollout_manager)
         if self.role == "actor":
-            self._version = max(self._version, self.run.history.version)
             self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
         return starts
 

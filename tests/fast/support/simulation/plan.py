@@ -65,6 +65,8 @@ class Plan:
     faults: tuple
     #: Whether the script is train_async.py, which generates the next rollout while it trains.
     overlaps: bool = False
+    #: Whether weights are sent as in slime, or else as in Miles.
+    independent_senders: bool = True
     #: For how long after its one lasting fault the run's throughput is measured, or 0.
     watched_s: float = 0.0
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
@@ -91,6 +93,7 @@ class Plan:
             global_batch_size=self.samples_per_step,
             actor_num_nodes=1,
             actor_num_gpus_per_node=self.cells * self.cell_size,
+            pipeline_model_parallel_size=1,
             debug_train_only=False,
             load_debug_rollout_data=None,
             rollout_external=False,
@@ -179,6 +182,7 @@ def draw(seed):
         options=options,
         faults=tuple(faults),
         overlaps=not colocate and rng.random() < 0.4,
+        independent_senders=colocate or seed % 3 > 0,
     )
     return _watched(plan, lasting, rng) if mode > 1 - _WATCHED and 1 < cells <= 8 else plan
 

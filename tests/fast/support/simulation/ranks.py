@@ -14,6 +14,7 @@ from trainer_hooks.cells.ranks.collectives import GroupError
 from trainer_hooks.cells.ranks.rank import CellRank
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.servers.updates import UpdatingCells
+from trainer_hooks.frameworks.servers.weight_update import Sender
 from trainer_hooks.frameworks.train_actor import CellData
 
 INITIAL_WEIGHTS = 1
@@ -179,6 +180,7 @@ class Rank(CellRank):
         self._has_diverged = False
         self._collectives = Counter()
         self._unfinalized = None
+        self._connected = []
 
     @ray.method(concurrency_group="health")
     def identity(self):
@@ -334,8 +336,25 @@ class Rank(CellRank):
         self.weights = stepped(self.weights + self._has_diverged, gradient[0])
         self.applied = position
 
-    def push(self, version, servers):
+    def leave_engines(self):
+        self._connected = []
+
+    def _connect(self, servers, may_connect):
+        """Both ends must have left their earlier process group, because its name is reused."""
+        if servers == self._connected:
+            return
+        self.world.violate_if(not may_connect, "a cell sends to servers that it is not connected to")
+        self.world.violate_if(self._connected, "a cell connects to servers without leaving its earlier ones")
+        self._connected = servers
+        for server in servers if self.rank == 0 else ():
+            self.world.violate_if(server.is_connected and server.alive, "a server joins a second process group")
+            server.is_connected = True
+
+    def push(self, version, servers, may_connect):
         with self.phase("refit"):
+            self._connect(servers, may_connect)
+            for server in servers:
+                server.is_paused = True
             self.work(1.0)
             if any(server.hangs for server in servers):
                 kernel.sleep(20.0)
@@ -379,6 +398,23 @@ class Rank(CellRank):
         self.in_cell("save")
 
 
+class Pushes(Sender):
+    """Sends as slime does if `is_independent`, and otherwise as Miles does."""
+
+    group_name = "simulated"
+
+    def __init__(self, owner, is_independent):
+        self._owner = owner
+        self.is_independent = is_independent
+
+    def send(self, version, assigned, reconnect):
+        def push(cell, actor):
+            servers = [server.handle for server in assigned[cell] if server.handle is not None]
+            return actor.push.remote(version + 1, servers, reconnect or self.is_independent)
+
+        return {}, self._owner.cells.by_cell(list(assigned), push, self._owner.timeouts.checkpoint_s)[1]
+
+
 class Cells(UpdatingCells):
     """The part of a cell group that each framework supplies."""
 
@@ -405,24 +441,8 @@ class Cells(UpdatingCells):
         made[:] = state.workers
         return RayWithThreads().get([worker.init.remote(args, self.role) for worker in made])
 
-    def _try_update(self, cells):
-        servers = [server for server in self._pool.engines() if server.handle is not None]
-        pairs = self._pairs([cell.index for cell in cells], [1] * len(servers), [one.gpu_offset for one in servers])
-        assigned = {cell: [servers[at] for at in pairs[cell.index]] for cell in cells}
-        failed = self._push(assigned)
-        self._failing = {cell: own for cell, own in assigned.items() if cell.index in failed}
-        # Like slime's cells, stop the servers that do not answer.
-        hanging = self._pool.call(servers, lambda server: server.answer(), self.timeouts.collective_s)
-        return next(iter(failed.values()), hanging)
-
-    def _send_alone(self, sender, server):
-        return self._push({sender: [server]}).get(sender.index)
-
-    def _push(self, assigned):
-        def push(cell, actor):
-            return actor.push.remote(self._version + 1, [server.handle for server in assigned[cell]])
-
-        return self.cells.by_cell(list(assigned), push, self.timeouts.checkpoint_s)[1]
+    def _sender(self):
+        return Pushes(self, self._world.plan.independent_senders)
 
     def fetch(self, rollout_data_ref):
         return rollout_data_ref

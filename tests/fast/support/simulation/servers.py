@@ -55,6 +55,11 @@ class Server:
         self.memory = ALL_MEMORY
         self.release_memory_occupation = SimpleNamespace(remote=self._release)
         self.resume_memory_occupation = SimpleNamespace(remote=self._resume)
+        self.is_connected = False
+        self.is_paused = False
+        self.destroy_weights_update_group = SimpleNamespace(remote=lambda name: self._clear("is_connected"))
+        self.continue_generation = SimpleNamespace(remote=lambda: self._clear("is_paused"))
+        self._actor_id = SimpleNamespace(hex=lambda: self.url)
         servers.by_url[self.url] = self
         servers.world.rules.note_start(("rollout", number), [(node.id, gpu)])
 
@@ -85,6 +90,9 @@ class Server:
         if self.hangs:
             return Future()
         return later(seconds, work) if seconds else Future().finish(work())
+
+    def _clear(self, flag):
+        return self.answer(work=lambda: setattr(self, flag, False))
 
     def receive(self, version, weights):
         self._servers.world.rules.check_version(version, weights)

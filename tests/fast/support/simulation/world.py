@@ -230,7 +230,6 @@ class World:
         group = ranks.Cells(self, args, 1, plan.cells * plan.cell_size, places)
         self._enter("start")
         rollout = min(group.create(handle))
-        group._version = group.run.history.version
         self.group = group
         return group, manager, rollout
 
@@ -248,6 +247,8 @@ class World:
         if self.plan.options["colocate"]:
             manager.onload_weights()
         group.update_weights()
+        paused = [one.number for one in self.servers.processes if one.is_paused and one.joined and one.accepts_weights]
+        self.violate_if(paused, f"the servers {paused} stay paused after an update")
         if self.plan.options["colocate"]:
             manager.onload_kv()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import ray
@@ -23,8 +23,8 @@ from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.checkpoints.resume import miles_critic_options
 from trainer_hooks.frameworks.launch import derive_actor, tie_to_driver
 from trainer_hooks.frameworks.miles.rollout_manager.manager import with_replaceable_engines
-from trainer_hooks.frameworks.servers.control import RolloutServer
-from trainer_hooks.frameworks.servers.updates import LEAVE_BROADCAST_S, UpdatingCells
+from trainer_hooks.frameworks.servers.updates import UpdatingCells
+from trainer_hooks.frameworks.servers.weight_update import Assignment, Sender, Sent
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -52,84 +52,44 @@ class RayWithActorClass(RayWithThreads):
 class ManagedCells(UpdatingCells):
     """Trainer cells that get their batches and engines from a `RolloutManager`."""
 
-    _lock: ActorHandle | None = None
-    #: Which cell incarnation sent to which engines in the last update.
-    _connected: object = None
-
     def set_rollout_manager(self, rollout_manager: ActorHandle) -> None:
         """Keep the manager in the driver. Ranks receive it with each update, so that replacements need no setup."""
         self._manager = rollout_manager
-        self._version = max(self._version, self.run.history.version)
         ray.get(rollout_manager.set_train_parallel_config.remote(self._config), timeout=self.timeouts.start_s)
         self.run.engines = lambda: [engine.handle for engine in self._pool.engines()]
 
-    def _repair(self, paused: bool) -> None:
-        """Miles' colocated updater cannot leave out a server that is on the sender's own GPUs."""
-        colocated = self.args.colocate
-        while True:
-            self._pool.repair(self.next_rollout, paused, wait_for_all=colocated)
-            if colocated and self._pool.given_up:
-                raise NoLiveEngines(f"colocated rollout servers have used up their restarts: {self._pool.given_up}")
-            self._servers = [server for server in self._pool.engines() if server.handle is not None]
-            if not self._pool.has_lost_a_server():
-                return
+    def _sender(self) -> Sender:
+        return _MilesSender(self)
 
-    def _try_update(self, cells: Sequence[Cell]) -> Exception | None:
-        """Send the weights from the first live cell or, if colocated, from each cell to the servers on its GPUs."""
-        return self._push(cells if self.args.colocate else cells[:1], self._servers) or self._resume(self._servers)
 
-    def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:
-        own = [one for one in self._servers if self._offset(sender.index, one.gpu_count, one.gpu_offset) < self.size]
-        return self._push([sender], own if server in own else [*own, server])
+class _MilesSender(Sender):
+    group_name = "miles"
+    is_independent = False
+    _lock: ActorHandle | None = None
 
-    def _push(self, cells: Sequence[Cell], engines: Sequence[RolloutServer]) -> Exception | None:
-        """Try once to update these live engines, and leave them paused. Return the first error."""
-        handles = [engine.handle for engine in engines]
-        counts = [engine.gpu_count for engine in engines]
-        offsets = [engine.gpu_offset for engine in engines]
-        pairs = self._pairs([cell.index for cell in cells], counts, offsets)
-        plan = [(cell.index, cell.incarnation, [handles[i] for i in pairs[cell.index]]) for cell in cells]
-        if reconnect := plan != self._connected:
-            if self._connected is not None:
-                self._disconnect([server.handle for server in self._servers])
-            self._connected = plan
-            # A dead cell may still hold the previous lock.
-            self._lock = _start_near_driver(Lock, self.timeouts.start_s)
+    def __init__(self, owner: ManagedCells) -> None:
+        self._owner = owner
+
+    def send(self, version: int, assigned: Assignment, reconnect: bool) -> Sent:
+        owner = self._owner
+        if reconnect:  # A dead cell may still hold the previous lock.
+            self._lock = _start_near_driver(Lock, owner.timeouts.start_s)
 
         def push(cell: Cell, actor: ActorHandle) -> ray.ObjectRef:
-            mine = pairs[cell.index]
-            places = [self._offset(cell.index, counts[i], offsets[i]) for i in mine]
-            part = Engines([handles[i] for i in mine], self._lock, reconnect, [counts[i] for i in mine], places)
-            return actor.push.remote(self._version, part, self._manager)
+            own = [server for server in assigned[cell] if server.handle is not None]
+            gpus = [server.gpu_count for server in own], [server.gpu_offset for server in own]
+            engines = Engines([server.handle for server in own], self._lock, reconnect, *gpus)
+            return actor.push.remote(version, engines, owner._manager)
 
-        _, failed = self.cells.by_cell(cells, push, self.timeouts.checkpoint_s)
-        self._failing = {cell: [engines[i] for i in pairs[cell.index]] for cell in cells if cell.index in failed}
-        if not failed:
-            numbers = {cell: [engines[i].number for i in own] for cell, own in pairs.items()}
-            self.run.log_refits(self._version + 1, numbers)
-            return None
-        self._connected = ()
-        error = next(iter(failed.values()))
-        if not wants_megatron(self.args):
+        return {}, owner.cells.by_cell(list(assigned), push, owner.timeouts.checkpoint_s)[1]
+
+    def check_retry(self, cells: Iterable[Cell], error: Exception) -> None:
+        if not wants_megatron(self._owner.args):
             raise NoLiveEngines(f"a weight update failed, and SGLang may hang in it: {first_line(error)}") from error
         # A rank's own error leaves its peers blocked, so every further try would cost another cell.
         raised = [cell.cause.detail for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
-        if not all(map(_is_gpu_fault, raised)) and not self._pool.await_death():
+        if not all(map(_is_gpu_fault, raised)) and not self._owner._pool.await_death():
             raise error
-        return error
-
-    def _disconnect(self, engines: Sequence[ActorHandle]) -> None:
-        """Destroy the broadcast groups at both ends. Every cell uses the same group names."""
-        stages = range(self.args.pipeline_model_parallel_size)
-        names = ["miles"] if self.args.colocate else [f"miles-pp_{stage}" for stage in stages]
-        calls = [actor.leave_engines.remote() for cell in self.cells.live for actor in cell.actors]
-        calls += [engine.destroy_weights_update_group.remote(name) for engine in engines for name in names]
-        limit = self.args.cross_cell_timeout + LEAVE_BROADCAST_S
-        _, hanging = ray.wait(calls, num_returns=len(calls), timeout=limit)
-        if hanging:
-            raise NoLiveEngines(
-                f"{len(hanging)} ranks or engines did not leave their broadcast group within {limit:g} s"
-            )
 
 
 class AsyncGroup:

@@ -31,6 +31,7 @@ from trainer_hooks.frameworks.checkpoints.resume import load_own_checkpoint
 from trainer_hooks.frameworks.miles.batches import ObjectStoreCells
 from trainer_hooks.frameworks.miles.worker_manager.workers import ReportedHardware, WorkerManager
 from trainer_hooks.frameworks.servers.update_loop import repeat_update
+from trainer_hooks.frameworks.servers.weight_update import Pairing
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 
@@ -116,12 +117,13 @@ class WorkerCells(ObjectStoreCells):
         named = sorted(info.snapshot_cell_id_to_hashes.items())  # Miles names its servers in the order of their GPUs.
         servers = {self._numbers.setdefault(name, len(self._numbers)): incarnation for name, incarnation in named}
         self.run.tracker.compare_servers(servers)
+        pairing = Pairing(self.size, self.args.colocate)
 
         def send(paused: bool) -> Exception | None:
             self.wait_until_update_weights_ready()
             cells = self.cells.live if self.args.colocate else self.cells.live[:1]
-            pairs = self._pairs([cell.index for cell in cells], info.engine_gpu_counts, info.engine_gpu_offsets)
-            parts = {cell: self._part(info, cell, engines) for cell, engines in pairs.items()}
+            pairs = pairing.pairs([cell.index for cell in cells], info.engine_gpu_counts, info.engine_gpu_offsets)
+            parts = {cell: self._part(info, pairing, cell, engines) for cell, engines in pairs.items()}
             results = self.cells.work(
                 cells,
                 lambda cell, actor: actor.push.remote(self._version, parts[cell.index]),
@@ -140,7 +142,7 @@ class WorkerCells(ObjectStoreCells):
         self.run.begin(self.next_rollout)
         return self._version
 
-    def _part(self, info: UpdatableEngines, cell: int, engines: Sequence[int]) -> Any:
+    def _part(self, info: UpdatableEngines, pairing: Pairing, cell: int, engines: Sequence[int]) -> Any:
         """Narrow `info` to the engines that `cell` updates."""
         counts = info.engine_gpu_counts
         offsets = info.engine_gpu_offsets
@@ -148,7 +150,7 @@ class WorkerCells(ObjectStoreCells):
             info,
             rollout_engines=[info.rollout_engines[i] for i in engines],
             engine_gpu_counts=[counts[i] for i in engines],
-            engine_gpu_offsets=[self._offset(cell, counts[i], offsets[i]) for i in engines],
+            engine_gpu_offsets=[pairing.offset(cell, counts[i], offsets[i]) for i in engines],
             # Miles reconnects when these change.
             snapshot_cell_id_to_hashes={**info.snapshot_cell_id_to_hashes, "fed by this cell": str(engines)},
         )
