@@ -23,10 +23,13 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests/fast/support"))
 #: The results are written after this many schedules.
 PIECE = 250
 PLANTED_SCHEDULES = 300
+#: Of the schedules whose fault follows a cell, this share may end with a healthy place named as faulty.
+MAX_FALSE_VERDICTS = 0.01
 
 
 def run(seeds: Sequence[int], earlier: dict[str, Any]) -> dict[str, Any]:
     """Run the schedules of `seeds`, and add them to the summary of the `earlier` ones."""
+    from simulation.recovery_rules import FALSE_VERDICTS, WITHOUT_FAULTY_PLACE
     from simulation.world import simulate
 
     counts = Counter(earlier.get("counts"))
@@ -50,6 +53,7 @@ def run(seeds: Sequence[int], earlier: dict[str, Any]) -> dict[str, Any]:
         "violations": len(violations),
         "first_seed": earlier.get("first_seed", seeds[0]),
         "failing_seeds": violations,
+        "false_verdict_share": round(counts[FALSE_VERDICTS] / max(1, counts[WITHOUT_FAULTY_PLACE]), 4),
         "lowest_throughput": min((round(one, 3) for one in throughputs if one is not None), default=None),
         "schedules_by_cells": dict(sorted(by_cells.items())),
         "virtual_hours": round(virtual_s / 3600, 1),
@@ -79,7 +83,7 @@ def schedules(args: argparse.Namespace) -> bool:
         if time.monotonic() > deadline:
             break
     print(json.dumps(summary, indent=1))
-    return not summary["violations"]
+    return not summary["violations"] and summary["false_verdict_share"] <= MAX_FALSE_VERDICTS
 
 
 def lasting(args: argparse.Namespace) -> bool:
@@ -136,6 +140,7 @@ def main() -> int:
     from simulation.patching import simulated
 
     gc.freeze()  # Collections would otherwise scan all of torch.
+    gc.set_threshold(50_000)
     with simulated(verbose=args.replay is not None):
         return int(not (replay if args.replay is not None else schedules if args.lasting is None else lasting)(args))
 

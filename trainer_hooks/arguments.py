@@ -76,7 +76,7 @@ def add_cell_arguments(parser: argparse.ArgumentParser) -> None:
     add("--control-port", port, "Port of the dashboard and control API; 0 picks a free one (default: off)")
     add("--control-host", str, "Address of the dashboard and control API", "127.0.0.1", needs="--control-port")
     add = option_group(parser, "Advanced: trainer cells")
-    restarts = "Restarts of one cell within 100 rollouts before its GPUs are excluded"
+    restarts = "Restarts of one cell within 100 rollouts before it tries other GPUs"
     add("--max-cell-restarts", natural, restarts, 5, needs="--use-fault-tolerance")
     spares = "Keep no idle processes for fast restarts, which saves CPU memory"
     add("--no-warm-spares", None, spares, needs="--use-fault-tolerance")

@@ -10,6 +10,7 @@ from typing import Any
 
 SIDES = ("trainer", "rollout")
 DECISIONS = ("commit", "discard")
+OUTCOMES = ("serving", "failed", "cut_off", "stopped", "abandoned", "unreachable", "cleared")
 SAMPLES = "a list of sample ids"
 
 _STEP: dict[str, Any] = {"role": str, "rollout_id": int, "step_index": int}
@@ -51,8 +52,10 @@ KINDS: dict[str, Kind] = {
         {"rollout_id": int, "samples": SAMPLES, "cause": str},
     ),
     "quorum": Kind(
-        "Membership of a role's trainer cells changed. members: [[cell, incarnation], …].",
+        "Membership of a role's trainer cells changed. members: [[cell, incarnation], …]. inexact: the run waits for "
+        "replacements, but goes on without one, so its bits no longer repeat.",
         {"role": str, "quorum_id": int, "members": list},
+        {"inexact": bool},
         durable=True,
     ),
     "attempt": Kind("An attempt was opened to these cells.", {**_ATTEMPT, "cells": list}, durable=True),
@@ -86,7 +89,8 @@ KINDS: dict[str, Kind] = {
         "The weight versions of a rollout's samples were checked. The run allows `oldest` to `newest` (null: any later "
         "one). trained, masked: the number of samples by version; the loss of masked samples is zero. ahead: with "
         "--max-rollouts-ahead, its `limit`, the rollouts `opened` in this step as [rollout, samples], the `trained` "
-        "samples as [sample, first policy, last policy], and the `abandoned` ones.",
+        "samples as [sample, first policy, last policy], and the `abandoned` ones. With a filter, the due rollout opens "
+        "with all candidates, in groups of `group_size`, and those `carried` open again in the next one.",
         {"rollout_id": int, "oldest": int, "newest": (int, None), "trained": dict, "masked": dict},
         {"ahead": dict},
     ),
@@ -105,10 +109,18 @@ KINDS: dict[str, Kind] = {
         _ROLE,
     ),
     "gpus_excluded": Kind(
-        "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too.",
+        "The run no longer uses these GPUs. places: [[Ray's node ID, GPU index], …], which a restart avoids too. "
+        "chance: without a proof, how likely their failures are a coincidence.",
         {**_CELL, "gpus": str, "cause": str},
-        {**_ROLE, "places": list},
+        {**_ROLE, "places": list, "chance": float},
         durable=True,
+    ),
+    "place": Kind(
+        "An entry of the ledger about a cell's GPUs. It is `serving` there, has `failed`, is `cut_off`, has `stopped` "
+        "for a cause that says nothing about them, has `abandoned` them, or is `unreachable` there. `cleared` lifts "
+        "their exclusion.",
+        {**_CELL, "gpus": str, "places": list, "outcome": OUTCOMES},
+        _ROLE,
     ),
     "heal": Kind(
         "A trainer cell took its state from `source` (null: initial weights or a checkpoint) and joins the next "

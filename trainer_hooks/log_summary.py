@@ -21,7 +21,7 @@ from trainer_hooks.run_health import RunHealth
 #: How many of the latest per-cell events are kept for the timeline. With 128 cells these are about 150 rollouts.
 TIMELINE_EVENTS = 40_000
 _TIMELINE_KINDS = ("generated", "attempt", "trained")
-_HIDDEN_KINDS = ("weights", "vote", "abandoned")
+_HIDDEN_KINDS = ("weights", "vote", "abandoned", "place")
 #: One request reads for at most this many seconds, and then reports its progress.
 _READ_S = 0.5
 
@@ -53,6 +53,7 @@ class LogSummary:
         - `timeline_from`: The time before which per-cell events were dropped, or 0.
         - `health`: The current values of `RunHealth.metrics`.
         - `excluded`: The lines of `RunHealth.describe_exclusions`.
+        - `places`: The lines of `Ledger.describe`.
         - `problem`: Why the rest of the log cannot be read, or "".
         - `directory`: The name of the run's directory.
         - `id`: A string that changes when another log replaces this one.
@@ -69,6 +70,7 @@ class LogSummary:
             health = self._health.metrics()
             facts = dict(id=self._id, progress=progress, problem=problem, health=health, timeline_from=start)
             facts["excluded"] = self._health.describe_exclusions()
+            facts["places"] = self._health.ledger.describe()
             head = json.dumps({**facts, "directory": self._path.absolute().parent.name})
             kept = self._kept[bisect.bisect_right(self._kept, after, key=itemgetter(0)) :]
             timeline = (_encoded(event) for event in self._timeline if event.seq > after)

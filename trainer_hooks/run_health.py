@@ -7,6 +7,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from statistics import fmean
 
+from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import Event
 
 logger = logging.getLogger(__name__)
@@ -52,12 +53,12 @@ class RunHealth:
 
     Attributes:
         servers: The rollout cells of the run, whether live or not.
-        exclusions: The `gpus_excluded` events that no operator has lifted.
+        ledger: The failures and the time in service of each place.
     """
 
     def __init__(self) -> None:
         self.servers: set[int] = set()
-        self.exclusions: list[Event] = []
+        self.ledger = Ledger()
         self._trainers: set[int] = set()
         self._down: set[tuple[str, int]] = set()
         self._deaths = self._redone = 0
@@ -72,8 +73,14 @@ class RunHealth:
         self._clock: float | None = None
         self._in_framework = False
 
+    @property
+    def exclusions(self) -> list[Event]:
+        """The `gpus_excluded` events that were not lifted."""
+        return self.ledger.exclusions
+
     def see(self, event: Event) -> None:
         """Account for the next event."""
+        self.ledger.see(event)
         if handler := getattr(self, f"_on_{event.kind}", None):
             handler(event)
 
@@ -102,6 +109,8 @@ class RunHealth:
 
     def report_exclusions(self) -> None:
         """Say at the end of a run which hardware needs attention."""
+        if lines := self.ledger.describe():
+            logger.warning("The cells and servers that have failed used these GPUs:\n%s", "\n".join(lines))
         if lines := self.describe_exclusions():
             logger.warning("The run has taken out this hardware:\n%s", "\n".join(lines))
 
@@ -185,13 +194,6 @@ class RunHealth:
     def _on_cell_suspended(self, event: Event) -> None:
         self._down.add(("rollout" if event["side"] == "rollout" else event.get("role", "actor"), event["cell"]))
         self._disturb()
-
-    def _on_gpus_excluded(self, event: Event) -> None:
-        self.exclusions.append(event)
-
-    def _on_cell_resumed(self, event: Event) -> None:
-        lifted = set(map(tuple, event.get("places", ())))
-        self.exclusions = [one for one in self.exclusions if lifted.isdisjoint(map(tuple, one.get("places", ())))]
 
     def _on_straggler(self, event: Event) -> None:
         self._disturb()

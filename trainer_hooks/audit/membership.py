@@ -43,6 +43,8 @@ class MembershipRules(Rules):
                 yield f"{role} cell {cell} ({incarnation}) {problem}"
         if left := before - members:
             self.counts["shrinks"] += len(left)
+        if event.get("inexact"):
+            self.counts["inexact_quorums"] += 1
         self._restored.discard(role)
         self._quorums[role] = quorum_id, members
 

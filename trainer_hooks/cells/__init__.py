@@ -1,7 +1,7 @@
 """Fault-tolerant cells. A trainer cell is an independent data-parallel replica that may die at any time.
 
 In reading order:
-    supervision/          starts, monitors, kills and replaces cells; begin with `fleet`
+    supervision/          starts, monitors, kills and replaces cells; begin with `fleet`. `relocation` moves them
     membership            heals and quorums
     connectivity          stalled exchanges and cells that are cut off
     train_group, quorum   optimizer steps; votes and commits

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import combinations
 
 from trainer_hooks.cells.supervision.fleet import Cell
+from trainer_hooks.cells.supervision.health import PROBE
 
 
 @dataclass(eq=False)
@@ -22,14 +23,21 @@ class StallWatch:
     _since: float = 0.0
 
     def check(self, now: float, limit_s: float) -> None:
-        """Call this after each round of heartbeats."""
+        """Call this after each round of heartbeats. A probe moves next to no data, and gets a shorter limit."""
         beats = [cell.heartbeat.beat if cell.heartbeat else None for cell in self.cells]
+        if all(beat and beat[2] == PROBE for beat in beats):
+            limit_s = probe_limit_s(limit_s)
         if beats != self._beats or not all(beat and beat[1] == "waiting" for beat in beats):
             self._beats = beats
             self._since = now
         elif now - self._since > limit_s:
             self._since = now
             self.abort(f"nothing was transferred for {limit_s:g} s, although all cells were ready")
+
+
+def probe_limit_s(collective_s: float) -> float:
+    """Return how long two cells may take for a probe, which includes the creation of their communicator."""
+    return max(collective_s / 4, min(collective_s, 30.0))
 
 
 def largest_connected[K](cells: Sequence[K], connect: Callable[[list[tuple[K, K]]], Sequence[bool]]) -> list[K]:

@@ -13,10 +13,11 @@ from typing import Any
 from weakref import WeakSet
 
 from megatron_rollout.threads import Threads
-from trainer_hooks.cells.connectivity import StallWatch, largest_connected
+from trainer_hooks.cells.connectivity import StallWatch, largest_connected, probe_limit_s
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
 from trainer_hooks.cells.supervision.calls import Call, Failed, Requests, collect, finished_calls, outcome
-from trainer_hooks.cells.supervision.fleet import Cell, Fleet, State
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
+from trainer_hooks.cells.supervision.fleet import OF_LINKS, Cell, Fleet, State
 from trainer_hooks.cells.supervision.health import (
     _HELD_UP,
     DeathCause,
@@ -26,7 +27,7 @@ from trainer_hooks.cells.supervision.health import (
     is_interrupted,
     is_link_error,
 )
-from trainer_hooks.cells.supervision.restarts import _OF_LINKS, SLOWEST, _is_gpu_fault
+from trainer_hooks.cells.supervision.restarts import SLOWEST
 from trainer_hooks.cells.supervision.writes import await_writes
 
 logger = logging.getLogger(__name__)
@@ -95,6 +96,9 @@ class Membership(Fleet):
         self._save_stalled_at = -math.inf
         self._heals = itertools.count(1)
         self._slowest_heal_s = 0.0
+        #: By cell, the sets of nodes from which it has failed to link since its last heal.
+        self._cannot_link: dict[int, set[frozenset[str]]] = {}
+        self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
         self._served: Counter[int] = Counter()
         super().__init__(
             "trainer",
@@ -119,6 +123,8 @@ class Membership(Fleet):
         return self.those(State.READY)
 
     def leaving(self, cell: Cell, why: str) -> None:
+        if cell.cause is not None and cell.cause.kind in OF_LINKS:
+            self._cannot_link.setdefault(cell.index, set()).add(self._nodes_of(cell))
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -169,11 +175,11 @@ class Membership(Fleet):
         """Heal all empty cells in parallel, each from a different live cell. Call this only between steps."""
         while (waiting := self.those(State.EMPTY)) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
-            with self._waiting_for(waiting), Threads(len(waiting)) as pool:
+            with self._waiting_for(waiting[: len(sources)]), Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
 
     def _heal(self, cell: Cell, source: Cell) -> None:
-        """Transfer the state in a process group of two, so that a failure does not break the quorum."""
+        """Probe the link and transfer the state in a group of two, so that a failure does not break the quorum."""
         began = time.monotonic()
         self._served[source.index] += 1
         self.on_heal(cell, source)
@@ -194,13 +200,15 @@ class Membership(Fleet):
                 "%s cell %d healed from cell %d: %d bytes in %.1f s",
                 self._name, cell.index, source.index, nbytes, seconds,
             )  # fmt: skip
+            self._is_outage = False
+            self._cannot_link.pop(cell.index, None)
             self.holds_state(cell, source, seconds=seconds, bytes=nbytes)
             return
         cause = "; ".join(f"cell {index}: {first_line(error)}" for index, error in errors.items())
         logger.warning("cell %d did not heal from cell %d: %s", cell.index, source.index, cause)
         self._note("heal_failed", cell, source=source.index, cause=cause)
         cell.misses += 1
-        stalled = source.alive and time.monotonic() - began > self.timeouts.collective_s
+        stalled = source.alive and time.monotonic() - began > probe_limit_s(self.timeouts.collective_s)
         if stalled or cell.misses >= _TRIES:
             self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))
 
@@ -231,8 +239,9 @@ class Membership(Fleet):
         """Heal the replacements that have started.
 
         Args:
-            wait: Also wait for replacements that are still starting. Defaults to the group's setting.
-            soon: Do not wait for cells that have no hardware.
+            wait: Also wait for replacements that are still starting, and for `start_s` seconds after a death even for
+                a cell that has no hardware or is given up. Defaults to the group's setting.
+            soon: Do not wait for the latter.
 
         Raises:
             NoLiveCells: No cell holds the run's state.
@@ -244,11 +253,16 @@ class Membership(Fleet):
                 raise NoLiveCells(f"no {self.role} cell holds the run's state any more (quorum {self.quorum_id})")
             with self.changed:
                 missing = self.coming(soon=soon) or self.those(State.EMPTY)  # One may have just started.
-                missing += [] if soon else self.moving()
-                if not (missing and (self.wait if wait is None else wait)):
+                awaited = [] if soon else self._recently_lost()
+                if not ((missing or awaited) and (self.wait if wait is None else wait)):
                     return
-                with self._waiting_for(missing):
+                # A try costs nothing while the step would wait for that cell anyway.
+                with self._waiting_for([cell for cell in missing if cell not in awaited]):
                     self.changed.wait(0.5)
+
+    def _recently_lost(self) -> list[Cell]:
+        cells = self.those(State.DEAD, State.STARTING, State.GIVEN_UP) if self.replaces else []
+        return [cell for cell in cells if self._is_recent(cell)]
 
     @property
     def quorum(self) -> dict[str, Any]:
@@ -271,7 +285,7 @@ class Membership(Fleet):
                 self._link += 1
                 self.members, self._linked = live, True
             if changed:
-                self.log.append("quorum", role=self.role, **self.quorum)
+                self._log_quorum()
             if not (errors := self._form_link()):
                 return
             failures += 1
@@ -282,6 +296,15 @@ class Membership(Fleet):
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
                 self.mark_dead(self.cells[first], DeathCause(DeathKind.EXCEPTION, cause))
+
+    def _log_quorum(self) -> None:
+        inexact = self.wait and len(self.members) < len(self.cells)
+        self.log.append("quorum", role=self.role, **self.quorum, **({"inexact": True} if inexact else {}))
+        if inexact:
+            logger.warning(
+                "The %s goes on with %d of %d cells, so the run no longer repeats the bits of one without faults.",
+                self.role, len(self.members), len(self.cells),
+            )  # fmt: skip
 
     def _form_link(self) -> dict[int, Exception]:
         """Form new cross-cell process groups, and return the errors by cell."""
@@ -306,7 +329,8 @@ class Membership(Fleet):
         with self._waiting_for(members), Threads(len(members)) as pool:
             kept = largest_connected(members, lambda pairs: list(pool.map(self._connects, pairs)))
         # If all pairs work or none does, the cause may be an outage of the whole network.
-        names_no_cell = len(kept) == len(members) or (len(kept) == 1 and len(members) > 2)
+        self._is_outage = len(kept) == 1 and len(members) > 2
+        names_no_cell = len(kept) == len(members) or self._is_outage
         if (names_no_cell and failures < _SHRINK_AFTER) or not all(cell.alive for cell in members):
             return failures
         if len(kept) == len(members):
@@ -322,22 +346,25 @@ class Membership(Fleet):
         return not errors or any(map(is_interrupted, errors.values()))
 
     def exclude_unreachable(self) -> bool:
-        """Exclude the live cells' GPUs if replacements cannot reach them from any hardware. Return whether so.
+        """Return whether the run should restart without the live cells' GPUs, which no replacement can reach.
 
         Two sides cannot tell which of them is cut off, so it may be the one that has gone on. The state can then leave
-        it only through a checkpoint, from which the caller must restart the run.
+        it only through a checkpoint. An outage looks the same, so this names no GPU, and waits twice as long each time.
         """
-        causes = [self.cells[index].cause for index, trial in self._trials.items() if trial.fails_on_spare]
-        places = {cell: self.hardware.slots_of(cell.index) for cell in self.live}
-        sides = {frozenset(slot.node for slot in slots) for slots in places.values()}
-        if len(sides) != 1 or not any(cause and cause.kind in _OF_LINKS for cause in causes):
+        live = self.live
+        wait_s = self.timeouts.attempt_s if self._is_outage else self.timeouts.start_s
+        since = self._clock() - wait_s * 2 ** len(self._relocation.ledger.unreachable)
+        lost = [cell for cell in tuple(self.cells.values()) if len(self._cannot_link.get(cell.index, ())) > 1]
+        if not any(cell.down_since < since for cell in lost) or len(set(map(self._nodes_of, live))) != 1:
             return False
-        if any(self.hardware.known_faulty(cell.index) for cell in places):  # The last restart has found no others.
+        if self._relocation.avoids(slots := self.hardware.slots_of(live[0].index)):  # The last restart found no others.
             return False
-        evidence = "cut off: replacements could reach it neither from their own GPUs nor from spare ones"
-        for cell, slots in places.items():
-            self.report_exclusion(cell, self.describe(cell), slots, evidence)
+        self._announce(live[0], f"cannot be reached from other nodes, so the run leaves {self.describe(live[0])}.")
+        self._relocation.note(self._named(live[0]), slots, "unreachable")
         return True
+
+    def _nodes_of(self, cell: Cell) -> frozenset[str]:
+        return frozenset(slot.node for slot in self.hardware.slots_of(cell.index))
 
     def disconnect(self) -> None:
         """Make the next quorum form new process groups even if its members are unchanged."""
@@ -384,8 +411,9 @@ class Membership(Fleet):
     ) -> dict[int, list[Any]]:
         """Run a call on all ranks of `cells`, and return the results of the cells that survived it.
 
-        An error that is not a death is raised, because it would recur on every cell. A GPU fault counts as a death while
-        another cell works. A cell whose connection breaks gets the call `again`, by default the same one.
+        An error that is not a death is raised, because it would recur on every cell. A CUDA error or a lack of memory
+        counts as a death while another cell works. A cell whose connection breaks gets the call `again`, by default
+        the same one.
         """
         results, failed = self.by_cell(cells, call, timeout_s)
         for cell in cells:
@@ -395,8 +423,8 @@ class Membership(Fleet):
             if is_interrupted(error):
                 results |= self.work([cell], again or call, timeout_s) if cell.alive else {}
                 continue
-            if _is_gpu_fault(first_line(error)) and any(other.index not in failed for other in self.live):
-                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error)))
+            if diagnose(error) != Diagnosis() and any(other.index not in failed for other in self.live):
+                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, first_line(error), diagnose(error)))
                 continue
             if cell.cause and cell.cause.kind is DeathKind.EXCEPTION and death_of(error) is None:
                 raise error  # The cell was killed because its other ranks waited for this one.

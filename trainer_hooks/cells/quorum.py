@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.log import EventLog
 
 
@@ -83,6 +84,7 @@ class Vote:
         nonfinite: Whether the rank's own gradients were non-finite before the cross-cell all-reduce.
         compute_s: Seconds spent on this step, excluding waits for other cells.
         link_failed: Whether `cause` is the failure of a cross-cell operation.
+        diagnosis: What the error behind `cause` says about the rank's process and GPU.
     """
 
     position: Position | None
@@ -94,6 +96,7 @@ class Vote:
     nonfinite: bool = False
     compute_s: float = 0.0
     link_failed: bool = False
+    diagnosis: Diagnosis = Diagnosis()  # noqa: RUF009
 
     def objection(self, expected: Position | None) -> str:
         """Return why this vote prevents a commit of the step at `expected`, or "" if it does not."""

@@ -6,7 +6,8 @@ One attempt of `TrainGroup.train` works as follows:
        The first rank of each cell collects its cell's votes for the driver.
     3. If no rank objects or dies, the driver commits the step. It logs the decision before sending it.
     4. The next vote reports what each rank has applied. A cell that missed a committed step is killed and healed.
-    5. After a discarded step, a new attempt starts from that step.
+    5. After a discarded step, a new attempt starts from that step. If an error repeats, the shares rotate. An error
+       that then stays with its cell gets that cell replaced, and one that follows the samples ends the run.
 
 If a replacement comes up early in the first step, the driver may discard that step to share it among more cells.
 """
@@ -29,10 +30,9 @@ from trainer_hooks.cells.rejoin import Rejoin
 from trainer_hooks.cells.stragglers import Stragglers
 from trainer_hooks.cells.supervision.calls import Call as Call
 from trainer_hooks.cells.supervision.calls import Failed as Failed
-from trainer_hooks.cells.supervision.calls import Requests, collect
+from trainer_hooks.cells.supervision.calls import Requests, blame, collect
 from trainer_hooks.cells.supervision.fleet import Cell, State
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind
-from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
 
 logger = logging.getLogger(__name__)
 
@@ -112,6 +112,8 @@ class TrainGroup(Membership):
         self._attempts = 0
         self._turn = 0  # The number of questions for votes in this attempt.
         self._link_failures = 0
+        #: The cells that have raised an error of their own in the last attempt, each with its cause and its samples.
+        self._raised: dict[Cell, tuple[DeathCause, Sequence[Any]]] = {}
         super().__init__(role, make_actors, num_cells=num_cells, arbiter=arbiter, store=store, wait=wait, **fleet)
 
     def split(self, data: Any) -> dict[int, tuple[Share, Any]]:
@@ -155,7 +157,10 @@ class TrainGroup(Membership):
         seen: Counter[tuple[int, str]] = Counter()
         cause, self._started_over = "", False
         waited = False
-        for _ in range(_ATTEMPTS + len(steps)):
+        suspects: set[Cell] = set()
+        replaced: set[int] = set()
+        attempts = 0
+        while attempts < _ATTEMPTS + len(steps):
             self.form_quorum()
             shares = self.split(data)
             if len(left) == len(steps) and not waited and (waited := self._await_replacements(shares)):
@@ -167,9 +172,11 @@ class TrainGroup(Membership):
             del left[:taken]
             if taken:
                 seen.clear()
+                suspects.clear()
             if not left:
                 self._rotation = 0
                 return answers
+            attempts += not (self.wait and self._recently_lost())  # That wait has a limit of its own.
             self._rotation += self._nonfinite.rotate_shares
             self.disconnect()
             if self._link_failures:
@@ -177,8 +184,19 @@ class TrainGroup(Membership):
                 continue
             kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
             seen[kind] += not self._nonfinite.rotate_shares  # The next attempt may still find a faulty GPU.
-            if seen[kind] >= _SAME_CAUSE:
-                raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}")
+            is_partial = set() < set(self._raised) < set(self.live)
+            if worn := [cell for cell in self._raised if cell in suspects and cell.index not in replaced]:
+                self._rotation = 0  # With `wait`, the replacement gets the share of a run without faults.
+                for cell in worn:
+                    replaced.add(cell.index)
+                    self.mark_dead(cell, self._raised[cell][0])
+            elif seen[kind] >= _SAME_CAUSE and (suspects or not is_partial):
+                samples = [sample for _, own in self._raised.values() for sample in own] if suspects else []
+                named = f" (the error follows the samples {', '.join(map(str, samples))})" if samples else ""
+                raise StepFailed(f"{left[0]} fails whenever it is tried: {cause}{named}")
+            # The first retry keeps the shares, because other ones would change the bits after a passing error.
+            suspects = set(self._raised) if seen[kind] > 1 and is_partial and not worn else set()
+            self._rotation += bool(suspects)
         raise StepFailed(f"{left[0]} was discarded {_ATTEMPTS} times; last cause: {cause}")
 
     def _attempt(
@@ -212,6 +230,7 @@ class TrainGroup(Membership):
             if cause := self.arbiter.decide(attempt, causes):
                 self._ask(members, False, None)
                 self._kill_on_gpu_faults(votes, causes)
+                self._note_errors(votes, causes, samples)
                 return taken, {}, cause
             gradient = next((vote.gradient for vote in votes[members[0]] if vote.gradient is not None), None)
             following = steps[taken + 1] if taken + 1 < len(steps) else None
@@ -286,7 +305,8 @@ class TrainGroup(Membership):
     def _check_integrity(self, step: Step, votes: Mapping[Cell, list[Vote]], causes: dict[int, str]) -> dict[int, str]:
         """Kill cells with diverged weights or faulty GPUs, and return `causes` with the resulting objections."""
         if any([vote.position for vote in cast] != [step.position] * len(cell.actors) for cell, cast in votes.items()):
-            return causes  # The step is discarded anyway, and the next attempt is checked.
+            self._nonfinite.observe((), ())  # The step is discarded anyway, so the search begins anew.
+            return causes
         by_trust = sorted(votes, key=lambda cell: (any(vote.nonfinite for vote in votes[cell]), cell.ready_at))
         wrong = diverged({cell: tuple(vote.fingerprint for vote in votes[cell]) for cell in by_trust})
         deaths = dict.fromkeys(wrong, DeathCause(DeathKind.DIVERGED, f"its weights differ from the others' at {step}"))
@@ -303,13 +323,21 @@ class TrainGroup(Membership):
 
     def _kill_on_gpu_faults(self, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str]) -> None:
         """Replace the cells that have lost their GPU, unless all have. Their processes would fail every attempt."""
-        # The error of an aborted link quotes that of the cell which has failed.
-        broken = [
-            cell for cell in votes if any(_is_gpu_fault(one.cause) and not one.link_failed for one in votes[cell])
-        ]
+        broken = [cell for cell in votes if any(one.diagnosis.needs_new_process for one in votes[cell])]
         if any(cell not in broken for cell in self.live):
             for cell in broken:
-                self.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, causes[cell.index]))
+                self.mark_dead(cell, blame(DeathKind.EXCEPTION, causes[cell.index], dict(enumerate(votes[cell]))))
+
+    def _note_errors(
+        self, votes: Mapping[Cell, list[Vote]], causes: Mapping[int, str], samples: Mapping[int, Sequence[Any]]
+    ) -> None:
+        """Set `_raised`, unless a death explains the discarded step. Non-finite gradients spoil all votes on it."""
+        is_spoiled = any(one.nonfinite for cast in votes.values() for one in cast)
+        self._raised = {}
+        for cell, cast in votes.items() if all(cell.alive for cell in votes) else ():
+            if any(one.cause and not (one.link_failed or (is_spoiled and one.position)) for one in cast):
+                death = blame(DeathKind.EXCEPTION, causes[cell.index], dict(enumerate(cast)))
+                self._raised[cell] = death, samples[cell.index]
 
     def _report_stragglers(self, tokens: Mapping[Cell, int], seconds: Mapping[Cell, float]) -> None:
         for cell in self._stragglers.observe(tokens, seconds):
@@ -374,7 +402,7 @@ class TrainGroup(Membership):
                 finished.append(cell)
             else:
                 why = causes[cell.index] or f"it has not applied {attempt.step}"
-                self.mark_dead(cell, DeathCause(DeathKind.FAILED_COMMIT, why))
+                self.mark_dead(cell, blame(DeathKind.FAILED_COMMIT, why, dict(enumerate(found))))
         if not finished:
             raise NoLiveCells(f"{attempt} was committed, but no cell could apply it: {next(iter(causes.values()))}")
         return finished

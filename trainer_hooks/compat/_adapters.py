@@ -1,8 +1,9 @@
-"""The arguments that `Sample`, `CrossCellGroup` and the launcher took in earlier releases."""
+"""The arguments that `Sample`, `CrossCellGroup`, `Fleet` and the launcher took in earlier releases."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from megatron_rollout.compat.deprecation import warn
@@ -32,6 +33,14 @@ def backend_and_bucket_bytes(
         if bucket_bytes < 64:
             raise ValueError(f"bucket_bytes must be at least 64, got {bucket_bytes}")
         group.piece_bytes = bucket_bytes // 16 * 16
+
+
+def own_exclusions(fleet: Any, given: Mapping[str, Any]) -> None:
+    """Keep calling `exclude` of a `Hardware` that a program has written. Its `trials` are no longer needed."""
+    if fleet.hardware.table is None and callable(inspect.getattr_static(fleet.hardware, "exclude", None)):
+        from trainer_hooks.compat.frozen.recovery import follow_own_exclusions
+
+        follow_own_exclusions(fleet, given)
 
 
 def host_keyword[T](current: Callable[..., T], *args: object, **kwargs: object) -> T:

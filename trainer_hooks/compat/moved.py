@@ -20,11 +20,12 @@ MODULES = moved_modules(
     cells -> cells.ranks: checksums collectives early_stop link rank relay snapshot state state_transfer
     cells -> cells.supervision: calls fleet hardware health restarts rollout_fleet spares
     cells._background -> cells.supervision.idle_imports
-    cells._exclusions -> cells.supervision.exclusions
+    cells._exclusions -> compat.frozen.exclusions
     cells._ray_threads -> cells.supervision.ray_threads
     cells._remote_exits -> cells.supervision.remote_exits
     cells._writes -> cells.supervision.writes
     cells.group -> cells.ranks.collectives
+    cells.supervision.exclusions -> compat.frozen.exclusions
     cells.sync -> cells.refit
     chaos._random -> chaos.random_trials
     compat -> compat.frozen: arguments cell_states miles sample host_engine host_engine.clients host_engine.engine
@@ -89,6 +90,8 @@ NAMES = moved_names(
     cells.ranks.state -> cells.ranks.snapshot: CheckpointDamaged Snapshot read_state
     cells.ranks.state -> cells.ranks.state_transfer: receive_state send_state
     cells.refit -> cells.supervision.rollout_fleet: RolloutFleet
+    cells.supervision.fleet -> compat.frozen.recovery: Restarts
+    cells.supervision.restarts -> compat.frozen.recovery: Restarts
     chaos -> chaos.cli: BuiltIn KILLS REWARD_BAND chosen curve_distance heals long_run main random_kills show
     chaos.slime -> chaos.slime: host_trials=framework_trials
     chaos.testbed.no_gpu -> chaos.testbed.no_gpu: HOST=FRAMEWORK host_module=framework_module
@@ -106,7 +109,7 @@ NAMES = moved_names(
     frameworks.miles.worker_manager.actor -> frameworks.miles.actor: MilesRank install
     frameworks.miles.worker_manager.cells -> frameworks.miles.worker_manager.cells: MilesCells=WorkerCells
     frameworks.miles.worker_manager.spares -> frameworks.miles.worker_manager.spares: WorkerManager=SparesWorkerManager
-    frameworks.schedule -> frameworks.schedule: cut=schedule_unstored
+    frameworks.schedule -> compat.frozen.unstored: cut=schedule_unstored schedule_unstored
     frameworks.servers.pool -> frameworks.servers.control: Engine=RolloutServer
     frameworks.servers.pool -> frameworks.servers.pool: EnginePool=ServerPool
     frameworks.servers.updates -> frameworks.servers.weight_update: LEAVE_BROADCAST_S

@@ -29,7 +29,6 @@ from megatron_rollout.sharding import PARTITION, STEP_ROWS, plan_steps, split_tr
 from trainer_hooks.cells.memory import report_memory
 from trainer_hooks.cells.quorum import Step
 from trainer_hooks.cells.ranks.early_stop import count_stop_points
-from trainer_hooks.cells.supervision.exclusions import SpareTrial
 from trainer_hooks.cells.supervision.fleet import RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Hardware, SharedHardware, Slot, SlotTable
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind
@@ -117,7 +116,7 @@ class FrameworkCells:
             wait=args.on_cell_failure == "wait",
             rebalance=not args.deterministic,
             hardware=self._hardware(),
-            trials=self._trials(),
+            relocation=self.run.relocation,
         )
         self._started_before.update(self.cells.cells)  # A cell that still waits for spares is healed too.
         self.run.groups[self.role] = self.cells
@@ -156,16 +155,9 @@ class FrameworkCells:
         self._slots = self.run.slots
         if self._slots is None or not self.shares_gpus:
             slots = [Slot(group, bundle, gpu=int(gpu or 0)) for bundle, gpu in zip(bundles, gpus, strict=True)]
-            self._slots = SlotTable(slots, self.size, self.run.history.excluded_gpus, self._block_size())
+            self._slots = SlotTable(slots, self.size, self.run.relocation.ledger.proved, self._block_size())
         self.run.slots = self.run.slots or self._slots
         return SharedHardware(self._slots, self._places)
-
-    def _trials(self) -> dict[int, SpareTrial]:
-        if (table := self._slots) is None:
-            return {}
-        spans = [range(cell * self.size, (cell + 1) * self.size) for cell in range(self.args.num_trainer_cells)]
-        shared = self.shares_gpus and getattr(self.args, "use_critic", False)
-        return {cell: SpareTrial(table, span, shared=shared) for cell, span in enumerate(spans)}
 
     def _block_size(self) -> int:
         """Return how many consecutive ranks must be in one placement group. A colocated server can use only one."""
@@ -178,7 +170,7 @@ class FrameworkCells:
     def _lost_place(self, index: int) -> bool:
         """Return whether the GPUs on which a cell was started have since been lost or excluded."""
         slots = self._slots
-        return slots is not None and (not slots.available(index) or slots.of_cell(index) != self._places[index])
+        return slots is not None and slots.get(index * self.size, self.size) != self._places[index]
 
     def _start(self, index: int) -> list[ActorHandle]:
         """Start one cell and return its actors. If the start fails, they are killed."""

@@ -19,10 +19,11 @@ from megatron_rollout.compat._adapters import renamed_method
 from trainer_hooks.cells.quorum import Arbiter
 from trainer_hooks.cells.ranks.collectives import StoreServer
 from trainer_hooks.cells.supervision.hardware import SlotTable
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.faults import FaultPlan, parse_fault
 from trainer_hooks.frameworks.checkpoints.resize import GpuRequest, MoreGpus
-from trainer_hooks.frameworks.checkpoints.resume import History, _excluded_by_earlier_logs
+from trainer_hooks.frameworks.checkpoints.resume import History, ledger_of_earlier_logs
 from trainer_hooks.frameworks.tracking import RunTracker
 from trainer_hooks.log import EventLog
 
@@ -38,7 +39,8 @@ class Run:
         path = Path(directory) / "events.jsonl"
         self.store = StoreServer(ray.util.get_node_ip_address())
         self.log = EventLog(path, outlast_failures=True)
-        self.history = History(self.log.recovered, _excluded_by_earlier_logs(path))
+        self.history = History(self.log.recovered, ledger=ledger_of_earlier_logs(path))
+        self.relocation = Relocation(self.log, self.history.ledger)
         self.slots: SlotTable | None = None
         first = self.history.first
         self.arbiter = Arbiter(self.log)

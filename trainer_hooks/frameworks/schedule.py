@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import copy
 from argparse import Namespace
-from collections.abc import Callable, Mapping, Sequence
-from types import ModuleType
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from megatron_rollout.packing import pad_length
-from megatron_rollout.patches import patched
 from trainer_hooks.frameworks.stored_batch import StoredSamples
 from trainer_hooks.frameworks.train_actor import CellData
 from trainer_hooks.frameworks.trainer_protocols import (
@@ -50,36 +48,6 @@ def schedule_cell(
         for rows, micro_batches in zip(found.partitions, found.micro_batches, strict=True)
     ]
     return CellData(shards, found.counts, found.fillers)
-
-
-def schedule_unstored(
-    module: ModuleType,
-    split: Callable[[], Sequence[object]],
-    steps: Sequence[Sequence[int]],
-    global_batch_sizes: Sequence[int],
-    filler: int,
-) -> CellData:
-    """Run the framework's `split()`, which looks up the schedule in `module`, on these steps of an unstored batch."""
-    counts: list[int] = []
-    fillers: list[list[int]] = []
-
-    def schedule(
-        args: Namespace, config: Mapping[str, int], total_lengths: list[int], *, rollout_indices: list[int], **_: object
-    ) -> DpSchedule:
-        found = _schedule(build, args, config, total_lengths, rollout_indices, steps, filler)
-        counts[:] = found.counts
-        fillers[:] = found.fillers
-        return found.partitions, found.micro_batches, counts, list(global_batch_sizes)
-
-    with patched(
-        module,
-        "build_dp_schedule",
-        schedule,
-        params=("total_lengths", "global_batch_size"),
-        reason="A cell's steps differ in size.",
-    ) as build:
-        boxes = split()
-    return CellData(boxes, counts, fillers)
 
 
 def _schedule(

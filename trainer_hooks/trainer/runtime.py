@@ -6,7 +6,7 @@ import argparse
 import os
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import groupby
@@ -32,10 +32,12 @@ from trainer_hooks.cells.refit import PairResult, WeightSync, pairing
 from trainer_hooks.cells.supervision.fleet import Cell, Fleet, RestartPolicy, State
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import CellTimeouts
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.rollout_fleet import RolloutFleet
 from trainer_hooks.cells.supervision.spares import ActorRequest, WarmSpares
 from trainer_hooks.control import ControlServer, shown
 from trainer_hooks.faults import FaultPlan, parse_fault
+from trainer_hooks.ledger import Gpu, Ledger
 from trainer_hooks.log import EventLog
 from trainer_hooks.run_health import RunHealth
 from trainer_hooks.trainer.data import Sample
@@ -52,7 +54,7 @@ _NOTICE_S = 60.0
 
 
 def _place_cells(
-    args: argparse.Namespace, spares: WarmSpares
+    args: argparse.Namespace, spares: WarmSpares, faulty: Iterable[Gpu] = ()
 ) -> tuple[Callable[[str, int], list[Any]], dict[str, SlotTable]]:
     """Reserve resources for all ranks. Return a function that starts a cell's actors, and each role's hardware."""
     span = args.tensor_model_parallel_size * args.context_parallel_size
@@ -65,7 +67,7 @@ def _place_cells(
     hardware = {}
     for role, places in place_cells(cells, gpus=gpus).items():
         slots = [Slot(rank.placement_group, rank.placement_group_bundle_index) for cell in places for rank in cell]
-        hardware[role] = SlotTable(slots, cells[role].ranks, block_size=1)
+        hardware[role] = SlotTable(slots, cells[role].ranks, faulty, block_size=1)
     declared = dict(num_cpus=1, num_gpus=gpus, max_concurrency=8, max_restarts=0, concurrency_groups=CONCURRENCY)
     environment = {"env_vars": {"OMP_NUM_THREADS": "1", "TOKENIZERS_PARALLELISM": "false"}}
 
@@ -82,7 +84,7 @@ def _place_cells(
 
 def _report_exclusions_at_end(log: EventLog, started: ExitStack) -> None:
     health = RunHealth()
-    log.listeners.append(lambda event: health.see(event) if "places" in event.fields else None)
+    log.listeners.append(health.ledger.see)
     started.callback(health.report_exclusions)
 
 
@@ -143,7 +145,9 @@ class Runtime:
         )
         restarts = RestartPolicy(max_restarts=args.max_cell_restarts) if args.use_fault_tolerance else None
         warm = args.use_fault_tolerance and args.max_cell_restarts > 0 and not getattr(args, "no_warm_spares", False)
-        make_actors, hardware = _place_cells(args, started.enter_context(closing(WarmSpares(enabled=warm))))
+        relocation = Relocation(self.log, Ledger(self.log.recovered))
+        spares = started.enter_context(closing(WarmSpares(enabled=warm)))
+        make_actors, hardware = _place_cells(args, spares, relocation.ledger.proved)
         make_rollouts = partial(make_actors, "rollout")
         arbiter = Arbiter(self.log)
 
@@ -163,6 +167,7 @@ class Runtime:
                 wait=args.on_cell_failure == "wait",
                 rebalance=not args.deterministic,
                 hardware=hardware[spec.role],
+                relocation=relocation,
             )
             started.callback(group.shutdown)
             self.groups[spec.role] = group
@@ -187,6 +192,7 @@ class Runtime:
             timeouts=timeouts,
             step=lambda: self.rollout_id,
             hardware=hardware.get("rollout"),
+            relocation=relocation,
             log=self.log,
         )
         started.callback(self.fleet.close)

@@ -1,5 +1,6 @@
 """The driver under cluster conditions: pauses, skew, stragglers, faulty GPUs and lost nodes. Ranks are threads."""
 
+import math
 import random
 import threading
 import time
@@ -9,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import ray
+import torch
 from cells_threads import batches, split
 from dist_utils import wait_for
 from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
@@ -16,6 +18,7 @@ from train_groups import PATIENT, QUICK, after, group_of, train, weights, whole
 from megatron_rollout import ray_utils
 from megatron_rollout.sharding import split_train_data_by_dp
 from trainer_hooks.audit import audit
+from trainer_hooks.audit.cli import main as audit_command
 from trainer_hooks.cells import train_group
 from trainer_hooks.cells.integrity import NonFiniteGradients
 from trainer_hooks.cells.quorum import NoLiveCells
@@ -311,16 +314,58 @@ def test_a_cell_on_a_lost_node_spends_no_restarts_and_returns_with_a_new_node(tm
         assert weights(group) == dict.fromkeys(range(2), after(data))
 
 
-def test_a_cell_that_also_fails_on_its_spare_takes_no_second_one(tmp_path):
-    hardware, restarts = FakeHardware(), RestartPolicy(max_restarts=1, backoff_s=0.0)
-    with group_of(2, tmp_path / "log", timeouts=PATIENT, hardware=hardware, restarts=restarts) as (group, log):
-        group.build = fail_with("CUDA error: uncorrectable ECC error encountered")
-        group.cells[1].actors[0].worker.die()
-        wait_for(lambda: hardware.missing)
-        hardware.missing.clear()
-        wait_for(lambda: len(logged(log, "cell_given_up")) == 2)
-        assert len(logged(log, "gpus_excluded")) == 1 and 1 in group._retry_at, "it is retried on the spare"
-    assert not hardware.missing and group.cells[1].state is State.GIVEN_UP
+def test_an_ecc_error_excludes_the_gpu_of_the_rank_that_reports_it_at_once(tmp_path):
+    hardware, data = FakeHardware(), batches(1, 4)
+    with group_of(2, tmp_path / "log", ranks=2, hardware=hardware) as (group, log):
+        group.cells[1].actors[1].worker._step = fail_with("CUDA error: uncorrectable ECC error encountered")
+        train(group, log, 0, data)
+        assert weights(group) == {0: after(data)} and group.cells[1].state is State.GIVEN_UP
+        assert logged(log, "gpus_excluded", "cell", "gpus") == [(1, "the devices of rank 1 on elsewhere")]
+
+
+@pytest.mark.parametrize("cells", [2, 3])
+def test_an_error_that_stays_with_its_cell_gets_the_cell_replaced_and_the_shares_return(cells, tmp_path):
+    def leak(*_):
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.16 GiB")
+
+    data = batches(1, 6)
+    with group_of(cells, tmp_path / "log", wait=True) as (group, log):
+        group.cells[1].actors[0].worker._step = leak
+        train(group, log, 0, data)
+        assert weights(group) == dict.fromkeys(range(cells), after(data))
+        assert logged(log, "cell_dead", "cell", "cause") == [(1, "exception")] and logged(log, "gpus_excluded") == []
+        assert logged(log, "trained", "samples")[-cells:] == [(share.samples[0],) for share in split(data, cells)]
+
+
+def test_an_error_that_follows_its_samples_ends_the_run_and_names_them(tmp_path):
+    def unless_bad(step):
+        return lambda at, samples: fail_with("bad input")() if 4 in samples else step(at, samples)
+
+    with group_of(3, tmp_path / "log") as (group, log):
+        for cell in group.live:
+            cell.actors[0].worker._step = unless_bad(cell.actors[0].worker._step)
+        with pytest.raises(train_group.StepFailed, match=r"bad input \(the error follows the samples 1, 4\)"):
+            train(group, log, 0, batches(1, 6))
+        assert len(group.live) == 3
+
+
+def test_wait_outlasts_the_restarts_and_the_audit_says_when_it_has_ended(tmp_path, capsys):
+    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0, retry_s=0.05, lost_share=math.inf)
+    with group_of(2, tmp_path / "log", wait=True, restarts=restarts) as (group, log):
+        group.build = fail_with("the model directory cannot be read")
+        log.listeners.append(
+            lambda one: (one.kind, one.get("incarnation")) == ("cell_restarted", 5) and delattr(group, "build")
+        )
+        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
+        train(group, log, 0, batches(1, 4))
+        assert len(logged(log, "cell_given_up")) == 3 and logged(log, "attempt", "cells") == [([0, 1],)]
+        assert "inexact_quorums" not in audit(read_events(log.path), unfinished=True).counts
+        group.build = fail_with("the model directory cannot be read")
+        group.timeouts = replace(PATIENT, start_s=0.3)
+        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
+        train(group, log, 1, [[7, 8]])
+    assert audit_command([str(log.path), "--unfinished"]) == 0
+    assert "its bits do not repeat" in capsys.readouterr().out
 
 
 def test_a_process_that_survives_sigkill_does_not_block_the_run(tmp_path, monkeypatch):
@@ -389,27 +434,13 @@ def test_an_outage_during_a_replacement_excludes_nothing_and_the_cell_is_retried
         assert len(group.members) == 2 and group.restarts[1].at_steps == []
 
 
-def test_a_cell_that_keeps_dying_beside_a_working_one_is_excluded(tmp_path):
-    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0)
+def test_crashes_alone_exclude_nothing(tmp_path):
+    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0, retry_s=0.0)
     with group_of(2, tmp_path / "log", restarts=restarts) as (group, log):
-        for _ in range(2):
+        for _ in range(3):
             whole(group)
-            cell = group.cells[1]
-            cell.actors[0].worker.die()
-            wait_for(lambda: not cell.alive)  # noqa: B023
-        wait_for(lambda: logged(log, "gpus_excluded", "cell") == [(1,)])
-
-
-def test_a_gpu_fault_is_evidence_only_against_the_rank_that_reports_it(tmp_path):
-    hardware = FakeHardware()
-    named = []
-    hardware.exclude_nodes = lambda cell, ranks: named.append((cell, list(ranks)))
-    restarts = RestartPolicy(max_restarts=1, backoff_s=0.0)
-    with group_of(2, tmp_path / "log", ranks=3, hardware=hardware, restarts=restarts) as (group, _):
-        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXCEPTION, "rank 2: RuntimeError: CUDA error: ECC"))
-        whole(group)
-        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXCEPTION, "rank 0: a peer has closed the connection"))
-        assert named == [(1, [2])]
+            group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
+        assert len(logged(log, "cell_given_up")) == 2 and logged(log, "gpus_excluded") == []
 
 
 def test_a_replacement_waits_until_the_old_rank_on_another_node_has_exited(tmp_path):

@@ -9,30 +9,41 @@ from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from trainer_hooks.cells.supervision import hardware
-from trainer_hooks.cells.supervision.exclusions import Exclusions
-from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable
+from trainer_hooks.cells.supervision.hardware import SharedHardware, Slot, SlotTable, place_of
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.spares import ActorRequest
 from trainer_hooks.frameworks import actor_start
+from trainer_hooks.log import EventLog
+
+CELL = dict(side="trainer", cell=0, incarnation=1)
+
+
+@pytest.fixture
+def relocation(tmp_path):
+    with EventLog(tmp_path / "log") as log:
+        yield Relocation(log)
 
 
 @pytest.mark.slow
-def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node():
+def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node(relocation):
     node = {"num_cpus": 2, "num_gpus": 2}
     with ray_nodes([node]) as cluster:
         group = ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2)
         assert group.wait(60)
-        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 2)
+        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 2, relocation.ledger.proved)
         first = table.of_cell(0)
 
         def available():
+            relocation.move(CELL, table, table.span(0), first)
             table.refresh(force=True)
-            return table.available(0)
+            return table.get(0, 2) is not None
 
         assert table.describe(0, [1]) == f"GPU 1 of {first[0].address}"
-        assert table.exclude(0) and not available()
-        table.readmit(0)
-        assert available() and table.of_cell(0) == first
-        table.exclude(0)
+        relocation.exclude(CELL, place_of(first), "", "")
+        assert not available()
+        relocation.readmit(CELL, first)
+        assert table.get(0, 2) == first
+        relocation.exclude(CELL, place_of(first), "", "")
         for _ in range(2):
             spare = add_node(cluster, **node)
             wait_for(available, 120)
@@ -42,13 +53,13 @@ def test_an_excluded_cell_moves_to_a_spare_and_follows_it_to_a_new_node():
 
 
 @pytest.mark.slow
-def test_an_excluded_cell_returns_when_its_node_is_replaced():
+def test_an_excluded_cell_returns_when_its_node_is_replaced(relocation):
     node = {"num_cpus": 2, "num_gpus": 2}
     with ray_nodes([{"num_cpus": 0}]) as cluster:
         faulty, group = add_node(cluster, **node), ray.util.placement_group([{"CPU": 1, "GPU": 1}] * 2)
         assert group.wait(60)
-        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 1)
-        table.exclude(0)
+        table = SlotTable([Slot(group, gpu, gpu=gpu) for gpu in range(2)], 1, relocation.ledger.proved)
+        relocation.exclude(CELL, place_of(table.of_cell(0)), "", "")
         cluster.remove_node(faulty, allow_graceful=False)
         wait_for(lambda: table.refresh(force=True) or not table.available(1), 120)
         new = add_node(cluster, **node)
@@ -56,35 +67,16 @@ def test_an_excluded_cell_returns_when_its_node_is_replaced():
         assert [(slot.node, slot.gpu) for slot in table.slots] == [(new.node_id, 0), (new.node_id, 1)]
 
 
-def test_gpus_that_the_critic_excludes_are_excluded_for_the_actor(monkeypatch):
-    placed = {"first": {0: "a"}, "spare": {}}
-    first, spare = (SimpleNamespace(id=name, bundle_specs=[{"GPU": 1}]) for name in placed)
-    monkeypatch.setattr(hardware, "live_nodes", lambda: {"a": "node-a", "b": "node-b"})
-    monkeypatch.setattr(SlotTable, "_probe", lambda self, slot: 0)
-    monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(ray.util, "placement_group", lambda *_: spare)
-    monkeypatch.setattr(ray.util, "placement_group_table", lambda group: {"bundles_to_node_id": placed[group.id]})
-    table = SlotTable([Slot(first, 0, gpu=3)], 1)
-    actor, critic = (SharedHardware(table, {0: table.of_cell(0)}) for _ in range(2))
-    assert critic.exclude(0) and not actor.available(0)
-    placed["spare"][0] = "b"
-    table.refresh(force=True)
-    # The actor's cell still runs on the old GPU, so its failure says nothing about the spare.
-    assert actor.describe(0, []) == "GPU 3 of node-a"
-    assert actor.exclude(0) and actor.available(0) and critic.available(0)
-    assert table.describe(0, []) == "GPU 0 of node-b"
-
-
 @pytest.fixture
 def four_nodes(monkeypatch):
-    """One cell of eight ranks on the nodes a to d. A spare is placed on node z as soon as it is requested."""
+    """One cell of eight ranks on the nodes a to d. Spares are placed at once, on the nodes z, y and so on."""
     placed = [dict(enumerate("aabbccdd"))]
 
     def group_of(bundles, *_):
-        placed.append(dict.fromkeys(range(len(bundles)), "z"))
+        placed.append(dict.fromkeys(range(len(bundles)), "zyxw"[len(placed) - 1]))
         return SimpleNamespace(id=len(placed) - 1, bundle_specs=bundles)
 
-    monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "abcdz"})
+    monkeypatch.setattr(hardware, "live_nodes", lambda: {name: name for name in "abcdzyxw"})
     monkeypatch.setattr(SlotTable, "_probe", lambda self, slot: slot.bundle)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray.util, "placement_group", group_of)
@@ -110,28 +102,56 @@ def nodes_of(table):
         ([3], [], None, "zzzzzzzz"),
     ],
 )
-def test_a_cell_leaves_only_the_nodes_that_the_evidence_names(four_nodes, ranks, known, block_size, nodes):
+def test_a_cell_leaves_only_the_nodes_that_the_evidence_names(four_nodes, relocation, ranks, known, block_size, nodes):
     table = SlotTable(four_nodes, 8, known, block_size)
-    exclusions = Exclusions(table)
-    exclusions.request_spare(0, ranks)
+    relocation.move(CELL, table, table.span(0), table.of_cell(0), ranks)
+    assert nodes_of(table) == nodes
+
+
+def test_a_cell_that_keeps_failing_leaves_a_node_then_all_and_then_stays(four_nodes, relocation, caplog):
+    table = SlotTable(four_nodes, 8, block_size=1)
+    found = []
+    for _ in range(4):
+        relocation.note(CELL, table.of_cell(0), "failed")
+        relocation.move(CELL, table, table.span(0), table.of_cell(0), [3])
+        found.append(nodes_of(table))
+    assert found == ["aazzccdd", *["yyyyyyyy"] * 3] and not relocation.ledger.exclusions
+    assert sum("probably software" in message for message in caplog.messages) == 1
+
+
+def test_a_cell_that_another_role_has_moved_does_not_move_again(four_nodes, relocation):
+    table = SlotTable(four_nodes, 8)
+    actor = SharedHardware(table, {0: table.of_cell(0)})
+    for role in ("critic", "actor"):
+        relocation.move({**CELL, "role": role}, table, table.span(0), actor.slots_of(0))
+        assert nodes_of(table) == "zzzzzzzz" and actor.describe(0, [0]) == "GPU 0 of a"
+
+
+@pytest.mark.parametrize(("outcomes", "nodes"), [(["stopped"], "aa"), ([], "yy"), (["stopped", "proof"], "yy")])
+def test_a_place_that_was_left_is_a_spare_once_it_is_free_and_not_excluded(four_nodes, relocation, outcomes, nodes):
+    table = SlotTable(four_nodes, 2)
+    left = table.of_cell(0)
+    relocation.note({**CELL, "role": "critic"}, left, "serving")
+    relocation.move(CELL, table, table.span(0), left)
+    if "stopped" in outcomes:
+        relocation.note({**CELL, "role": "critic"}, left, "stopped")
+    if "proof" in outcomes:
+        relocation.exclude(CELL, place_of(left[:1]), "", "")
+    relocation.move({**CELL, "cell": 1}, table, table.span(1), table.of_cell(1))
+    assert nodes_of(table) == "zz" and "".join(slot.node for slot in table.of_cell(1)) == nodes
+
+
+def test_the_released_methods_still_move_a_cell_and_put_it_back(four_nodes):
+    from trainer_hooks.compat.frozen.exclusions import Exclusions
+
+    table = SlotTable(four_nodes, 8, block_size=1)
+    exclusions = Exclusions(SharedHardware(table, {}))
+    with pytest.warns(DeprecationWarning):
+        assert table.exclude_nodes(0, [3])
+        assert [slot.node for slot in table.readmit(0)] == ["b", "b"] and nodes_of(table) == "aabbccdd"
+        exclusions.request_spare(0, [3])
     assert exclusions.arrivals() == []
-    assert nodes_of(table) == nodes and exclusions.arrivals() == [0]
-
-
-def test_a_cell_that_does_not_work_after_leaving_a_node_leaves_all(four_nodes):
-    table = SlotTable(four_nodes, 8, block_size=1)
-    exclusions = Exclusions(table)
-    exclusions.request_spare(0, [3])
-    assert nodes_of(table) == "aazzccdd" and exclusions.arrivals() == [0] and not exclusions.unproven
-    exclusions.request_spare(0, [0])
-    assert nodes_of(table) == "zzzzzzzz" and exclusions.arrivals() == [0] and exclusions.unproven == {0}
-
-
-def test_an_operator_can_put_a_cell_back_on_the_node_that_it_has_left(four_nodes):
-    table = SlotTable(four_nodes, 8, block_size=1)
-    assert table.exclude_nodes(0, [3])
-    assert [slot.node for slot in table.readmit(0)] == ["b", "b"]
-    assert nodes_of(table) == "aabbccdd"
+    assert nodes_of(table) == "aayyccdd" and exclusions.arrivals() == [0]
 
 
 def test_the_frameworks_actors_are_created_in_the_groups_of_their_slots():

@@ -1,4 +1,4 @@
-"""The parts of the policy for faults that last: budgets, limits, the search for a cut-off cell, and what is evidence."""
+"""The parts of the policy for faults that last: budgets, limits, and the search for a cut-off cell."""
 
 import os
 import pickle
@@ -7,15 +7,14 @@ import socket
 
 import pytest
 import ray
-import torch
 from dist_utils import wait_for
 from ray_nodes import add_node, ray_nodes
 
 from megatron_rollout.ray_utils import local_pids, own_host
 from trainer_hooks.cells.connectivity import largest_connected
 from trainer_hooks.cells.quorum import Ballot, Vote
-from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, death_of, first_line
-from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit, _may_be_hardware, _ranks_named
+from trainer_hooks.cells.supervision.health import DeathKind, death_of
+from trainer_hooks.cells.supervision.restarts import RestartBudget, StartLimit
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -39,15 +38,24 @@ def test_of_two_cells_that_cannot_connect_the_first_goes_on():
     assert largest_connected("ab", lambda pairs: [False] * len(pairs)) == ["a"]
 
 
-def test_two_stalls_give_a_cell_up_and_its_tries_cost_a_tenth_of_the_time():
-    restarts = Restarts()
+def test_two_stalls_give_a_cell_up_and_its_next_try_is_due_after_ten_times_the_cost():
+    budget = RestartBudget()
 
-    def fail(cost_s, others_out=0):
-        return restarts.note_failure(RestartPolicy(), 0, cost_s=cost_s, timed_out=False, others_out=others_out)
+    def fail(cost_s, stalled=True):
+        return budget.note_failure(0, cost_s=cost_s, stalled=stalled)
 
-    assert [fail(1.0), fail(300.0), fail(300.0), fail(300.0, 1)] == [(False, 0), (False, 1), (True, 3000), (True, 6000)]
-    restarts.note_useful_work()
-    assert fail(300.0) == (False, 0)
+    assert [fail(1.0, False), fail(300.0), fail(300.0), fail(2.0)] == [(False, 0), (False, 1), (True, 3000), (True, 60)]
+    budget.note_useful_work(0)
+    assert not budget.has_failed and fail(300.0) == (False, 0)
+
+
+def test_a_cell_that_crashes_now_and_then_stays_without_restarts_until_they_leave_the_window():
+    budget = RestartBudget()
+    found = []
+    for step in (*range(7), 200):
+        found.append(budget.note_failure(step, cost_s=900.0, stalled=False))
+        budget.note_useful_work(step)
+    assert found == [(False, 0)] * 5 + [(True, 60)] * 2 + [(False, 0)], "a lost step is no cost of a try"
 
 
 def test_a_start_is_bounded_by_earlier_ones_and_gets_longer_after_a_timeout():
@@ -68,25 +76,6 @@ def test_a_repeated_question_gets_the_same_vote_and_delivers_no_second_decision(
         second,
     ]
     assert ballot._decisions.qsize() == 1
-
-
-@pytest.mark.parametrize(
-    ("error", "names_its_gpu", "could_be_hardware"),
-    [
-        (torch.AcceleratorError("worded anew by a later release"), True, True),
-        (RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasGemmEx`"), True, True),
-        (torch.distributed.DistBackendError("NCCL error in: NCCLUtils.cpp:94, unhandled cuda error"), True, True),
-        (torch.OutOfMemoryError("worded anew by a later release"), False, False),
-        (torch.AcceleratorError("CUDA error: out of memory"), False, False),
-        (MemoryError(), False, False),
-        (ValueError("the server answered AcceleratorError: CUDA error: unspecified launch failure"), False, True),
-        (KeyError("out of memory"), False, True),
-    ],
-)
-def test_the_type_of_an_error_decides_whether_it_is_evidence(error, names_its_gpu, could_be_hardware):
-    cause = DeathCause(DeathKind.EXCEPTION, f"rank 3: {first_line(error)}")
-    assert _ranks_named(cause) == ({3} if names_its_gpu else set())
-    assert _may_be_hardware(cause) == could_be_hardware
 
 
 def test_a_broken_connection_proves_no_death():

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 from ray.exceptions import RayTaskError
-from simulation.lasting import CASES, simulate_case
+from simulation.lasting import CASES, COMMON, simulate_case
 from simulation.patching import simulated
 from simulation.plan import draw
 from simulation.world import simulate
 
+from trainer_hooks import ledger
 from trainer_hooks.cells.membership import Membership
-from trainer_hooks.cells.supervision import calls, fleet, health
-from trainer_hooks.cells.supervision.hardware import SlotTable
+from trainer_hooks.cells.supervision import calls, health
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks import run
@@ -56,6 +56,29 @@ def test_a_fault_of_twelve_hours_costs_little_and_ends_at_full_size(name):
     assert outcome.violation == "" and outcome.throughput >= 0.8
 
 
+#: What must have happened, besides the rules. All other deaths of trainer cells, exclusions and restarts are wrong.
+EXPECTED = {
+    "no-fault": {},
+    "fabric-3-hours-a-spare": {"restarts": 1},  # Two cells cannot tell an outage from a broken link of the live one.
+    "process-leaks": {"death by exception": 1},
+    "servers-crash": {"death by node_lost": 4},  # Each colocated server moves twice, with its trainer cell.
+    "crashes-twice": {"death by exit": 2, "cell_given_up": 0},
+    "crashes-twice-a-spare": {"death by exit": 2, "cell_given_up": 0},
+    "storage-down-with-wait": {"death by exit": 1, "quorums without the same bits": 0},
+    "storage-down-beyond-the-wait": {"death by exit": 1, "quorums without the same bits": 1},
+    "node-crashes": {"death by exit": 6, "gpus_excluded": 1},
+}
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize("name", COMMON)
+def test_a_fault_blames_only_its_cause_and_the_run_returns_to_full_size(name):
+    outcome = simulate_case(name)
+    kinds = "restarts", "gpus_excluded", "death by exit", "death by exception", "death by node_lost"
+    expected = dict.fromkeys(kinds, 0) | EXPECTED.get(name, {})
+    assert outcome.violation == "" and {kind: outcome.counts[kind] for kind in expected} == expected
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_the_simulation_finds_every_planted_bug():
@@ -79,7 +102,7 @@ def death_behind(error):
 REVERTED = {
     "blame only cells that hang": ((health, "_CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
     "exclude only on evidence": (
-        (fleet, "_points_to_hardware", lambda *_, **__: True),
+        (ledger, "_chance", lambda *_: 0.0),
         {"outage", "kill"},
         "sound GPUs are excluded",
     ),
@@ -90,7 +113,7 @@ REVERTED = {
         "a request failed|not back at full size",
     ),
     "remember exclusions": (
-        (SlotTable, "known_faulty", lambda *_: False),
+        (ledger.Ledger, "avoids", lambda *_: False),
         {"cuda_error", "driver_killed"},
         "a restart uses excluded GPUs",
     ),
@@ -106,9 +129,9 @@ REVERTED = {
         {"server_killed"},
         "taken for a crash",
     ),
-    "replace a cell after a CUDA error": (
-        (TrainGroup, "_kill_on_gpu_faults", lambda *_: None),
-        {"cuda_error"},
+    "replace a cell whose error stays with it": (
+        (TrainGroup, "_note_errors", lambda *_: None),
+        {"worn"},
         "fails whenever it is tried",
     ),
 }

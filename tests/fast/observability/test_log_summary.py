@@ -83,6 +83,17 @@ def test_a_new_run_in_the_same_directory_starts_a_new_summary(log):
     assert after["id"] != before["id"] and [event["run"] for event in after["events"]] == ["another"]
 
 
+def test_each_place_of_a_cell_that_has_failed_is_listed(log):
+    summary = LogSummary(log.path)
+    for cell, node, outcome in [(0, "a", "serving"), (1, "b", "serving"), (1, "b", "failed"), (1, "c", "failed")]:
+        named = dict(side="trainer", cell=cell, incarnation=1)
+        log.append("place", **named, gpus=f"GPU 0 of {node}", places=[[node, 0]], outcome=outcome)
+    assert json.loads(summary.since(0))["places"] == [
+        "GPU 0 of b, under actor cell 1: 1 failure(s) in 0.0 h of service",
+        "GPU 0 of c, under actor cell 1: 0 failure(s) in 0.0 h of service, and 1 failed start(s) or link(s)",
+    ]
+
+
 def test_excluded_hardware_is_listed_with_its_evidence_until_an_operator_lifts_that(log):
     summary = LogSummary(log.path)
     cell = dict(side="trainer", cell=1, incarnation=2)

@@ -7,7 +7,7 @@ from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
-from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Probe
+from trainer_hooks.frameworks.servers.states import ALL_MEMORY, START_FAILED, Probe
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
 
 START_TIMEOUT_S = 300.0
@@ -201,4 +201,4 @@ class ServerWorld:
         self.training = not memory
 
     def events(self):
-        return [(event.kind, event.number) for event in self.supervisor.events]
+        return [(event.kind, event.number) for event in self.supervisor.events if event.kind != START_FAILED]

@@ -1,6 +1,11 @@
-"""slime's `train.py` on several Ray nodes, one of which stays broken."""
+"""slime's `train.py` on several Ray nodes, one of which stays broken, and a cell whose processes leak memory."""
 
+from types import SimpleNamespace
+
+import cells
 import pytest
+import torch
+import worlds
 from framework_runs import LIMIT_S, running
 
 from trainer_hooks.audit import audit
@@ -17,10 +22,11 @@ ROLLOUTS = 24
     [
         ("link-down", ["cut_off", "failed_heal"]),
         ("starts-hang", ["exit", "never_started"]),
+        ("leak", ["exception"]),
         ("node-lost", None),  # The nodes share a machine, so the driver may see the processes end before Ray does.
     ],
 )
-def test_a_cell_leaves_a_node_that_stays_broken(fault, deaths, tmp_path):
+def test_a_cell_leaves_its_node_only_if_that_stays_broken(fault, deaths, tmp_path):
     job = make_job(tmp_path / "job", rollouts=ROLLOUTS)
     output = tmp_path / "run"
     with running(job, log := tmp_path / "log", str(output), fault, str(ROLLOUTS), module="broken_nodes") as run:
@@ -33,9 +39,28 @@ def test_a_cell_leaves_a_node_that_stays_broken(fault, deaths, tmp_path):
     assert audit(events).problems == []
     assert logged("run_started", "resumed") == [False] and logged("attempt", "cells")[-1] == [0, 1]
     assert set(logged("cell_dead", "cell")) == {1}
-    if deaths is None:
-        assert logged("gpus_excluded", "places") == []
-    else:
-        assert logged("cell_dead", "cause") == deaths
-        assert logged("gpus_excluded", "places") == [[[(output / fault).read_text(), 0]]]
-        assert "The run has taken out this hardware" in log.read_text()
+    assert logged("gpus_excluded", "places") == [], "an outage that ends with the move would look the same"
+    entries = [(event["outcome"], event["places"]) for event in events if event.kind == "place" and event["cell"] == 1]
+    broken = [[(output / fault).read_text(), 0]]
+    assert entries[0] == ("serving", broken) and (entries[-1] == entries[0]) == (fault == "leak")
+    assert deaths is None or logged("cell_dead", "cause") == deaths
+    if fault in ("link-down", "starts-hang"):
+        assert ("abandoned", broken) in entries and "failed start(s) or link(s)" in log.read_text()
+
+
+class Leaking(worlds.TrainActor):
+    def train(self, rollout_id, *given, **named):
+        if rollout_id == 1 and self.cell == 1 and not self.args.trainer_cell.is_replacement:
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.16 GiB")
+        return super().train(rollout_id, *given, **named)
+
+
+@pytest.mark.only("slime")
+def test_a_cell_whose_ranks_all_run_out_of_memory_is_replaced(dense, tmp_path):
+    with cells.cells_of(dense, tmp_path, cells=2, size=2, actor=Leaking) as (group,):
+        for rollout in range(2):
+            group.async_train(rollout, [SimpleNamespace(inner=cells.whole_batch(group, rollout))])
+    events = read_events(tmp_path / "events.jsonl")
+    assert audit(events, unfinished=True).problems == []
+    assert [(event["cell"], event["cause"]) for event in events if event.kind == "cell_dead"] == [(1, "exception")]
+    assert [event["rollout_id"] for event in events if event.kind == "committed"][-1] == 1

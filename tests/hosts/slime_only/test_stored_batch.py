@@ -28,6 +28,7 @@ def make_batch(rng, count):
 @pytest.mark.only("slime")
 @pytest.mark.parametrize(("count", "steps"), [(9, [[0, 3, 4], [5, 6, 7, 8]]), (1, [[0, 1]]), (2, [[2, 2], [1, 2]])])
 def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
+    from trainer_hooks.compat.frozen.unstored import schedule_unstored
     from trainer_hooks.frameworks import schedule
     from trainer_hooks.frameworks.slime import manager as slime_manager
     from trainer_hooks.frameworks.stored_batch import STORED, with_filler
@@ -39,7 +40,7 @@ def test_stored_shards_equal_slimes_own(monkeypatch, count, steps):
     config = dict(dp_size=2, cp_size=1, vpp_size=1, microbatch_group_size_per_vp_stage=1)
     args.use_dynamic_batch_size, args.max_tokens_per_gpu = True, 12_000
     batch, module, sizes = make_batch(random.Random(count), count), slime_manager.splitting, [4] * len(steps)
-    expected = schedule.schedule_unstored(
+    expected = schedule_unstored(
         module, lambda: slime_manager.split(args, config, with_filler(batch)[0]), steps, sizes, count
     )
     stored = slime_manager.store(args, batch)

@@ -1,9 +1,9 @@
 """Run slime's `train.py` on Ray with one cell per node, and break the node of cell 1 for good while a spare is free.
 
-    python -m broken_nodes JOB CHECKOUT OUTPUT_DIR link-down|starts-hang|node-lost ROLLOUTS
+    python -m broken_nodes JOB CHECKOUT OUTPUT_DIR link-down|starts-hang|node-lost|leak ROLLOUTS
 
 The functions `on_init` and `before_step` are slime's hooks. A file in OUTPUT_DIR that is named after a fault holds the ID
-of the node that has it.
+of the node that has it. A leak affects only the processes that run there at first.
 """
 
 import os
@@ -47,6 +47,10 @@ def before_step(args, *_):
     """Kill the cell that has to start again, and slow the run down until it has recovered."""
     if _has(args, "starts-hang"):
         os.kill(os.getpid(), signal.SIGKILL)
+    if _has(args, "leak") and not args.trainer_cell.is_replacement:
+        import torch
+
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.16 GiB")
     if not Path(args.output_dir, "recovered").exists():
         time.sleep(3.0)
 

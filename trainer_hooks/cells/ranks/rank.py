@@ -27,7 +27,8 @@ from trainer_hooks.cells.ranks.early_stop import EarlyStop, stop_points
 from trainer_hooks.cells.ranks.relay import CellVotes, Relay
 from trainer_hooks.cells.ranks.state import replicated_weights
 from trainer_hooks.cells.ranks.state_transfer import receive_state, send_state
-from trainer_hooks.cells.supervision.health import _CROSS_CELL, CellTimeouts, first_line
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.health import _CROSS_CELL, PROBE, CellTimeouts, first_line
 from trainer_hooks.faults import sketch
 
 T = TypeVar("T")
@@ -196,6 +197,7 @@ class CellRank(CellProcess):
             nonfinite=self._nonfinite,
             compute_s=time.monotonic() - self._compute_began,
             link_failed=isinstance(self._error, GroupError),
+            diagnosis=diagnose(self._error),
         )
         self.result, self._deciding = None, True
         try:
@@ -236,7 +238,9 @@ class CellRank(CellProcess):
         except Discarded:
             return None
         except BaseException as error:
-            last_vote = Vote(None, first_line(error), link_failed=isinstance(error, GroupError))
+            last_vote = Vote(
+                None, first_line(error), link_failed=isinstance(error, GroupError), diagnosis=diagnose(error)
+            )
             raise
         finally:
             self._early_stop = None
@@ -354,9 +358,8 @@ class CellRank(CellProcess):
         """Run a small all-reduce with one other cell, in the group of heals. Raises GroupError."""
 
         def work() -> None:
-            with self.phase("probe"), closing(self._healing):
-                self._healing.configure(store, number, rank, 2)
-                self._healing.all_reduce([torch.zeros(_PROBE_ELEMENTS)])
+            with closing(self._healing):
+                self._prove_link(store, number, rank)
 
         self.in_order(work)
 
@@ -371,11 +374,16 @@ class CellRank(CellProcess):
         def work() -> int:
             with closing(self._healing), self.phase("heal"):
                 synchronize()  # An offloaded optimizer writes the weights on its own stream.
-                self._healing.configure(store, number, rank, 2)
+                self._prove_link(store, number, rank)
                 fault_point("heal_source" if rank == 0 else "heal_destination")
                 return transfer(self._healing)
 
         return self.in_order(work)
+
+    def _prove_link(self, store: str, number: int, rank: int) -> None:
+        with self.phase(PROBE):
+            self._healing.configure(store, number, rank, 2)
+            self._healing.all_reduce([torch.zeros(_PROBE_ELEMENTS)])
 
     def _begin_step(self) -> None:
         self._error, self._nonfinite, self._compute_began = None, False, time.monotonic()

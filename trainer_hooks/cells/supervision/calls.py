@@ -10,6 +10,7 @@ from typing import Any
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.quorum import Vote
+from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import (
     DeathCause,
@@ -86,6 +87,16 @@ def collect(
     return {one.cell: [one.answers[rank] for rank in sorted(one.answers)] for one in replies}
 
 
+def blame(kind: DeathKind, detail: str, answers: Mapping[int, Any]) -> DeathCause:
+    """Return a cause of death with the gravest diagnosis among a cell's votes or errors, which are given by rank."""
+    found = {rank: one.diagnosis for rank, one in answers.items() if isinstance(one, Vote)}
+    found |= {rank: diagnose(one) for rank, one in answers.items() if isinstance(one, Exception)}
+    # Once a rank has run out of memory, its peers may fail in any way.
+    gravity = {rank: (one.proves_gpu_faulty, not one.may_be_gpu, one.needs_new_process) for rank, one in found.items()}
+    rank = max(gravity, key=gravity.__getitem__, default=0)
+    return DeathCause(kind, detail, found[rank], rank) if any(gravity.get(rank, ())) else DeathCause(kind, detail)
+
+
 def finished_calls(calls: list[Any], timeout_s: float) -> list[Any]:
     """Wait until one of the calls has finished, and return all that have. Return none at the timeout."""
     import ray
@@ -148,7 +159,8 @@ class _Replies:
         if cause:
             self._fail(rank, cause, strands_peers=_strands_peers(answer))
         if death is not None and self.death is None:
-            self.death = DeathCause(DeathKind.EXCEPTION, self.cause) if death.kind is DeathKind.HANG else death
+            is_stranded = death.kind is DeathKind.HANG
+            self.death = blame(DeathKind.EXCEPTION, self.cause, self.answers) if is_stranded else death
             self.answers.update(dict.fromkeys(self.missing, answer))
 
     def _fail(self, rank: int, cause: str, *, strands_peers: bool) -> None:

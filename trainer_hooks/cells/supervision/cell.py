@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
 from megatron_rollout import ray_utils
+from trainer_hooks.cells.supervision.hardware import Slot
 from trainer_hooks.cells.supervision.health import DeathCause, Heartbeat, Identity
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 
@@ -34,10 +36,13 @@ class Cell:
         retry_at: When the next refit or, for a dead cell, the next incarnation is due.
         ready_at: When it received the run's state.
         faulty_ranks: Ranks whose GPUs are known to be faulty. Such a cell is not restarted on the same hardware.
-        suspect: Whether its death points to its hardware.
+        suspect: Whether other GPUs could help against its death.
         remote: Its processes on other machines.
-        cost_s: How long the other cells have waited for it since its last useful work.
+        cost_s: How long the other cells have waited for it.
         timed_out: Whether its start ran into a limit.
+        failed_on: The GPUs on which it has died.
+        died_at: When it has died.
+        down_since: When the first of its incarnations died that no useful work has followed.
     """
 
     index: int
@@ -57,6 +62,9 @@ class Cell:
     remote: RemoteExits = field(default_factory=RemoteExits)
     cost_s: float = 0.0
     timed_out: bool = False
+    failed_on: Sequence[Slot] = ()
+    died_at: float = math.inf
+    down_since: float = math.inf
 
     @property
     def alive(self) -> bool:
@@ -65,7 +73,7 @@ class Cell:
 
     @property
     def out(self) -> bool:
-        """Whether the cell is suspended or given up, so that nothing waits for it."""
+        """Whether the cell is suspended or given up. With `wait`, a step may still wait for its retry."""
         return self.state in (State.SUSPENDED, State.GIVEN_UP)
 
     @property

@@ -4,8 +4,8 @@
                    |          |
                    +----------+--> dead --> starting (the next incarnation), suspended or given up
 
-A cell that was given up is retried after a long backoff, unless there is evidence against its hardware. It also
-tries spare GPUs, if the fleet has `trials`.
+A cell that was given up moves to other GPUs if `relocation.py` finds any. Otherwise it is retried where it is, unless
+its GPUs were proved faulty.
 A cell is empty until a heal (trainer) or a refit (rollout) gives it the run's state. Each incarnation is a separate
 `Cell` object, so a late report about an old one has no effect. Any thread may report a death.
 """
@@ -16,27 +16,34 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from megatron_rollout import ray_utils
+from megatron_rollout.compat._adapters import old_arguments, old_members
 from megatron_rollout.ray_utils import get
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.supervision.cell import Cell as Cell
 from trainer_hooks.cells.supervision.cell import State as State
-from trainer_hooks.cells.supervision.exclusions import Exclusions, SpareTrial, report_exclusion
-from trainer_hooks.cells.supervision.hardware import Hardware, Slot, _gpus_of, describe_gpus, has_lost_node
+from trainer_hooks.cells.supervision.diagnosis import diagnose
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
+from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
-from trainer_hooks.cells.supervision.restarts import Restarts as Restarts
-from trainer_hooks.cells.supervision.restarts import _may_be_hardware, _points_to_hardware, _ranks_named
+from trainer_hooks.compat._adapters import own_exclusions
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
 
+#: These deaths have two sides, and either may be at fault.
+OF_LINKS = DeathKind.FAILED_HEAL, DeathKind.CUT_OFF
 
+
+@old_arguments(consumed=["trials"], finish=own_exclusions)
+@old_members("recovery:FleetMembers", "moving", "report_exclusion")
 class Fleet:
     """All cells of one side ("trainer" or "rollout") and role.
 
@@ -45,8 +52,8 @@ class Fleet:
         step: Returns the current rollout, for the restart budget.
         restarts: How dead cells are replaced. None disables replacement.
         clock: A monotonic clock in seconds.
-        hardware: Reports lost nodes and finds spares.
-        trials: By cell, what moves it to other GPUs if it keeps failing without evidence against its own.
+        hardware: Knows the cells' GPUs, and reports lost nodes.
+        relocation: Keeps the run's ledger, and moves cells. All fleets of a run should share one.
     """
 
     def __init__(
@@ -62,7 +69,8 @@ class Fleet:
         restarts: RestartPolicy | None = None,
         clock: Callable[[], float] = time.monotonic,
         hardware: Hardware | None = None,
-        trials: Mapping[int, SpareTrial] | None = None,
+        relocation: Relocation | None = None,
+        trials: object = None,  # Deprecated, and ignored.
     ) -> None:
         ray_utils.forbid_automatic_start()
         self.side = side
@@ -70,21 +78,17 @@ class Fleet:
         self.timeouts = timeouts
         self.log = log
         self.cells = {index: Cell(index) for index in cells}
-        self.restarts = {index: Restarts() for index in self.cells}
         self.replaces = restarts is not None and restarts.max_restarts > 0
         self.changed = threading.Condition(threading.RLock())
         self._name = side if role in (None, "", "actor") else role
         self._make_actors = make_actors
         self._policy = restarts or RestartPolicy(max_restarts=0)
+        self.restarts = {index: RestartBudget(self._policy) for index in self.cells}
         self._step = step
         self._clock = clock
         self.hardware = hardware or Hardware()
         self._lingering: list[Cell] = []
-        self._blocked_since: dict[int, float] = {}
-        self._exclusions = Exclusions(self.hardware)
-        self._trials = trials or {}
-        self._retry_at: dict[int, float] = {}  # For cells that were given up with sound hardware.
-        self._moves_by: dict[int, float] = {}  # The time by which such a cell has found a spare, if one is free.
+        self._relocation = relocation or Relocation(log)
         self._starts = RayThreads()
         self._closed = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name=f"watch-{self._name}", daemon=True)
@@ -125,17 +129,14 @@ class Fleet:
         With `soon`, it is not included at all.
         """
         cells = self.those(State.DEAD, State.STARTING) if self.replaces else []
-        return [cell for cell in cells if not (self._blocked(cell) if soon else self._overdue(cell))]
-
-    def moving(self) -> list[Cell]:
-        """Return the cells that have just been given up, and may be about to start on spare GPUs."""
-        return [cell for cell in self.those(State.GIVEN_UP) if self._clock() < self._moves_by.get(cell.index, 0.0)]
+        return [cell for cell in cells if not self._blocked(cell) or (not soon and self._is_recent(cell))]
 
     def _blocked(self, cell: Cell) -> bool:
         return cell in self._lingering or not self.hardware.available(cell.index)
 
-    def _overdue(self, cell: Cell) -> bool:
-        return self._clock() - self._blocked_since.get(cell.index, math.inf) > self.timeouts.start_s
+    def _is_recent(self, cell: Cell) -> bool:
+        """Return whether the cell has been down for at most `start_s` seconds."""
+        return 0 <= self._clock() - cell.down_since <= self.timeouts.start_s
 
     def describe(self, cell: Cell, ranks: Sequence[int] = ()) -> str:
         """Name the hardware of some ranks of a cell (default: all) for an operator."""
@@ -154,19 +155,18 @@ class Fleet:
         """Record that the cell holds the run's state. Return False if it has died in the meantime."""
         with self.changed:
             if cell.alive:
+                self._relocation.note(self._named(cell), self.hardware.slots_of(cell.index), "serving")
                 cell.ready_at = self._clock()
                 self._set(cell, State.READY)
             return cell.alive
 
     def was_useful(self, cell: Cell) -> None:
-        """Reset the restart backoff after the cell has done useful work, and exclude the GPUs on which it could not."""
-        restarts = self.restarts[cell.index]
-        if trial := self._trials.get(cell.index):
-            for slots, evidence in trial.note_useful_work(at_once=not restarts.has_failed):
-                self.report_exclusion(cell, describe_gpus(slots), slots, evidence)
-        cell.cost_s = 0.0
-        restarts.note_useful_work()
-        self._exclusions.note_useful_work(cell.index)
+        """Reset the restart backoff after the cell has done useful work."""
+        if cell.alive:
+            cell.down_since = math.inf
+        budget = self.restarts[cell.index]
+        budget.note_useful_work(self._step())
+        self._relocation.note_useful_work(self._named(cell), still_wants_spare=budget.has_failed)
 
     def mark_dead(self, cell: Cell, cause: DeathCause) -> None:
         """Kill a cell and schedule its replacement. Thread-safe and idempotent."""
@@ -181,10 +181,10 @@ class Fleet:
             self._end(cell, str(cause))
 
     def _set_dead(self, cell: Cell, cause: DeathCause) -> None:
-        was_working = cell.state is State.READY
         cell.cause = cause
+        cell.died_at = self._clock()
+        cell.down_since = min(cell.down_since, cell.died_at)
         self._set(cell, State.DEAD)
-        cell.suspect = bool(self.those(State.READY)) and _points_to_hardware(cause, was_working=was_working)
 
     def suspend(self, index: int) -> None:
         """Take a cell out of the run until `resume`. Raises KeyError, or ValueError if it is out or indispensable."""
@@ -194,6 +194,7 @@ class Fleet:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: it is already out of the run")
             if why := self.needed_for(index):
                 raise ValueError(f"{self._name} cell {index} is the last {why}")
+            cell.died_at = self._clock()
             up = cell.alive  # A starting cell is killed when its start finishes.
             cell.ending = cell.ending or up
             self._set(cell, State.SUSPENDED)
@@ -206,7 +207,7 @@ class Fleet:
                 self.gone(index)
 
     def resume(self, index: int) -> None:
-        """Restart a suspended or given-up cell with a fresh restart budget.
+        """Restart a suspended or given-up cell with a fresh restart budget, and lift the exclusion of its GPUs.
 
         Raises KeyError, or ValueError if the cell is in another state or replacement is disabled.
         """
@@ -216,16 +217,14 @@ class Fleet:
                 raise ValueError("this run does not replace cells (--use-fault-tolerance)")
             if not cell.out:
                 raise ValueError(f"{self._name} cell {index} is {cell.state.value}: there is nothing to resume")
-            self._exclusions.awaiting.discard(index)
-            places = _gpus_of(self.hardware.readmit(index) or ())
-            self.restarts[index] = Restarts()
-            self._restart_now(cell)
-        self._note("cell_resumed", cell, **({"places": places} if places else {}))
+            self._relocation.readmit(self._named(cell), self._place_for(index))
+            self.restarts[index] = RestartBudget(self._policy)
+            cell.down_since = self._clock()
+            self._set(cell, State.DEAD, retry_at=self._clock())
 
-    def _restart_now(self, cell: Cell) -> None:
-        self._retry_at.pop(cell.index, None)
-        self._set(cell, State.DEAD)
-        cell.retry_at = self._clock()
+    def _place_for(self, index: int) -> Sequence[Slot]:
+        """Return the GPUs on which the cell would start now."""
+        return (self.hardware.table or self.hardware).slots_of(index)
 
     def _announce(self, cell: Cell, news: str) -> None:
         logger.warning("%s cell %d %s", self._name, cell.index, news)
@@ -265,72 +264,59 @@ class Fleet:
     def _decide(self, cell: Cell) -> None:
         """Schedule the next incarnation of a killed cell, or give it up."""
         index = cell.index
-        step = self._step()
-        slots = self.hardware.slots_of(index)
-        cell.suspect &= not has_lost_node(slots)  # The heartbeats may have noticed that before Ray did.
-        evidence = str(cell.cause) if cell.faulty_ranks else ""
+        cell.failed_on = slots = self.hardware.slots_of(index)
+        cause = cell.cause if cell.state is State.DEAD else None  # Otherwise it was suspended.
+        # The heartbeats may have noticed a lost node before Ray did.
+        cell.suspect = cause is not None and cause.may_be_gpu and not has_lost_node(slots)
+        outcome = "cut_off" if cause and cause.kind is DeathKind.CUT_OFF else "failed" if cell.suspect else "stopped"
+        self._relocation.note(self._named(cell), slots, outcome)
+        if cause and cause.diagnosis.proves_gpu_faulty:
+            cell.faulty_ranks = range(max(1, len(slots))) if cause.rank is None else [cause.rank]
+        if cause and cell.faulty_ranks:
+            self._report_proof(cell, slots)
         with self.changed:
             if self.cells[index] is not cell:
                 return
             if cell.state is State.DEAD:
-                if self.restarts[index].gpus != _gpus_of(slots):  # Failures on other GPUs say nothing about these.
-                    self.restarts[index] = Restarts(gpus=_gpus_of(slots))
-                evidence = evidence or self._strike(cell, step)
-                given_up, delay_s = self.restarts[index].note_failure(
-                    self._policy, step, cost_s=cell.cost_s, timed_out=cell.timed_out, others_out=len(self._retry_at)
-                )
-                if not (given_up or evidence):
+                given_up, delay_s = self._spend_restart(cell)
+                if not given_up:
                     cell.retry_at = self._clock() + delay_s
                     return
-                if self.replaces and not evidence:
-                    self._retry_at[index] = self._clock() + delay_s
-                    if index in self._trials and _may_be_hardware(cell.cause):
-                        self._trials[index].note_given_up(slots, str(cell.cause))
-                        self._moves_by[index] = self._clock() + 3 * self.timeouts.heartbeat_s
-                self._set(cell, State.GIVEN_UP)
-            given_up = cell.state is State.GIVEN_UP
-            retry_at = self._retry_at.get(index)
+                self._give_up(cell, delay_s)
         self.gone(index)
-        if given_up:
-            plan = "" if retry_at is None else f" It will be retried in {retry_at - self._clock():.0f} s."
-            self._announce(cell, f"is given up.{plan}")
-            self._note("cell_given_up", cell, cause=str(cell.cause))
-            if evidence:
-                named = [slot for rank, slot in enumerate(slots) if not cell.faulty_ranks or rank in cell.faulty_ranks]
-                self.report_exclusion(cell, self.describe(cell, cell.faulty_ranks), named, evidence)
-                self._request_spare(cell)
 
-    def _strike(self, cell: Cell, step: int) -> str:
-        """Count a death that points to the cell's GPUs. Return the evidence once it is enough to exclude them, or ""."""
-        restarts = self.restarts[cell.index]
-        restarts.forget_through(step - self._policy.window_steps)
-        if cell.suspect:
-            restarts.strikes.append(step)
-            restarts.named_ranks |= _ranks_named(cell.cause)
-        struck_out = self.replaces and len(restarts.strikes) > self._policy.max_restarts
-        # A cell that never worked on its spare either may have a software problem, and would use up all spares.
-        if not struck_out or cell.index in self._exclusions.unproven:
-            return ""
-        cell.faulty_ranks = sorted(restarts.named_ranks)
-        return f"{cell.cause}. It died {len(restarts.strikes)} times there while other cells worked"
+    def _report_proof(self, cell: Cell, slots: Sequence[Slot]) -> None:
+        named = place_of(slot for rank, slot in enumerate(slots) if rank in cell.faulty_ranks)
+        self._relocation.exclude(self._named(cell), named, self.describe(cell, cell.faulty_ranks), str(cell.cause))
 
-    def report_exclusion(self, cell: Cell, gpus: str, slots: Sequence[Slot], evidence: str) -> None:
-        """Tell the operator and the event log that the run no longer uses `slots`, which `gpus` describes."""
-        report_exclusion(self.log, self._named(cell), gpus, slots, evidence)
+    def _spend_restart(self, cell: Cell) -> tuple[bool, float]:
+        """See `RestartBudget.note_failure`."""
+        if cell.faulty_ranks or self.hardware.known_faulty(cell.index):
+            return True, math.inf
+        if self.restarts[cell.index].place != (place := place_of(cell.failed_on)):
+            self.restarts[cell.index] = RestartBudget(self._policy, place)
+        hangs = cell.timed_out or (cell.cause is not None and cell.cause.kind in (DeathKind.HANG, *OF_LINKS))
+        stalled = hangs or (not cell.ready_at and cell.cost_s >= self._policy.stall_s)
+        return self.restarts[cell.index].note_failure(self._step(), cost_s=cell.cost_s, stalled=stalled)
 
-    def _request_spare(self, cell: Cell) -> None:
-        with self.changed:
-            if cell.state is State.GIVEN_UP:
-                self._exclusions.request_spare(cell.index, cell.faulty_ranks)
+    def _give_up(self, cell: Cell, delay_s: float) -> None:
+        self._set(cell, State.GIVEN_UP, retry_at=self._clock() + delay_s)
+        plan = f" It will be retried in {delay_s:.0f} s." if delay_s < math.inf else ""
+        self._announce(cell, f"is given up.{plan}")
+        self._note("cell_given_up", cell, cause=str(cell.cause))
 
     def start_all(self, *, partial: bool = False) -> None:
         """Start all cells in parallel. Raises the first failure after all starts have ended.
 
-        With `partial`, one cell is enough. Those that fail are restarted, and those on excluded GPUs wait for spares.
+        With `partial`, one cell is enough. Those that fail are restarted, and those on excluded GPUs look for spares.
         """
         cells = list(self.cells.values())
+        preferred = [cell for cell in cells if not self._relocation.avoids(self._place_for(cell.index))]
         sound = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
-        starting = sound if partial and sound else cells
+        starting = (preferred or sound or cells) if partial else cells  # The state has to be loaded somewhere.
+        for cell in starting:
+            if cell not in preferred:
+                self._relocation.note(self._named(cell), self._place_for(cell.index), "cleared")
         with Threads(len(starting)) as pool:
             starts = [(cell, pool.submit(self._bring_up, cell)) for cell in starting]
         errors = {cell: error for cell, start in starts if (error := start.exception()) is not None}
@@ -338,13 +324,10 @@ class Fleet:
             raise next(iter(errors.values()))
         for cell, error in errors.items():
             self._start_failed(cell, error)
-        for cell in cells:
-            if cell not in starting:
-                cell.cause = DeathCause(DeathKind.NEVER_STARTED, "its GPUs were excluded before the restart")
-                logger.warning("%s cell %d waits for spare GPUs: %s", self._name, cell.index, cell.cause.detail)
-                self._set(cell, State.GIVEN_UP)
-                self._note("cell_given_up", cell, cause=str(cell.cause))
-                self._request_spare(cell)
+        for cell in (cell for cell in cells if cell not in starting):
+            self._set_dead(cell, DeathCause(DeathKind.NEVER_STARTED, "its GPUs were taken out before the restart"))
+            cell.failed_on, cell.suspect = self._place_for(cell.index), True
+            self._give_up(cell, self._policy.retry_s)
 
     def _replace(self, cell: Cell) -> None:
         try:
@@ -354,7 +337,7 @@ class Fleet:
             self._start_failed(cell, error)
 
     def _start_failed(self, cell: Cell, error: BaseException) -> None:
-        cause = DeathCause(DeathKind.NEVER_STARTED, first_line(error))
+        cause = DeathCause(DeathKind.NEVER_STARTED, first_line(error), diagnose(error))
         with self.changed:
             if self._closed.is_set() or cell.state is not State.STARTING:
                 return
@@ -408,37 +391,44 @@ class Fleet:
     def launch_due(self) -> None:
         """Retry failed kills, and start the replacements that are due and have hardware."""
         for cell in list(self._lingering):
-            if self._overdue(cell):  # A process that survives SIGKILL is usually stuck in the GPU driver.
+            if is_stuck := self._clock() - cell.died_at > self.timeouts.start_s:  # That is usually in the GPU's driver.
                 cell.faulty_ranks = range(len(cell.actors))
                 cell.cause = DeathCause(DeathKind.HANG, f"a process survives SIGKILL, after {cell.cause}")
-            if self._overdue(cell) or self._kill(cell, 0.0):
+            if is_stuck or self._kill(cell, 0.0):
                 self._lingering.remove(cell)
                 self._decide(cell)
-        for index in self._exclusions.arrivals() if self.replaces else ():
-            self.resume(index)
-        for index, at in list(self._retry_at.items()):
-            with self.changed:
-                cell = self.cells[index]
-                if cell.state is not State.GIVEN_UP:
-                    continue
-                if index in self._trials and self._trials[index].move():
-                    self._announce(cell, "tries other GPUs.")
-                    self.restarts[index] = Restarts()
-                elif at > self._clock():
-                    continue
-                self._restart_now(cell)
-            self._note("cell_resumed", cell)
+        for cell in self.those(State.GIVEN_UP) if self.replaces else ():
+            if self._has_moved(cell) or (cell.retry_at <= self._clock() and not self.hardware.known_faulty(cell.index)):
+                with self.changed:
+                    if cell.state is State.GIVEN_UP:
+                        self._set(cell, State.DEAD, retry_at=self._clock())
+                        self._note("cell_resumed", cell)
         with self.changed:
             if self._closed.is_set():
                 return
-            blocked = [cell.index for cell in self.those(State.DEAD, State.STARTING) if self._blocked(cell)]
-            self._blocked_since = {index: self._blocked_since.get(index, self._clock()) for index in blocked}
-            dead = [cell for cell in self.those(State.DEAD) if not cell.ending and cell.index not in blocked]
-            launched = [Cell(one.index, one.incarnation + 1) for one in dead if one.retry_at <= self._clock()]
+            due = [cell for cell in self.those(State.DEAD) if cell.retry_at <= self._clock() and not cell.ending]
+            launched = [
+                Cell(one.index, one.incarnation + 1, down_since=one.down_since) for one in due if not self._blocked(one)
+            ]
             self.cells.update({cell.index: cell for cell in launched})
             self.changed.notify_all()
             for cell in launched:
                 self._starts.start(f"start-{self._name}-{cell.index}", self._replace, cell)
+
+    def _has_moved(self, cell: Cell) -> bool:
+        """Look for other GPUs for a cell that is given up, and return whether it has them."""
+        if (table := self.hardware.table) is None:
+            return False
+        span = table.span(cell.index)
+        if cell.suspect or table.known_faulty(cell.index):
+            ranks = [] if cell.cause is None or cell.cause.rank is None else [cell.cause.rank]
+            self._relocation.move(self._named(cell), table, span, cell.failed_on, ranks)
+        slots = table.get(span.start, len(span))
+        if slots is None or place_of(slots) != place_of(cell.failed_on):
+            return slots is not None
+        return cell.retry_at == math.inf and not self._relocation.avoids(
+            slots
+        )  # Another role has lifted the exclusion.
 
     def close(self) -> None:
         """Stop monitoring and replacing cells."""
@@ -458,11 +448,11 @@ class Fleet:
             self._set(cell, State.DEAD)
         self._starts.join(self.timeouts.kill_s)
 
-    def _set(self, cell: Cell, state: State) -> None:
+    def _set(self, cell: Cell, state: State, *, retry_at: float = math.inf) -> None:
         with self.changed:
             cell.state = state
-            if state is State.DEAD:
-                cell.retry_at = math.inf
+            if state in (State.DEAD, State.GIVEN_UP):
+                cell.retry_at = retry_at
             self.changed.notify_all()
 
     def _named(self, cell: Cell) -> dict[str, Any]:

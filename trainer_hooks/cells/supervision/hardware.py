@@ -1,8 +1,7 @@
-"""Track the nodes and GPUs under cells: lost nodes, excluded GPUs and spares.
+"""Track the nodes and GPUs under cells: lost nodes, faulty GPUs and spares.
 
-When a node dies, Ray moves its placement group bundles to another node as soon as one has room, possibly never. An
-excluded GPU stays reserved, so that Ray cannot hand it out again, and its cell asks for a new placement group
-in place of that node, or of all its GPUs.
+When a node dies, Ray moves its placement group bundles to another node as soon as one has room, possibly never. GPUs
+that a cell has left stay reserved, so that Ray cannot hand them out as spares.
 """
 
 from __future__ import annotations
@@ -16,18 +15,25 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from megatron_rollout.compat._adapters import old_members
+from trainer_hooks.ledger import Gpu, Place
+
 logger = logging.getLogger(__name__)
 
 #: Minimum seconds between two routine queries of Ray's node table.
 _REFRESH_S = 2.0
 #: Each failed start of a helper actor makes Ray notice one lost node.
 _START_RETRIES = 3
-#: (Ray's node ID, GPU index). A node that is replaced or rebooted gets a new ID.
-_Gpu = tuple[str, int]
+#: The methods with which earlier releases excluded GPUs.
+_EXCLUDING = "exclude", "exclude_nodes", "readmit"
 
 
+@old_members("recovery:HardwareMembers", *_EXCLUDING)
 class Hardware:
     """What a fleet needs to know about its hardware. This base class stands for hardware that never changes."""
+
+    #: The table in which cells can move to other GPUs, if there is one.
+    table: SlotTable | None = None
 
     def refresh(self) -> None:
         """Update the view of the cluster. Called with every heartbeat, so it must not block."""
@@ -38,32 +44,19 @@ class Hardware:
 
     def describe(self, cell: int, ranks: Sequence[int]) -> str:
         """Name the GPUs of these ranks (all if empty), or return "" if they are unknown."""
-        return ""
+        slots = self.slots_of(cell)
+        return describe_gpus(slot for rank, slot in enumerate(slots) if not ranks or rank in ranks)
 
     def slots_of(self, cell: int) -> Sequence[Slot]:
         """Return the places of the cell's ranks, or nothing if they are unknown."""
         return ()
 
     def known_faulty(self, cell: int) -> bool:
-        """Return whether the cell lies on a GPU that was excluded before the run's restart."""
+        """Return whether the cell lies on a GPU that was proved faulty."""
         return False
 
-    def exclude(self, cell: int) -> bool:
-        """Stop using the cell's GPUs. Return True if a spare was requested; `available` then reports its arrival."""
-        return False
 
-    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
-        """Like `exclude`, but only for the cell's GPUs on the nodes of `ranks` and of GPUs that are known to be faulty.
-
-        If the cell would keep none of its GPUs or all of them, do nothing and return False.
-        """
-        return False
-
-    def readmit(self, cell: int) -> Sequence[Slot] | None:
-        """Undo `exclude` unless the cell has moved to a spare. Return the places that are used again, if any."""
-        return None
-
-
+@old_members("recovery:SharedMembers", *_EXCLUDING)
 class SharedHardware(Hardware):
     """One role's view of GPUs that several roles share. What one role excludes is excluded for all.
 
@@ -73,27 +66,14 @@ class SharedHardware(Hardware):
     """
 
     def __init__(self, table: SlotTable, started_on: Mapping[int, list[Slot]]) -> None:
-        self._table, self._started_on = table, started_on
+        self.table = self._table = table
+        self._started_on = started_on
 
     def refresh(self) -> None:
         self._table.refresh()
 
     def available(self, cell: int) -> bool:
         return self._table.available(cell)
-
-    def describe(self, cell: int, ranks: Sequence[int]) -> str:
-        slots = self.slots_of(cell)
-        return describe_gpus([slots[rank] for rank in ranks] or slots)
-
-    def exclude(self, cell: int) -> bool:
-        # If another role has already moved the cell, the table holds the spare, which is not at fault.
-        return self.slots_of(cell) != self._table.of_cell(cell) or self._table.exclude(cell)
-
-    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
-        return self.slots_of(cell) == self._table.of_cell(cell) and self._table.exclude_nodes(cell, ranks)
-
-    def readmit(self, cell: int) -> Sequence[Slot] | None:
-        return self._table.readmit(cell)
 
     def known_faulty(self, cell: int) -> bool:
         return self._table.known_faulty(cell)
@@ -128,6 +108,7 @@ class Slot:
         return PlacementGroupSchedulingStrategy(self.group, self.bundle)
 
 
+@old_members("recovery:TableMembers", *_EXCLUDING)
 class SlotTable(Hardware):
     """The current place of every rank, kept in step with Ray. Thread-safe.
 
@@ -135,23 +116,24 @@ class SlotTable(Hardware):
         slots: The places at the start of the run. Cell i owns `cell_size` consecutive slots from `i * cell_size`.
             Further slots may follow, for example those of rollout engines.
         cell_size: Ranks per cell.
-        faulty: The GPUs that were excluded before the run's restart, as (node ID, GPU index).
+        faulty: The GPUs that were proved faulty. A set is not copied, so that its owner can keep it up to date.
         block_size: How many consecutive ranks must be in one placement group. By default, all ranks of a cell must.
+
+    Attributes:
+        idle: The places that cells have left.
     """
 
     def __init__(
-        self, slots: Sequence[Slot], cell_size: int, faulty: Iterable[_Gpu] = (), block_size: int | None = None
+        self, slots: Sequence[Slot], cell_size: int, faulty: Iterable[Gpu] = (), block_size: int | None = None
     ) -> None:
         self._cell_size = cell_size
         self._block_size = block_size or cell_size
-        self._faulty = set(faulty)
+        self.table = self
+        self._faulty = faulty if isinstance(faulty, set) else set(faulty)
         self._lock = threading.RLock()
         self._refreshed = time.monotonic()
         self._slots = _locate(slots, live_nodes())
-        #: By cell, the slots that it has left, by their index in the table.
-        self._excluded: dict[int, dict[int, Slot]] = {}
-        #: Places that the run has left without evidence against them. They are the first spares.
-        self._idle: list[list[Slot]] = []
+        self.idle: list[list[Slot]] = []
         self._probes: dict[tuple[Any, int, str], Any] = {}
 
     @property
@@ -161,59 +143,38 @@ class SlotTable(Hardware):
             return list(self._slots)
 
     def get(self, first: int, count: int) -> list[Slot] | None:
-        """Return `count` consecutive slots, or None if one of them has no hardware."""
+        """Return `count` consecutive slots, or None if one of them has no hardware or a faulty GPU."""
         slots = self._slots[first : first + count]
-        return slots if all(slot.node for slot in slots) else None
+        return slots if all(slot.node for slot in slots) and self._faulty.isdisjoint(place_of(slots)) else None
 
     def of_cell(self, cell: int) -> list[Slot]:
         """Return the cell's slots by rank, whether or not they have hardware."""
-        return self._slots[self._span(cell)]
+        return self._slots[cell * self._cell_size : (cell + 1) * self._cell_size]
 
     def available(self, cell: int) -> bool:
         return all(slot.node for slot in self.of_cell(cell))
-
-    def describe(self, cell: int, ranks: Sequence[int]) -> str:
-        slots = self.of_cell(cell)
-        return describe_gpus([slots[rank] for rank in ranks] or slots)
 
     def slots_of(self, cell: int) -> list[Slot]:
         return self.of_cell(cell)
 
     def known_faulty(self, cell: int) -> bool:
-        return not self._faulty.isdisjoint(_gpus_of(self.of_cell(cell)))
+        return not self._faulty.isdisjoint(place_of(self.of_cell(cell)))
 
-    def exclude(self, cell: int) -> bool:
-        with self._lock:
-            if self.available(cell):  # Otherwise Ray is already looking for another node.
-                self._request_spare(cell, range(self._cell_size))
-        return True
+    def span(self, cell: int) -> range:
+        """Return the indices of the cell's slots."""
+        return range(cell * self._cell_size, (cell + 1) * self._cell_size)
 
-    def exclude_nodes(self, cell: int, ranks: Sequence[int]) -> bool:
-        with self._lock:
-            slots = dict(enumerate(self.of_cell(cell)))
-            nodes = {
-                slot.node for rank, slot in slots.items() if rank in ranks or (slot.node, slot.gpu) in self._faulty
-            }
-            blocks = {rank // self._block_size for rank, slot in slots.items() if slot.node in nodes}
-            moving = [rank for rank in slots if rank // self._block_size in blocks]
-            if not (self.available(cell) and 0 < len(moving) < len(slots)):
-                return False
-            self._request_spare(cell, moving)
-        return True
-
-    def _request_spare(self, cell: int, ranks: Iterable[int]) -> None:
-        first = self._span(cell).start
-        self._excluded[cell] = old = {first + rank: self._slots[first + rank] for rank in ranks}
-        self.occupy(old, self.reserve(list(old.values())))
+    def suspect_part(self, span: range, ranks: Sequence[int]) -> Sequence[int]:
+        """Return the slots in `span` that must move with the nodes of `ranks` and of faulty GPUs, or else all."""
+        slots = dict(enumerate(self._slots[span.start : span.stop]))
+        nodes = {slot.node for rank, slot in slots.items() if rank in ranks or place_of([slot]) & self._faulty}
+        blocks = {rank // self._block_size for rank, slot in slots.items() if slot.node in nodes}
+        return [span[rank] for rank in slots if rank // self._block_size in blocks] or span
 
     def reserve(self, like: Sequence[Slot]) -> list[Slot]:
-        """Return other places of the same shape. Ray may not have the hardware for them yet."""
+        """Request a placement group with the bundles of `like`. Ray may not have the hardware for it yet."""
         import ray
 
-        with self._lock:
-            if idle := next((slots for slots in self._idle if len(slots) == len(like)), None):
-                self._idle.remove(idle)
-                return idle
         specs = {(slot.group.id, slot.bundle): slot.group.bundle_specs[slot.bundle] for slot in like}
         strategy = "STRICT_PACK" if len({slot.node for slot in like}) == 1 else "PACK"
         spare = ray.util.placement_group(list(specs.values()), strategy)
@@ -226,24 +187,13 @@ class SlotTable(Hardware):
                 self._slots[index] = slot
 
     def release(self, slots: list[Slot]) -> None:
-        """Withdraw a request for spares, or keep GPUs that the run has used for a later `reserve`."""
+        """Withdraw a request for spares, or keep GPUs that the run has used in `idle`."""
         import ray
 
         if slots[0].address:
-            self._idle.append(slots)
+            self.idle.append(slots)
         else:
             ray.util.remove_placement_group(slots[0].group)
-
-    def readmit(self, cell: int) -> Sequence[Slot] | None:
-        with self._lock:
-            old = self._excluded.pop(cell, {})
-            spares = [self._slots[index] for index in old]
-            if all(slot.node for slot in spares):
-                return None
-            self.release(spares)
-            self.occupy(old, list(old.values()))
-            self._faulty.difference_update(_gpus_of(old.values()))
-            return list(old.values())
 
     def refresh(self, *, force: bool = False) -> None:
         import ray
@@ -256,11 +206,6 @@ class SlotTable(Hardware):
             nodes = live_nodes()
             for address in {slot.address for slot in self._slots if slot.node and slot.node not in nodes}:
                 logger.warning("Node %s is lost. The run continues without it until Ray has another node.", address)
-            for cell in list(self._excluded):
-                old = list(self._excluded[cell].values())
-                # Ray has moved the excluded bundles off a drained node, so they now hold other GPUs.
-                if any(slot.node not in nodes for slot in old) and all(s.node in nodes for s in _locate(old, nodes)):
-                    self.readmit(cell)
             vacant = defaultdict(list)
             for index, slot in enumerate(self._slots):
                 if slot.node not in nodes:
@@ -268,10 +213,6 @@ class SlotTable(Hardware):
                     vacant[slot.group.id].append(index)
             for indices in vacant.values():
                 self._fill(indices, nodes)
-            for cell in list(self._excluded):
-                # After a restart, Ray offers the excluded GPUs as spares.
-                if self.known_faulty(cell) and not self.exclude_nodes(cell, ()):
-                    self.exclude(cell)
 
     def _fill(self, indices: Sequence[int], nodes: dict[str, str]) -> None:
         """Assign the vacant slots of one placement group once Ray has placed all of their bundles."""
@@ -303,9 +244,6 @@ class SlotTable(Hardware):
         except ray.exceptions.RayError:
             del self._probes[key]
             return None
-
-    def _span(self, cell: int) -> slice:
-        return slice(cell * self._cell_size, (cell + 1) * self._cell_size)
 
 
 def live_nodes() -> dict[str, str]:
@@ -365,8 +303,11 @@ def describe_gpus(slots: Iterable[Slot]) -> str:
     return " and ".join(f"GPU {', '.join(gpus)} of {address}" for address, gpus in by_node.items())
 
 
-def _gpus_of(slots: Iterable[Slot]) -> list[_Gpu]:
-    return [(slot.node, slot.gpu) for slot in slots if slot.node and slot.gpu is not None]
+def place_of(slots: Iterable[Slot]) -> Place:
+    """Return the GPUs of those slots that have a node."""
+    return frozenset(
+        (slot.node, f"{slot.group.id}/{slot.bundle}" if slot.gpu is None else slot.gpu) for slot in slots if slot.node
+    )
 
 
 def _locate(slots: Sequence[Slot], nodes: dict[str, str]) -> list[Slot]:

@@ -11,6 +11,7 @@ from typing import Any
 
 from megatron_rollout.patches import require
 from megatron_rollout.ray_utils import get, local_pids, process_stat
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis
 from trainer_hooks.cells.supervision.hardware import live_nodes
 
 #: Timeouts in seconds for fetching a finished result and a finished heartbeat.
@@ -81,10 +82,18 @@ class DeathKind(Enum):
 
 @dataclass(frozen=True)
 class DeathCause:
-    """The kind of a cell's death, with details for the operator."""
+    """The kind of a cell's death, with details for the operator. After an error, `rank` has reported it, if known."""
 
     kind: DeathKind
     detail: str = ""
+    diagnosis: Diagnosis = Diagnosis()  # noqa: RUF009
+    rank: int | None = None
+
+    @property
+    def may_be_gpu(self) -> bool:
+        """Whether other GPUs could help against such a death."""
+        unrelated = DeathKind.OUT_OF_MEMORY, DeathKind.NODE_LOST, DeathKind.STALLED_SAVE
+        return self.diagnosis.may_be_gpu and self.kind not in unrelated
 
     def __str__(self) -> str:
         kind = self.kind.value.replace("_", " ")
@@ -136,6 +145,8 @@ def first_line(error: BaseException) -> str:
     """Format an error as one line, without the traceback that Ray wraps around remote errors."""
     error = getattr(error, "cause", None) or error
     lines = str(error).strip().splitlines()
+    if "Last error:" in lines[1:-1]:  # NCCL names the cause only there.
+        lines[0] += f" ({lines[lines.index('Last error:') + 1]})"
     return f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
 
 
@@ -193,6 +204,8 @@ def answers_of[K: Hashable](
 Beat = tuple[int, str, str]
 #: The phase of a rank that waits in a cross-cell operation.
 _CROSS_CELL = "cross-cell"
+#: The phase in which two cells test their link with a small all-reduce.
+PROBE = "probe"
 #: The activity of a cell in which some ranks wait for another cell, and the others probably wait for those.
 _HELD_UP = "held up"
 

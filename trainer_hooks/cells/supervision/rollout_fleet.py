@@ -44,7 +44,8 @@ class RolloutFleet(Fleet):
                 cell.actors = list(there.actors)
                 self._identify(cell)
                 cell.heartbeat = Heartbeat(cell.actors, cell.identities, self.timeouts)
-            self._set(cell, State.READY)
+            self._set(cell, State.EMPTY)
+            self.set_ready(cell)
         generation.dispatcher.may_recover, generation.dispatcher.on_cell_down = self.may_recover, self.died
 
     def build(self, cell: Cell) -> None:
@@ -113,6 +114,8 @@ class RolloutFleet(Fleet):
             for cell in self.those(State.EMPTY, State.READY):
                 there = self.generation.cells.get(cell.index)
                 if there is not None and there.version == self.generation.newest_version:
+                    if not cell.ready_at:
+                        self.set_ready(cell)
                     self.was_useful(cell)
                     self._set(cell, State.READY)
                 else:

@@ -17,6 +17,7 @@ from megatron_rollout.config import ConfigError
 from megatron_rollout.directories import set_aside, write_atomically
 from trainer_hooks.cells.quorum import Position
 from trainer_hooks.frameworks.checkpoints.directories import TRACKER, finish_times, is_complete, is_torn, track, tracked
+from trainer_hooks.ledger import Ledger
 from trainer_hooks.log import Event, EventLog, LogCorrupt, LogInUse, iter_events
 
 logger = logging.getLogger(__name__)
@@ -40,17 +41,23 @@ class History:
         accepted: The rollouts whose samples were accepted for training.
         version: The highest weight version that was sent to an engine.
         has_checkpoint: Whether a checkpoint was ever complete.
+        ledger: What has happened on each place.
         excluded_gpus: The GPUs that the run must not use, as (Ray's node ID, GPU index).
     """
 
-    def __init__(self, events: Iterable[Event], excluded_gpus: Iterable[tuple[str, int]] = ()) -> None:
+    def __init__(
+        self, events: Iterable[Event], excluded_gpus: Iterable[tuple[str, int]] = (), ledger: Ledger | None = None
+    ) -> None:
         self.first: Event | None = None
         self.steps: dict[str, dict[int, int]] = defaultdict(dict)
         self.accepted: set[int] = set()
         self.version = 0
         self.has_checkpoint = False
-        self.excluded_gpus = set(excluded_gpus)
+        self.ledger = ledger or Ledger()
+        self.excluded_gpus = self.ledger.excluded
+        self.excluded_gpus.update(excluded_gpus)
         for event in events:
+            self.ledger.see(event)
             self.first = self.first or event
             self.version = max(self.version, event.get("version", 0))
             if event.kind == "accepted":
@@ -59,10 +66,6 @@ class History:
                 self.steps[event["role"]][event["rollout_id"]] = event["step_index"]
             elif event.kind == "checkpoint":
                 self.has_checkpoint = True
-            elif event.kind == "gpus_excluded":
-                self.excluded_gpus.update(map(tuple, event.get("places", ())))
-            elif event.kind == "cell_resumed":
-                self.excluded_gpus.difference_update(map(tuple, event.get("places", ())))
             elif event.kind == "restored":
                 self.accepted -= set(event["lost_rollouts"])
                 for role, steps in self.steps.items():
@@ -162,16 +165,17 @@ class History:
         )
 
 
-def _excluded_by_earlier_logs(path: Path) -> set[tuple[str, int]]:
-    """Return the GPUs that a run had excluded when it last started over and set its event log aside."""
-    excluded: set[tuple[str, int]] = set()
+def ledger_of_earlier_logs(path: Path) -> Ledger:
+    """Return the ledger that a run had when it last started over and set its event log aside."""
+    ledger = Ledger()
     for number in itertools.count(1):
         earlier = path.with_name(f"{path.name}.{number}")
         if not earlier.exists():
             break
         with contextlib.suppress(OSError, ValueError):  # A damaged log of the past must not stop this run.
-            excluded = History(iter_events(earlier), excluded).excluded_gpus
-    return excluded
+            for event in iter_events(earlier):
+                ledger.see(event)
+    return ledger
 
 
 def prepare_resume(args: Namespace) -> bool:

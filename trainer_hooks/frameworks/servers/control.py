@@ -18,7 +18,7 @@ class RolloutServer:
     Attributes:
         handle: Its first actor, or None if it is out of service.
         gpu_offset: Its first GPU, counted from the first rollout GPU.
-        has_failed: Whether it has failed on its current GPUs since it last served from one update to the next.
+        has_failed: Whether it has no restart left, or has failed since it last served from one update to the next.
     """
 
     number: int

@@ -7,20 +7,20 @@ import logging
 import threading
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import ray
 from ray.actor import ActorHandle
 
-from trainer_hooks.cells.supervision.exclusions import SpareTrial, report_exclusion
-from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus
+from trainer_hooks.cells.supervision.hardware import Slot, SlotTable
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.servers.actors import failures
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerControl, ServerReport
-from trainer_hooks.frameworks.servers.states import EXIT_S
+from trainer_hooks.frameworks.servers.states import EXIT_S, START_FAILED
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -34,16 +34,25 @@ class ServerPool:
     Args:
         manager: The rollout manager. Its `server_control` is called once, so it must not be generating then.
         slots: The run's GPUs, or None if the framework decides where servers restart.
+        relocation: Keeps the run's ledger, and moves servers.
 
     Attributes:
         given_up: The numbers of the servers that have used up their restarts.
         threads: Those of `watch`. They end after `close`, once a rescue has finished or its cells are gone.
     """
 
-    def __init__(self, args: Namespace, manager: ActorHandle, slots: SlotTable | None, log: EventLog) -> None:
+    def __init__(
+        self,
+        args: Namespace,
+        manager: ActorHandle,
+        slots: SlotTable | None,
+        log: EventLog,
+        relocation: Relocation | None = None,
+    ) -> None:
         self._args = args
         self._manager = manager
         self._slots = slots
+        self._relocation = relocation or Relocation(log)
         self._log = log
         self._first_slot = 0 if args.colocate else args.actor_num_nodes * args.actor_num_gpus_per_node
         self._logging = threading.Lock()
@@ -51,8 +60,9 @@ class ServerPool:
         self._placing = threading.Lock()
         self.given_up: set[object] = set()
         self._places: dict[int, list[Slot] | None] = {}
-        #: The trial of each server that was given up, until it works again, and the event that began it.
-        self._trials: dict[int, tuple[SpareTrial, dict[str, Any]]] = {}
+        #: The GPUs of each server's last start that is known, and the fields that name it in the log.
+        self._last: dict[int, tuple[Sequence[Slot], dict[str, Any]]] = {}
+        self._given_up_on: dict[int, Sequence[Slot]] = {}
         self._received = 0
         self._deaths = 0
         self._deaths_before_try = 0
@@ -103,24 +113,28 @@ class ServerPool:
     def _write(self, entries: Iterable[LogEntry]) -> None:
         with self._logging:
             for kind, fields in () if self._closed.is_set() else entries:
-                self._log.append(kind, **fields)
+                if kind != START_FAILED:
+                    self._log.append(kind, **fields)
                 self._received += 1
                 if kind == "cell_dead":
                     self._deaths += 1
                 elif kind == "cell_given_up":
                     self.given_up.add(fields["cell"])
-                    self._try_elsewhere(fields)
                 elif kind == "cell_restarted":
                     self.given_up.discard(fields["cell"])
+                if self._places and kind != "weight_versions":
+                    self._note_place(kind, {name: fields[name] for name in ("side", "cell", "incarnation")})
 
-    def _try_elsewhere(self, given_up: dict[str, Any]) -> None:
-        if self._slots is None or not self._args.max_cell_restarts:
+    def _note_place(self, kind: str, named: dict[str, Any]) -> None:
+        number = named["cell"]
+        place = self._places[number]
+        slots = self._last[number][0] if kind in ("cell_dead", "cell_given_up") or place is None else place
+        self._last[number] = slots, named
+        if kind == "cell_given_up":
+            self._given_up_on[number] = slots
             return
-        span = self._span_to_move(given_up["cell"])
-        with self._placing:
-            new = SpareTrial(self._slots, span, shared=self._args.colocate)
-            trial, _ = self._trials.setdefault(given_up["cell"], (new, given_up))
-            trial.note_given_up(self._slots.slots[span.start : span.stop], given_up["cause"])
+        outcome = "serving" if kind == "cell_restarted" else "failed" if slots == place else "stopped"
+        self._relocation.note(named, slots, outcome)
 
     def _span_to_move(self, number: int) -> range:
         """Return a server's slots. A colocated server can move only with its trainer cell."""
@@ -132,29 +146,36 @@ class ServerPool:
         return range(first, first + count)
 
     def end_update(self, version: int) -> None:
-        """See `ServerControl.end_update`. A server that has taken the weights on spare GPUs convicts its earlier ones."""
-        for server in self.engines() if self._trials else ():
-            if server.handle is None or server.number not in self._trials:
-                continue
-            with self._placing:
-                trial, event = self._trials.pop(server.number)
-            for slots, evidence in trial.note_useful_work(at_once=not server.has_failed):
-                report_exclusion(self._log, event, describe_gpus(slots), slots, evidence)
+        """See `ServerControl.end_update`."""
         self.control.end_update(version)
+        for server in self.engines() if self._places else ():
+            if server.handle is not None:
+                self._relocation.note_useful_work(self._last[server.number][1], still_wants_spare=server.has_failed)
 
     def _follow_hardware(self, force: bool) -> None:
-        if (slots := self._slots) is None or self._args.rollout_external:
+        if (table := self._slots) is None or self._args.rollout_external:
             return
         with self._placing:
-            for number, (trial, _) in self._trials.items():
-                # Unless another server works, an outage would move every trainer cell.
-                if number in self.given_up and (len(self.given_up) < len(self._gpu_spans) or not self._args.colocate):
-                    trial.move()
-            slots.refresh(force=force)
-            places = {number: slots.get(first, count) for number, (first, count) in enumerate(self._gpu_spans)}
+            for number, (first, count) in enumerate(self._gpu_spans):
+                if number not in self._last:
+                    named = {"side": "rollout", "cell": number, "incarnation": 0}
+                    self._last[number] = table.slots[first : first + count], named
+                    self._relocation.note(named, self._last[number][0], "serving")
+                if self._args.max_cell_restarts and self._should_move(number, table):
+                    slots, named = self._last[number]
+                    failed_on = self._given_up_on.get(number, slots) if number in self.given_up else slots
+                    self._relocation.move(named, table, self._span_to_move(number), failed_on)
+            table.refresh(force=force)
+            places = {number: table.get(first, count) for number, (first, count) in enumerate(self._gpu_spans)}
             if places != self._places:
                 self.control.follow_hardware(places)
                 self._places = places
+
+    def _should_move(self, number: int, table: SlotTable) -> bool:
+        if self._args.colocate:  # Unless another server works, an outage would move every trainer cell.
+            return number in self.given_up and len(self.given_up) < len(self._gpu_spans)
+        first, count = self._gpu_spans[number]
+        return number in self.given_up or self._relocation.avoids(table.slots[first : first + count])
 
     @functools.cached_property
     def _gpu_spans(self) -> list[tuple[int, int]]:

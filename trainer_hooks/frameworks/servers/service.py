@@ -8,12 +8,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import httpx
 import ray
 from ray.actor import ActorHandle
 
-from megatron_rollout.patches import patch
 from trainer_hooks.cells.supervision.health import first_line
 from trainer_hooks.cells.supervision.restarts import RestartPolicy
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
@@ -28,7 +28,7 @@ from trainer_hooks.frameworks.servers.actors import (
 )
 from trainer_hooks.frameworks.servers.control import LogEntry, RolloutServer, ServerReport, entry_of
 from trainer_hooks.frameworks.servers.link import Link, LinkServer
-from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess
+from trainer_hooks.frameworks.servers.router import HttpRouter, RouterProcess, hold_requests
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.frameworks.servers.states import ALL_MEMORY, Memory, Place, SupervisedServer
 from trainer_hooks.frameworks.servers.supervisor import ServerSupervisor
@@ -250,19 +250,13 @@ class ServerService:
             self._log.append(LogEntry("weight_versions", {"rollout_id": rollout_id, **fields}))
 
     def _hold_requests(self) -> None:
-        async def send_when_served(client: httpx.AsyncClient, request: httpx.Request, **options: object) -> object:
-            supervisor = self._supervisors.get((request.url.host, request.url.port or 80))
+        async def served(url: Any) -> None:
+            supervisor = self._supervisors.get((url.host, url.port or 80))
             deadline = time.monotonic() + self._limit_s
             while supervisor and self._holds(supervisor) and time.monotonic() < deadline:
                 await asyncio.sleep(_ROUND_S)
-            return await send(client, request, **options)
 
-        send = patch(
-            httpx.AsyncClient,
-            "send",
-            send_when_served,
-            reason="Requests wait for a new server or router instead of using up their retries.",
-        )
+        hold_requests(served)
 
     def _holds(self, supervisor: ServerSupervisor) -> bool:
         return not (self.stopped.is_set() or self._rescue_failure) and (self._rescuing or supervisor in self._holding)

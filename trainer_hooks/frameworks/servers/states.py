@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from trainer_hooks.cells.supervision.hardware import Slot
-from trainer_hooks.cells.supervision.restarts import Restarts
+from trainer_hooks.cells.supervision.restarts import RestartBudget
 
 #: The parts of a server's GPU memory, by SGLang's tags.
 type Memory = frozenset[str]
@@ -19,6 +19,8 @@ type Place = Sequence[Slot] | None
 
 #: Seconds within which a server exits after one of its ranks has died.
 EXIT_S = 10.0
+#: The event of a replacement that was stopped before it had joined. Only the ledger records it.
+START_FAILED = "start_failed"
 ALL_MEMORY: Memory = frozenset({"weights", "kv_cache", "cuda_graph"})
 
 
@@ -78,7 +80,7 @@ class ServerState(enum.Enum):
 
 
 class ServerEvent(NamedTuple):
-    """`kind` is "cell_dead", "cell_restarted" or "cell_given_up", as in the event log."""
+    """`kind` is "cell_dead", "cell_restarted" or "cell_given_up", as in the event log, or `START_FAILED`."""
 
     kind: str
     number: int
@@ -128,7 +130,7 @@ class SupervisedServer:
     version_at: float = -math.inf
     copy_at: float = -math.inf
     start_at: float = -math.inf
-    restarts: Restarts = field(default_factory=Restarts)
+    restarts: RestartBudget = field(default_factory=RestartBudget)
     given_up: bool = False
 
     @property

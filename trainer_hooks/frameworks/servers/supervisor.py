@@ -16,10 +16,11 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 
 from trainer_hooks.cells.supervision.health import first_line
-from trainer_hooks.cells.supervision.restarts import RestartPolicy, Restarts, StartLimit
+from trainer_hooks.cells.supervision.restarts import RestartBudget, RestartPolicy, StartLimit
 from trainer_hooks.frameworks.servers.routing import RouterControl, Routing
 from trainer_hooks.frameworks.servers.states import (
     ALL_MEMORY,
+    START_FAILED,
     Memory,
     PendingStep,
     Place,
@@ -99,6 +100,7 @@ class ServerSupervisor:
         self._had_gpus_at = clock()
         self._routed_at = clock()
         for server in self.servers:
+            server.restarts = RestartBudget(restarts or RestartPolicy())
             self._adopt(server)
         self._route()
 
@@ -111,7 +113,7 @@ class ServerSupervisor:
             if not self._knows_places:
                 server.started_on = place
             elif place != server.place:
-                server.restarts = Restarts()
+                server.restarts = RestartBudget(server.restarts.policy)
                 server.given_up = False
                 server.start_at = min(server.start_at, self._clock())
             server.place = place
@@ -157,7 +159,7 @@ class ServerSupervisor:
     def end_update(self, version: int) -> None:
         """Record that all servers that have joined hold `version`."""
         for server in self._in(ServerState.SERVING):
-            server.restarts.note_useful_work()
+            server.restarts.note_useful_work(self.rollout_id)
         for server in self._in(ServerState.UPDATING):
             server.state = ServerState.SERVING
         self.version = version
@@ -193,14 +195,12 @@ class ServerSupervisor:
     @property
     def failure(self) -> str:
         """Why no server will come back, or ""."""
-        if not self.servers or any(server.process for server in self.servers):
+        if not self.servers or any(server.joined or server.state is ServerState.WAITING for server in self.servers):
             return ""
         if self._restarts is None:
             return "all rollout servers have died"
         placed = [server for server in self.servers if server.place is not None]
-        if placed and all(
-            server.given_up and (server.restarts.retries > 1 or server.start_at == math.inf) for server in placed
-        ):
+        if placed and all(server.restarts.retries > 1 or server.start_at == math.inf for server in placed):
             return "all rollout servers have died, and have used up their restarts (--max-cell-restarts)"
         if self._clock() > self._had_gpus_at + self._start_timeout_s:
             return f"no rollout server has had GPUs for {self._start_timeout_s:g} s (--cell-start-timeout)"
@@ -365,7 +365,7 @@ class ServerSupervisor:
     def _stop(self, server: SupervisedServer, cause: str, *, timed_out: bool = False) -> None:
         if server.process is None:
             return
-        if server.joined:
+        if has_joined := server.joined:
             logger.warning("Rollout server %d at %s is out of service: %s", server.number, server.process.url, cause)
             self._report("cell_dead", server, cause)
             server.incarnation += 1
@@ -380,13 +380,11 @@ class ServerSupervisor:
         server.state = ServerState.DOWN
         if self._restarts is None or server.started_on != server.place:  # Its next GPUs are not to blame.
             return
-        server.given_up, delay_s = server.restarts.note_failure(
-            self._restarts,
-            self.rollout_id,
-            cost_s=now - self._awaited_since if is_awaited and any(one.joined for one in self.servers) else 0.0,
-            timed_out=timed_out,
-            others_out=sum(one.given_up for one in self.servers),
-        )
+        if not has_joined:
+            self._report(START_FAILED, server, cause)
+        cost_s = now - self._awaited_since if is_awaited and any(one.joined for one in self.servers) else 0.0
+        stalled = timed_out or cost_s >= self._restarts.stall_s
+        server.given_up, delay_s = server.restarts.note_failure(self.rollout_id, cost_s=cost_s, stalled=stalled)
         server.start_at = now + delay_s
         if server.given_up:
             logger.warning("Rollout server %d is given up: %s.", server.number, cause)

@@ -31,7 +31,7 @@ class UpdatingCells(FrameworkCells):
 
     @functools.cached_property
     def _pool(self) -> ServerPool:
-        return ServerPool(self.args, self._manager, self.run.slots, self.run.log)
+        return ServerPool(self.args, self._manager, self.run.slots, self.run.log, self.run.relocation)
 
     def _sender(self) -> Sender:
         raise NotImplementedError

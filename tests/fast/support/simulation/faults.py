@@ -2,7 +2,7 @@
 
 from ray.exceptions import OutOfMemoryError
 
-from simulation import kernel
+from simulation import causes, kernel
 from simulation.plan import LASTING
 
 
@@ -11,6 +11,8 @@ def inject(world, fault):
         world.storage.fail(fault.kind, fault.duration_s)
     elif fault.kind == "driver_killed":
         world.kill_driver()
+    elif fault.kind in causes.INJECT:
+        causes.INJECT[fault.kind](world, fault)
     elif fault.kind in LASTING:
         _break_node(world, fault)
     elif fault.kind in _ON_SERVERS:

@@ -5,11 +5,9 @@ Each cell lies on a node of its own, and two spare nodes are free.
 
 import math
 from dataclasses import replace
-from unittest import mock
 
-from simulation.plan import Fault, Plan
+from simulation.plan import DEFAULT_TIMEOUTS, Fault, Plan
 from simulation.world import simulate
-from trainer_hooks.cells.supervision.health import CellTimeouts
 
 HOURS = 12
 _OPTIONS = dict(
@@ -18,12 +16,7 @@ _OPTIONS = dict(
     max_cell_restarts=5,
     on_cell_failure="continue",
     deterministic=False,
-    heartbeat_misses=12,
-    cross_cell_timeout=120.0,
-    cell_start_timeout=3600.0,
-    cell_progress_timeout=1200.0,
-    cell_save_timeout=3600.0,
-    distributed_timeout_minutes=10,
+    **DEFAULT_TIMEOUTS,
 )
 
 
@@ -57,7 +50,32 @@ CASES = {
 }
 
 
+def _common(kind, hours, *, step_s=120.0, wait=False, period_s=0.0, **layout):
+    """A fault that begins in the fourth rollout. Rollouts generate for 300 s and train for `step_s` seconds."""
+    plan = _plan(Fault(kind, "generate", 3, 1.0, 3600.0 * hours, 0.99, period_s), **layout)
+    plan.options.update(on_cell_failure="wait" if wait else "continue", heartbeat_interval=20.0, heartbeat_misses=3)
+    return replace(plan, step_s=step_s, samples_per_step=8 * plan.cells, watched_s=3600.0 * hours)
+
+
+#: Faults whose cause is not one node's hardware.
+COMMON = {
+    "no-fault": _common("slow_cell", 0, cells=4, spares=0),
+    "fabric-30-min": _common("fabric_stalls", 0.5, cells=4, spares=0),
+    "fabric-60-min": _common("fabric_stalls", 1, cells=4, spares=0),
+    "fabric-2-hours-8-cells": _common("fabric_stalls", 2, cells=8, spares=0),
+    "fabric-errors-45-min-a-spare": _common("fabric_fails", 0.75, cells=4, spares=1),
+    "fabric-errors-90-min-a-spare": _common("fabric_fails", 1.5, cells=4, spares=1),
+    "fabric-3-hours-a-spare": _common("fabric_stalls", 3, spares=1),
+    "process-leaks": _common("worn", 0.5, cells=4),
+    "servers-crash": _common("servers_crash", 24, period_s=1800.0, spares=8, colocate=True),
+    "crashes-twice": _common("crashes_twice", 1.5, spares=0, step_s=900.0),
+    "crashes-twice-a-spare": _common("crashes_twice", 3, spares=1),
+    "storage-down-with-wait": _common("storage_down", 1 / 6, spares=0, wait=True),
+    "storage-down-beyond-the-wait": _common("storage_down", 1.5, spares=0, wait=True),
+    "node-crashes": _common("node_crashes", 24, period_s=1800.0),
+}
+
+
 def simulate_case(name, show=None):
     """Return the `Outcome` of a case, which must end at full size unless it has no spares."""
-    with mock.patch.object(CellTimeouts, "attempt_s", 14400.0):
-        return simulate(0, show, replace(CASES[name]))
+    return simulate(0, show, replace((CASES | COMMON)[name]))

@@ -15,12 +15,10 @@ import ray
 from megatron_rollout import ray_utils
 from megatron_rollout.threads import Threads
 from simulation import cluster, kernel, ranks, servers
-from simulation.plan import ATTEMPT_S
 from trainer_hooks import log
 from trainer_hooks.cells.ranks import rank
 from trainer_hooks.cells.supervision import health, remote_exits
 from trainer_hooks.cells.supervision.fleet import Fleet
-from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.frameworks import actor_start, cell_group, run
 from trainer_hooks.frameworks.checkpoints import restart
 from trainer_hooks.frameworks.servers import manager, pool, supervisor, updates
@@ -48,7 +46,8 @@ def _of_cluster(name):
     return lambda *args, **kwargs: getattr(world.cluster, name)(*args, **kwargs)
 
 
-def _raise_restart(*_):
+def _raise_restart(command, variables):
+    world.environment |= variables
     raise Restart
 
 
@@ -72,7 +71,7 @@ def simulated(verbose=False):
                     replace(module, **{name: kernel.MODULES[name]})
             if vars(module).get("Threads") is Threads:
                 replace(module, Threads=kernel.Threads)
-        stack.enter_context(mock.patch.dict(Fleet.__init__.__kwdefaults__, clock=kernel.now))
+        stack.enter_context(mock.patch.dict(Fleet.__init__.__wrapped__.__kwdefaults__, clock=kernel.now))
         replace(ray, get=cluster.get, wait=cluster.wait, put=cluster.put, get_gpu_ids=cluster.get_gpu_ids)
         replace(ray, is_initialized=lambda: True, **{name: _of_cluster(name) for name in ("kill", "nodes", "remote")})
         replace(ray._private.state, actors=lambda node: {"Address": {"NodeID": node}})
@@ -81,9 +80,9 @@ def simulated(verbose=False):
         replace(ray_utils, forbid_automatic_start=lambda: None, local_pids=lambda _: [])
         replace(health, local_pids=lambda _: [])
         replace(remote_exits, ray_utils=SimpleNamespace(kill_actors=cluster.kill_actors, local_pids=lambda _: []))
-        replace(CellTimeouts, attempt_s=ATTEMPT_S)
         replace(rank, CrossCellGroup=ranks.Link, send_state=ranks.send_state, receive_state=ranks.receive_state)
         replace(rank, synchronize=lambda: None, fault_point=lambda name: None, _PROBE_ELEMENTS=1)
+        replace(restart, os=SimpleNamespace(environ=_Current("environment")))
         replace(log, os=_Current("storage"))
         replace(actor_start, _thread=kernel.Local())
         replace(actor_start.RayWithThreads, limit_s=None)
@@ -98,7 +97,7 @@ def simulated(verbose=False):
         )
         replace(service_module, ActorLauncher=lambda *_: world.servers, HttpRouter=lambda *_: world.servers.router)
         replace(
-            service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), patch=lambda *_, **__: None
+            service_module, LinkServer=lambda service, *_: SimpleNamespace(link=service), hold_requests=lambda _: None
         )
         replace(service_module, ActorServer=servers.Server, _ROUND_S=3.0)
         replace(pool, _POLL_S=5.0)

@@ -17,6 +17,7 @@ FAULTS = {
     **dict(kill=6, crash_loop=1, hang=3, pause=4, slow_cell=1, late_replies=2, slow_exit=2, out_of_memory=1),
     **dict(lost_reply=1, connections_reset=2, failed_all_reduce=2, link_outage=1, failed_heal=2),
     **dict(raises=1, missed_commit=2, diverged=2, bad_sample=1, wrong_times=1),
+    **dict(worn=2, drivers_crash=1),
     **dict(node_lost=3, cuda_error=1, nan=1, suspend=1, driver_killed=2),
     **dict(log_full=3, log_unsynced=1, save_full=1, stalled=2, slow=1, absent=1, outage=3),
     **dict(server_killed=5, all_servers_killed=4, server_hangs=2, replacement_server_hangs=2, server_loses_update=2),
@@ -28,9 +29,27 @@ LASTING = (
     *("steps_hang", "steps_crash", "steps_slow", "server_pushes_fail"),
     *("server_starts_hang", "server_starts_fail", "server_rejects", "server_copies_hang"),
 )
-#: The shares of the schedules in which such a fault overlaps with others, and in which it is watched alone for hours.
+#: Faults that all nodes share for a while, and faults that follow a cell or a server to any node.
+SHARED = "fabric_stalls", "fabric_fails", "storage_down"
+FOLLOWING = "cell_crashes", "cell_hangs", "cell_cannot_start", "servers_crash"
+#: The faults that are watched with the default timeouts, and their weights.
+CAUSES = dict(fabric_stalls=2, fabric_fails=1, storage_down=2, slow_starts=1, node_crashes=1)
+CAUSES |= dict(cell_crashes=4, cell_hangs=1, cell_cannot_start=1, servers_crash=2)
+_WITH_DEFAULTS = *CAUSES, "worn", "crashes_twice", "slow_cell"
+#: The shares of the schedules in which a lasting fault overlaps with others, in which it is watched alone for hours,
+#: and which have one of the causes.
 _OVERLAPPING = 0.05
 _WATCHED = 0.008
+_CAUSES = 0.02
+#: The product's defaults. Heartbeats are rarer, and a silent cell is found after the same 60 s.
+DEFAULT_TIMEOUTS = dict(
+    heartbeat_misses=12,
+    cross_cell_timeout=120.0,
+    cell_start_timeout=3600.0,
+    cell_progress_timeout=1200.0,
+    cell_save_timeout=3600.0,
+    distributed_timeout_minutes=10,
+)
 
 
 @dataclass(frozen=True)
@@ -43,6 +62,8 @@ class Fault:
     delay_s: float
     duration_s: float
     target: float
+    #: The mean time between the failures of a fault that recurs.
+    period_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -74,6 +95,15 @@ class Plan:
     @property
     def gpus(self):
         return self.cells * self.cell_size + (0 if self.options["colocate"] else self.servers)
+
+    @property
+    def cause(self):
+        """The fault that is watched with the default timeouts, or ""."""
+        return next((fault.kind for fault in self.faults if self.watched_s and fault.kind in _WITH_DEFAULTS), "")
+
+    @property
+    def attempt_s(self):
+        return 14400.0 if "cell_progress_timeout" in self.options else ATTEMPT_S
 
     def weights_after(self, rollout):
         """Return the weights of a run without faults."""
@@ -184,6 +214,8 @@ def draw(seed):
         overlaps=not colocate and rng.random() < 0.4,
         independent_senders=colocate or seed % 3 > 0,
     )
+    if 0.5 < mode < 0.5 + _CAUSES and 1 < cells <= 16:
+        return _with_cause(plan, rng)
     return _watched(plan, lasting, rng) if mode > 1 - _WATCHED and 1 < cells <= 8 else plan
 
 
@@ -199,4 +231,30 @@ def _watched(plan, fault, rng):
         generate_s=rng.uniform(100, 200),
         faults=(replace(fault, phase=rng.choice(("update", "generate", "train")), occurrence=3),),
         watched_s=6 * 3600.0,
+    )
+
+
+def _with_cause(plan, rng):
+    """Let one of the causes last for up to four hours, with the default timeouts and rollouts as long as real ones."""
+    (kind,) = rng.choices(list(CAUSES), list(CAUSES.values()))
+    period_s = rng.uniform(1000, 2500) if kind == "cell_hangs" else rng.uniform(100, 900)
+    duration_s = rng.uniform(300, rng.choice((1800, 7200)))
+    if kind in ("cell_crashes", "servers_crash", "node_crashes", "cell_hangs"):
+        duration_s = min(4 * 3600.0, rng.uniform(10, 30) * period_s)
+    timeouts = DEFAULT_TIMEOUTS | dict(heartbeat_interval=20.0, heartbeat_misses=3)
+    return replace(
+        plan,
+        options=plan.options | timeouts | dict(max_cell_restarts=rng.choice((2, 5))),
+        servers=2 if kind == "servers_crash" else rng.choice((0, 0, 2)),
+        gpus_per_node=plan.cell_size,
+        spare_nodes=rng.choice((0, 1, 4, 8)),
+        steps=1,
+        samples_per_step=4 * plan.cells,
+        start_s=rng.uniform(20, 100),
+        step_s=rng.uniform(20, rng.choice((120, 120, 600))),
+        generate_s=rng.uniform(100, 400),
+        faults=(
+            Fault(kind, rng.choice(("generate", "train")), 2, rng.uniform(0, 20), duration_s, rng.random(), period_s),
+        ),
+        watched_s=duration_s,
     )

@@ -1,10 +1,11 @@
 """Bugs that the simulation must notice. Each is planted in memory, in a process that has not imported the product."""
 
 import importlib.machinery
+import itertools
 import multiprocessing
 from pathlib import Path
 
-#: By name: the file in trainer_hooks, the right text and the wrong one.
+#: By name: the file in trainer_hooks, the right text, the wrong one, and optionally a rare fault that shows it.
 BUGS = {
     "a failed all-reduce is not reported": (
         "cells/ranks/rank.py",
@@ -62,16 +63,58 @@ BUGS = {
         "self._has_trained = True",
         "pass",
     ),
+    "a place is named although the spare fails as often": (
+        "ledger.py",
+        "_chance(count, extent, *tallies[best])",
+        "_chance(count, extent, 0, tallies[best][1])",
+        "cell_crashes",
+    ),
+    "the smallest connected part goes on": (
+        "cells/connectivity.py",
+        "return max(parts.values(), key=len)",
+        "return min(parts.values(), key=len)",
+        "link_stalls",
+    ),
+    "useful work does not clear the stalls": (
+        "cells/supervision/restarts.py",
+        "self.failures = self.retries = self.stalls = 0",
+        "self.failures = self.retries = 0",
+        "cell_hangs",
+    ),
+    "the start limit does not double": (
+        "cells/supervision/restarts.py",
+        "        self._timeouts[cell] += 1\n",
+        "        pass\n",
+        "slow_starts",
+    ),
+    "a restart forgets the excluded GPUs": ("frameworks/checkpoints/resume.py", "self.ledger.see(event)", "pass"),
+    "useful work counts as the cost of a try": (
+        "cells/supervision/restarts.py",
+        "cost_s = cost_s if self.failures or self.retries else 0.0",
+        "pass",
+        "cell_crashes",
+    ),
+    "the limit of run restarts is never counted": (
+        "frameworks/checkpoints/restart.py",
+        "restarts = int(count) if previous == str(rollout) else 0",
+        "restarts = 0",
+        "drivers_crash",
+    ),
+    "a restart reuses weight versions": (
+        "frameworks/checkpoints/resume.py",
+        'self.version = max(self.version, event.get("version", 0))',
+        "pass",
+    ),
 }
 
 
 def first_violation(name, schedules):
-    """Return the first of the first `schedules` seeds that notices a bug, with the rule that it breaks, or ""."""
+    """Return the first seed that notices a bug, with the rule that it breaks, or "" if `schedules` seeds do not."""
     with multiprocessing.get_context("fork").Pool(1) as pool:
-        return pool.apply(_hunt, (*BUGS[name], schedules))
+        return pool.apply(_hunt, (schedules, *BUGS[name]))
 
 
-def _hunt(path, right, wrong, schedules):
+def _hunt(schedules, path, right, wrong, fault=""):
     get_code = importlib.machinery.SourceFileLoader.get_code
     planted = []
 
@@ -85,11 +128,13 @@ def _hunt(path, right, wrong, schedules):
 
     importlib.machinery.SourceFileLoader.get_code = changed
     from simulation.patching import simulated
+    from simulation.plan import draw
     from simulation.world import simulate
 
     assert planted, f"{path} was imported before the bug could be planted"
+    seeds = (seed for seed in range(20_000) if not fault or fault in {one.kind for one in draw(seed).faults})
     with simulated():
-        for seed in range(schedules):
+        for seed in itertools.islice(seeds, schedules):
             if violation := simulate(seed).violation:
                 return f"seed {seed}: {violation.strip().splitlines()[-1][:130]}"
     return ""

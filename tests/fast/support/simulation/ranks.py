@@ -143,6 +143,8 @@ class CellState:
         self.meetings = defaultdict(Meeting)
         self.workers = []
         self.harmed = False
+        #: Makes the error that its processes raise in every step, if they do.
+        self.wear = None
         self.slow_until = 0.0
         self.silent_since = 0.0
         self.silent_until = -math.inf
@@ -223,10 +225,12 @@ class Rank(CellRank):
         if world.storage.has("outage") or world.storage.has("absent"):
             raise InjectedError("the model directory cannot be read")
         world.rules.check_gpu_is_free(self.worker)
-        if self.worker.node.has("starts_fail"):
+        if self.worker.node.has("starts_fail") or (
+            place.index == world.cannot_start[0] and kernel.now() < world.cannot_start[1]
+        ):
             raise RuntimeError("NCCL error: unhandled system error")
         self.hangs |= self.worker.node.has("starts_hang")
-        self.work(world.plan.start_s)
+        self.work(world.start_s)
         self.in_cell("start")
         self.join_cells(role, place.index, self.rank, place.timeouts, host="")
         if place.is_replacement:
@@ -287,6 +291,8 @@ class Rank(CellRank):
         node = self.worker.node
         if self._gpu_fault == "cuda_error":
             raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+        if self.cell_state.wear is not None:
+            raise self.cell_state.wear()
         if node.has("steps_hang"):
             self.world.rules.harm(self.cell_state)
             self.hangs = True
@@ -297,11 +303,15 @@ class Rank(CellRank):
         for _ in range(count):
             self.work(seconds / count)
             self.moved()
-            if node.has("steps_crash"):
+            if node.has("steps_crash") or self.world.counts["drivers"] <= self.world.doomed_drivers:
                 self.crash()
                 kernel.sleep(None)
             if plan.cell_size == 1:  # Larger cells agree on an early stop through their own store.
                 self._group().check()
+        if self.rank == 0 and self.world.late_crashes[self.cell]:
+            self.world.late_crashes[self.cell] -= 1
+            self.crash()
+            kernel.sleep(None)
         if self.happens("wrong_times"):
             self._compute_began += kernel.current.rng.choice((-1e4, 1e4))
 

@@ -1,7 +1,6 @@
 """What must hold in every schedule. The rules judge by what the faults have done, not by what the product concludes."""
 
-from collections import Counter, defaultdict
-from dataclasses import dataclass
+from collections import Counter
 
 from simulation import kernel
 from simulation.ranks import LINK_FAULTS
@@ -12,14 +11,6 @@ from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 MIN_THROUGHPUT = 0.8
 #: For this long after its end, a fault of a link can still be the reason of a decision.
 _LINK_MEMORY_S = 200.0
-
-
-@dataclass
-class _Stay:
-    """The time that a cell or a server has spent on the same GPUs."""
-
-    places: list
-    failures: int = 0
 
 
 class Rules:
@@ -47,7 +38,6 @@ class Rules:
         return run.run_of(str(self.world.storage.output_dir), self.plan.cells, False, ())
 
     def note_driver(self):
-        self._stays = defaultdict(list)
         self._versions = {}
         self._deaths = {}
         self._diverged_in = None
@@ -60,8 +50,7 @@ class Rules:
             self.check_checkpoint()
 
     def note_start(self, owner, places):
-        if not self._stays[owner] or self._stays[owner][-1].places != places:
-            self._stays[owner].append(_Stay(places))
+        self.world.recovery.note_start(owner, places)
 
     def note_state_check(self):
         self._state_checks.add(self.world.phase)
@@ -141,7 +130,8 @@ class Rules:
 
     def check_server_stop(self, server):
         world = self.world
-        self._stays["rollout", server.number][-1].failures += 1
+        world.recovery.note_failure(("rollout", server.number))
+        self._harms[server.node.id, server.gpu] += server.joined
         supervised = world.supervisor.servers[server.number]
         if supervised.started_on != supervised.place:
             return
@@ -171,17 +161,16 @@ class Rules:
     # Hardware is excluded only on evidence.
 
     def check_event(self, event):
+        self.world.recovery.check_event(event, lambda: self._run().log.flush())
         places = set(map(tuple, event.get("places", ())))
         if event.kind == "cell_dead" and event["side"] == "trainer":
             self._deaths[event["cell"]] = kernel.now()
-            for stay in self._stays["trainer", event["cell"]][-1:]:
-                stay.failures += 1
             state = self.world.cell_states.get(event["cell"])
             is_crash = event["cause"] != "exit" or any(worker.has_crashed for worker in state.workers)
             self._violate_if(
                 not is_crash, "a cell's death is taken for a crash, although none of its ranks has crashed"
             )
-        elif event.kind == "cell_resumed":
+        elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
             self._excluded -= places
         elif event.kind == "gpus_excluded":
             self._check_exclusion(event, places)
@@ -195,18 +184,15 @@ class Rules:
         if event["cause"].startswith("non finite"):
             # A bad sample can implicate another rank of a cell that does have a faulty GPU.
             self._violate_if(not (all if world.bad_row is None else any)(faulty), "a sound GPU is blamed for NaN")
-        *earlier, current = self._stays[event["side"], event["cell"]]
         is_broken = any(faulty) or any(
             nodes[node].has(*nodes[node].faults, within_s=_LINK_MEMORY_S) for node, _ in places
         )
-        if places.isdisjoint(current.places):
-            has_failed = any(stay.failures > 1 and not places.isdisjoint(stay.places) for stay in earlier)
-            self._violate_if(not (is_broken or has_failed), f"GPUs are excluded after one failure: {event['cause']}")
-            self._violate_if(current.failures, f"GPUs are excluded although the spare has failed too: {event['cause']}")
-        elif not is_broken:
-            repeated = max(self._harms[place] for place in places) > self.plan.options["max_cell_restarts"]
+        if "chance" in event.fields:
+            is_harmed = any(self._harms[place] for place in places)
+            self._violate_if(not (is_broken or is_harmed), f"sound GPUs are excluded: {event['cause']}")
+        elif not any(faulty):
             stuck = any(worker.exit_s > 100 for worker in world.cell_states[event["cell"]].workers)
-            self._violate_if(not (repeated or stuck), f"sound GPUs are excluded: {event['cause']}")
+            self._violate_if(not stuck, f"sound GPUs are excluded without a proof: {event['cause']}")
 
     # Each GPU has one user.
 
@@ -265,11 +251,9 @@ class Rules:
         """Return whether every cell and server works, except those that have no sound hardware to go to."""
         world = self.world
         cells = world.group.cells
-        has_no_spare = self.plan.watched_s and not self.plan.spare_nodes
+        has_no_spare = self.plan.watched_s and not (self.plan.spare_nodes or self.plan.cause)
         missing = set(cells.cells).difference(cell.index for cell in cells.members)
-        # If a restart finds all its cells on excluded GPUs, it starts there.
-        is_stuck = any(cells.hardware.known_faulty(cell.index) for cell in cells.members)
-        if len(missing) > bool(has_no_spare) and not is_stuck:
+        if len(missing) > bool(has_no_spare):
             return False
         if world.servers is None:
             return True

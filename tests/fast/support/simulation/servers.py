@@ -41,6 +41,7 @@ class Server:
         self._servers = servers
         self.number = number
         self.node = node
+        self.gpu = gpu
         self.url = new_url(servers, number)
         self.leader = self
         self.joined = joined
@@ -219,7 +220,7 @@ class Servers:
             if world.storage.has("outage") or node.has("server_starts_fail") or not server.alive:
                 raise OSError("the server could not start")
 
-        return server, server.answer(self.plan.start_s, start, "start")
+        return server, server.answer(world.start_s, start, "start")
 
 
 class Manager:

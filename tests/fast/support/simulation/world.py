@@ -9,15 +9,18 @@ import traceback
 from collections import Counter
 from dataclasses import dataclass
 from types import SimpleNamespace
+from unittest import mock
 
 from megatron_rollout.config import ConfigError
 from simulation import cluster, faults, kernel, patching, ranks, servers
 from simulation.patching import Restart
 from simulation.plan import LASTING, draw
+from simulation.recovery_rules import RecoveryRules
 from simulation.rules import Rules
 from simulation.storage import InjectedError, Storage
 from trainer_hooks import log
 from trainer_hooks.audit import audit
+from trainer_hooks.cells.supervision.health import CellTimeouts
 from trainer_hooks.cells.train_group import StepFailed
 from trainer_hooks.frameworks import run
 from trainer_hooks.frameworks.checkpoints import restart, resume
@@ -54,6 +57,7 @@ class Outcome:
 class World:
     def __init__(self, seed, root, plan=None):
         self.plan = plan = plan or draw(seed)
+        self.recovery = RecoveryRules(self)
         self.rules = Rules(self)
         self.kernel = kernel.Kernel(random.Random(seed))
         self.storage = Storage(root)
@@ -68,6 +72,15 @@ class World:
         self.generate_s = 0.0
         self.supervisor = None
         self.failing_heals = 0
+        self.start_s = plan.start_s
+        #: A cell, and until when it cannot start on any node.
+        self.cannot_start = None, 0.0
+        #: By cell, how many of its next shares end with a crash.
+        self.late_crashes = Counter()
+        #: The drivers up to this number lose all their cells in a step.
+        self.doomed_drivers = 0
+        #: What the launcher passes on when it replaces its process.
+        self.environment = {}
         #: The row that gives non-finite gradients in every batch.
         self.bad_row = None
         self.counts = Counter()
@@ -78,7 +91,7 @@ class World:
         self._phase = ""
         self._batches = {}
         self._log_was_behind = False
-        self._has_lasting_fault = any(fault.kind in LASTING for fault in plan.faults)
+        self._has_lasting_fault = bool(plan.cause) or any(fault.kind in LASTING for fault in plan.faults)
 
     @property
     def phase(self):
@@ -94,6 +107,9 @@ class World:
         if self.driver.dead:
             return
         self.driver.dead = True
+        if delay_s == OPERATOR_S:
+            self.environment = {}
+            self.recovery.note_operator()
         self.group = None
         self.servers = None
         self.cell_states = {}
@@ -113,6 +129,7 @@ class World:
             try:
                 args = self.plan.args(self.storage)
                 resumes = resume.prepare_resume(args)
+                self.recovery.note_driver(resumes)
                 self.violate_if(
                     not resumes and self.storage.newest is not None, "the run starts over beside a checkpoint"
                 )
@@ -127,7 +144,11 @@ class World:
                 if all(state.lies_on(*LASTING) for state in self.cell_states.values()):  # No restart would help.
                     self._repair()
                 self._phase = "exit"
-                restart.restart(self.plan.args(self.storage), error)
+                try:
+                    restart.restart(self.plan.args(self.storage), error)
+                except Restart:
+                    self.recovery.check_run_restart()
+                    raise
         except Restart:
             self.counts["restarts"] += 1
             self.kill_driver(1.0)
@@ -141,6 +162,9 @@ class World:
 
     def _may_end_with(self, error):
         """Return whether the error would end a run without cells too."""
+        if isinstance(error, SystemExit) and "--max-run-restarts" in str(error):
+            self.counts["runs that used up their restarts"] += 1
+            return self.recovery.run_restarts >= self.plan.args(self.storage).max_run_restarts and self._repair()
         if isinstance(error, ConfigError | SystemExit):
             return self.storage.newest is None or self.storage.has("absent") or self._log_was_behind
         if isinstance(error, OSError) and self._phase == "launch":  # The log cannot be opened.
@@ -150,7 +174,8 @@ class World:
         ):
             return self._repair()
         if isinstance(error, StepFailed):
-            faulty = all(any(one.gpu in one.node.faulty for one in cell.actors) for cell in self.group.cells.members)
+            states = [cell.actors[0].actor.cell_state for cell in self.group.cells.members]
+            faulty = all(state.wear or any(one.gpu in one.node.faulty for one in state.workers) for state in states)
             return (faulty or self.bad_row is not None or "InjectedError" in str(error)) and self._repair()
         if "did not accept" in str(error):
             return self.rules.explains_rejection() and self._repair()
@@ -182,6 +207,7 @@ class World:
             began = kernel.now()
             group.async_train(rollout, self.batch(rollout))
             self.rules.check_training(rollout, kernel.now() - began)
+            self.recovery.note_training(kernel.now() - began)
             is_last = is_calm and rollout + 1 >= plan.rollouts and self.rules.is_at_full_size()
             if is_last or (rollout + 1) % args.save_interval == 0:
                 self._enter("save")
@@ -264,9 +290,12 @@ class World:
         """Begin a phase of the script, and schedule the faults that belong to it."""
         self._phase = phase
         self.rules.note_phase()
+        self.recovery.check_return()
         due = [fault for fault in self._unfired if (fault.phase, fault.occurrence) == (phase, self._phases[phase])]
         self._phases[phase] += 1
-        if due and self.plan.watched_s:
+        if due and self.plan.cause:
+            self.recovery.watch(due[0])
+        elif due and self.plan.watched_s:
             self.rules.watch(due[0])
         for fault in due:
             self._unfired.remove(fault)
@@ -308,14 +337,17 @@ def simulate(seed, show=None, plan=None):
         world = World(seed, root, plan)
         patching.world = world
         try:
-            violation = world.run()
+            with mock.patch.object(CellTimeouts, "attempt_s", world.plan.attempt_s):
+                violation = world.run()
             path = world.storage.output_dir / "events.jsonl"
             events = log.read_events(path) if path.exists() else []
         finally:
             world.kernel.close()
             world.storage.close_all()
+    world.recovery.count_verdicts(events)
+    world.counts["quorums without the same bits"] += sum(event.get("inexact", False) for event in events)
     if not violation:
-        violation = "; ".join(audit(events, unfinished=world.group is None).problems)
+        violation = str(world.kernel.error or "") or "; ".join(audit(events, unfinished=world.group is None).problems)
     if show is not None:
         for item in (world.plan, *events):
             show(item)

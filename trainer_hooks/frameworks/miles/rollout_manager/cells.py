@@ -15,7 +15,6 @@ from megatron_rollout.patches import patch, require
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.hardware import _start_near_driver
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
-from trainer_hooks.cells.supervision.restarts import _is_gpu_fault
 from trainer_hooks.frameworks.actor_start import RayWithThreads
 from trainer_hooks.frameworks.args import wants_megatron
 from trainer_hooks.frameworks.checkpoints.data_position import with_early_position
@@ -87,8 +86,8 @@ class _MilesSender(Sender):
         if not wants_megatron(self._owner.args):
             raise NoLiveEngines(f"a weight update failed, and SGLang may hang in it: {first_line(error)}") from error
         # A rank's own error leaves its peers blocked, so every further try would cost another cell.
-        raised = [cell.cause.detail for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
-        if not all(map(_is_gpu_fault, raised)) and not self._owner._pool.await_death():
+        raised = [cell.cause for cell in cells if cell.cause and cell.cause.kind is DeathKind.EXCEPTION]
+        if not all(one.diagnosis.needs_new_process for one in raised) and not self._owner._pool.await_death():
             raise error
 
 

@@ -1,4 +1,4 @@
-"""Move cells and servers off faulty hardware, without letting a software problem use up all spares."""
+"""The classes with which 5eb94af moved cells and servers off faulty hardware. Runs now use `Relocation`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from trainer_hooks.cells.supervision.hardware import Hardware, Slot, SlotTable, _gpus_of, is_placed
+from trainer_hooks.cells.supervision.hardware import Hardware, Slot, SlotTable, is_placed
+from trainer_hooks.compat.frozen.recovery import gpus_of, reserve
 from trainer_hooks.log import EventLog
 
 logger = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ def report_exclusion(log: EventLog, owner: Mapping[str, Any], gpus: str, slots: 
     """
     side, cell = owner["side"], owner["cell"]
     logger.warning("%s cell %d no longer uses %s (%s). Check this hardware.", side, cell, gpus, evidence)
-    log.append("gpus_excluded", **{**owner, "cause": evidence}, gpus=gpus, places=_gpus_of(slots))
+    log.append("gpus_excluded", **{**owner, "cause": evidence}, gpus=gpus, places=gpus_of(slots))
 
 
 class Exclusions:
@@ -38,7 +39,7 @@ class Exclusions:
     def __init__(self, hardware: Hardware) -> None:
         self.awaiting: set[int] = set()
         self.unproven: set[int] = set()
-        self._hardware = hardware
+        self._hardware: Any = hardware
         self._moved_in_part: set[int] = set()
 
     def request_spare(self, cell: int, faulty_ranks: Sequence[int]) -> None:
@@ -97,7 +98,7 @@ class SpareTrial:
         if slots == self._failures[-1][0]:  # Otherwise its node was lost, or those who share its GPUs have moved.
             if len(self._left) == _SPARES or (self._left and not self.fails_on_spare):
                 return False
-            self._spare = self._spare or self._table.reserve(slots)
+            self._spare = self._spare or reserve(self._table, slots)
             if not is_placed(self._spare):
                 return False
             self._table.occupy(self._span, self._spare)

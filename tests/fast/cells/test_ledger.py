@@ -1,0 +1,109 @@
+"""The verdicts that follow from a run's record of places, with drawn crashes and single cases."""
+
+import random
+import subprocess
+import sys
+
+import pytest
+
+from trainer_hooks.ledger import Ledger
+from trainer_hooks.log import Event
+
+HOUR = 3600.0
+OWNER = "actor", 0
+
+
+def place(node):
+    return frozenset({(node, 0)})
+
+
+def entry(time, node, outcome, cell=0):
+    fields = dict(side="trainer", cell=cell, gpus=f"GPU 0 of {node}", places=[[node, 0]], outcome=outcome)
+    return Event(0, time, "place", fields)
+
+
+def crashes(node, times, cell=0):
+    return [entry(time, node, outcome, cell) for time in times for outcome in ("failed", "serving")]
+
+
+def named_after_a_day(hours_between, rng, quiet_hours=0.0):
+    """Crash at random, move after the sixth crash, and return whether each place is named."""
+    ledger = Ledger([entry(0.0, "0", "serving")])
+    now, node, count = quiet_hours * HOUR, 0, 0
+    end = now + 24 * HOUR
+    while (now := now + HOUR * rng.expovariate(1 / hours_between[node])) < end:
+        ledger.see(entry(now, str(node), "failed"))
+        if (count := count + 1) > 5 and node < 2:
+            node, count = node + 1, 0
+        ledger.see(entry(now, str(node), "serving"))
+    ledger.now = end
+    return [one <= node and ledger.verdict(OWNER, place(str(one))) is not None for one in range(3)]
+
+
+@pytest.mark.parametrize(
+    ("hours_between", "quiet_hours", "shares"),
+    [
+        ([0.5, 100, 100], 0, [1, 0, 0]),
+        ([0.5, 0.5, 100], 0, [1, 1, 0]),
+        ([0.5, 0.5, 0.5], 0, [0, 0, 0]),
+        ([3, 3, 3], 0, [0, 0, 0]),
+        ([0.5, 0.5, 0.5], 240, [0, 0, 0]),
+    ],
+    ids=["one bad node", "two bad nodes", "software", "rare crashes", "software that begins to fail late"],
+)
+def test_bad_nodes_are_named_and_software_gets_none_named(hours_between, quiet_hours, shares):
+    days = [named_after_a_day(hours_between, random.Random(seed), quiet_hours) for seed in range(300)]
+    found = [sum(column) / len(days) for column in zip(*days, strict=True)]
+    assert all(share >= 0.9 if expected else share <= 0.01 for share, expected in zip(found, shares, strict=True)), (
+        found
+    )
+
+
+def test_a_verdict_is_withdrawn_when_the_failures_follow_the_cell():
+    ledger = Ledger([entry(0, "a", "serving"), *crashes("a", range(300, 2100, 300)), entry(1800, "a", "abandoned")])
+    ledger.see(entry(1900, "b", "serving"))
+    assert ledger.verdict(OWNER, place("a")) is None and ledger.tried_in_vain(OWNER) == [place("a")]
+    ledger.now = 3 * HOUR
+    evidence = "6 failure(s) in 0.5 h of service there, against 0 failure(s) in 2.5 h of service on GPU 0 of b"
+    assert ledger.verdict(OWNER, place("a")).evidence == evidence and ledger.tried_in_vain(OWNER) == []
+    for event in crashes("b", range(11_000, 20_000, 300)):
+        ledger.see(event)
+    assert ledger.verdict(OWNER, place("a")) is None
+
+
+def test_failures_that_other_cells_share_are_no_evidence():
+    times = range(300, 2100, 300)
+    events = [entry(0, "a", "serving"), entry(0, "z", "serving", 1), *crashes("a", times), *crashes("z", times, 1)]
+    ledger = Ledger([*sorted(events, key=lambda event: event.time), entry(1900, "b", "serving")])
+    ledger.now = 100 * HOUR
+    assert ledger.verdict(OWNER, place("a")) is None
+
+
+def test_failed_starts_are_counted_in_tries_instead_of_time():
+    ledger = Ledger([*(entry(time, "a", "failed") for time in range(6)), entry(9, "b", "serving")])
+    ledger.now = 100 * HOUR
+    assert ledger.verdict(OWNER, place("a")) is None, "an outage may have ended with the move"
+    for hour in range(100, 114):
+        ledger.see(entry(hour * HOUR, "b", "stopped"))
+        ledger.see(entry(hour * HOUR, "b", "serving"))
+    assert "6 failed start(s) or link(s) there" in ledger.verdict(OWNER, place("a")).evidence
+
+
+@pytest.mark.parametrize(("on_spare", "is_doubtful"), [(["serving"], True), (["failed", "serving"], False)])
+def test_a_place_without_starts_ranks_last_unless_an_outage_explains_that(on_spare, is_doubtful):
+    ledger = Ledger([entry(0, "a", "failed"), entry(1, "a", "abandoned"), *(entry(2, "b", one) for one in on_spare)])
+    assert ledger.rank(place("a"))[0] == is_doubtful and ledger.is_free(place("a")) and not ledger.is_free(place("b"))
+
+
+def test_the_time_between_two_drivers_is_no_service_and_earlier_exclusions_are_proofs():
+    earlier_release = dict(side="trainer", cell=1, gpus="", cause="", places=[["z", 0]])
+    events = [entry(0, "a", "serving"), *crashes("a", [HOUR]), Event(0, 2 * HOUR, "gpus_excluded", earlier_release)]
+    ledger = Ledger([*events, Event(0, 9 * HOUR, "run_started", {})])
+    assert ledger.describe() == ["GPU 0 of a, under actor cell 0: 1 failure(s) in 2.0 h of service"]
+    assert ledger.proved == place("z")
+
+
+@pytest.mark.e2e
+def test_the_ledger_needs_neither_ray_nor_torch():
+    check = "import sys, trainer_hooks.ledger; assert not {'ray', 'torch', 'slime', 'miles'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", check], check=True)

@@ -1,0 +1,180 @@
+"""What must hold of restarts, moves and verdicts. These rules count for themselves, and do not read the product's ledger."""
+
+import math
+from collections import defaultdict
+from dataclasses import dataclass
+
+from simulation import kernel
+from simulation.plan import FOLLOWING, SHARED
+
+#: After a fault, the run is at full size within this time or two rollouts, or ten times the cost of a single try.
+RETURN_S = 1800.0
+#: The counts from which `benchmarks/simulate.py` takes the share of false verdicts.
+WITHOUT_FAULTY_PLACE = "schedules whose fault follows a cell"
+FALSE_VERDICTS = "of those, ended with a healthy place named"
+
+
+@dataclass
+class _Stay:
+    """The time that a cell or a server has spent on the same GPUs."""
+
+    places: list
+    since: float
+    failures: int = 0
+    #: Its failures since its last useful work.
+    in_a_row: int = 0
+
+
+class RecoveryRules:
+    """The world and `Rules` tell this class what happens. An owner is ("trainer" or "rollout", index)."""
+
+    def __init__(self, world):
+        self.world = world
+        self.plan = world.plan
+        self._versions_sent = 0
+        self._fault_ends = math.inf
+        self._period_s = 0.0
+        self._try_s = 0.0
+        self._trained_at = None
+        self.note_operator()
+        self.note_driver(resumes=False)
+
+    def _violate_if(self, broken, text):
+        self.world.violate_if(broken, text)
+
+    def note_driver(self, resumes):
+        self._stays = defaultdict(list)
+        self._started_at = {}
+        self._down_since = {}
+        self._versions_sent = self._earlier_versions = self._versions_sent if resumes else 0
+
+    # The launcher restarts a run only so often.
+
+    def note_operator(self):
+        self.run_restarts = 0
+        self._restarted_from = []
+
+    def check_run_restart(self):
+        storage = self.world.storage
+        self.run_restarts += 1
+        self._restarted_from.append(storage.newest)
+        too_often = self._restarted_from.count(storage.newest) > self.plan.args(storage).max_run_restarts
+        self._violate_if(too_often, "the run is restarted more often than --max-run-restarts")
+
+    # A cell leaves a node that keeps failing, and does not use up the spares.
+
+    def note_start(self, owner, places):
+        stays = self._stays[owner]
+        self._started_at[owner] = kernel.now()
+        if not stays or stays[-1].places != places:
+            stays.append(_Stay(places, kernel.now()))
+        elif self.plan.watched_s and stays[-1].failures > self.plan.options["max_cell_restarts"]:
+            self._violate_if(self._could_leave(owner), f"{owner} restarts on a failing node, although a spare is free")
+        held = {place for stay in stays for place in stay.places}
+        self._violate_if(self.plan.cause and len(held) > 3 * len(places), f"{owner} takes more than two extra places")
+
+    def _could_leave(self, owner):
+        plan = self.plan
+        nodes = self.world.cluster.machines
+        own = [node for node in nodes if node.id in dict(self._stays[owner][-1].places)]
+        is_free = any(node.is_up and not node.reserved and not node.faults for node in nodes)
+        # The only colocated server does not move its trainer cell, because nothing tells its failures from an outage.
+        is_alone = owner[0] == "rollout" and plan.options["colocate"] and plan.servers == 1
+        return is_free and not is_alone and len(self._stays[owner]) < 3 and any(node.has(*node.faults) for node in own)
+
+    def note_failure(self, owner):
+        for stay in self._stays[owner][-1:]:
+            stay.failures += 1
+            stay.in_a_row += 1
+        if self.plan.options["colocate"] and self._stays[owner] and self._stays[owner][-1].in_a_row > 1:
+            self._try_s = max(self._try_s, kernel.now() - self._started_at[owner])
+        if self.plan.cause in FOLLOWING and self.plan.cause != "cell_cannot_start":
+            self._fault_ends = kernel.now()
+
+    def check_event(self, event, is_written):
+        self.check_return()
+        owner = event.get("side"), event.get("cell")
+        if event.kind in ("cell_dead", "cell_given_up") and event["side"] == "trainer":
+            self._down_since.setdefault(event["cell"], kernel.now())
+        if event.kind == "cell_dead" and event["side"] == "trainer":
+            self.note_failure(owner)
+        elif event.kind == "cell_given_up" and event["side"] == "trainer" and self.plan.cause:
+            for stay in self._stays[owner][-1:]:
+                is_due = stay.failures > self.plan.options["max_cell_restarts"] or stay.in_a_row > 1
+                self._violate_if(not is_due, "a cell with restarts left is given up after a single failure")
+        elif event.kind == "committed":
+            for cell in (cell for cell in self.world.group.cells.members if cell.alive):
+                self._down_since.pop(cell.index, None)
+                self._stays["trainer", cell.index][-1].in_a_row = 0
+        elif event.kind == "quorum" and self.plan.options["on_cell_failure"] == "wait":
+            self._check_wait(event)
+        elif event.kind == "refit":
+            self._violate_if(event["version"] <= self._earlier_versions, "a restart reuses a weight version")
+            self._versions_sent = event["version"] if is_written() else self._versions_sent
+        elif event.kind == "gpus_excluded" and self.plan.cause in FOLLOWING:
+            self._check_control(owner, set(map(tuple, event["places"])))
+
+    def _check_wait(self, quorum):
+        missing = set(range(self.plan.cells)) - {cell for cell, _ in quorum["members"]}
+        self._violate_if(bool(missing) != quorum.get("inexact", False), "the log does not say whether the bits repeat")
+        if not any(fault.kind == "suspend" for fault in self.plan.faults):
+            since = kernel.now() - self.plan.args(self.world.storage).cell_start_timeout
+            early = [cell for cell in missing if self._down_since.get(cell, -math.inf) > since + 1.0]
+            self._violate_if(early, f"a step does not wait for the cells {early} for the documented time")
+
+    def _check_control(self, owner, places):
+        """Some later place must have failed less than half as often as the one that is named."""
+        stays = self._stays[owner]
+        ends = [stay.since for stay in stays[1:]] + [kernel.now()]
+        rates = [stay.failures / max(1.0, end - stay.since) for stay, end in zip(stays, ends, strict=True)]
+        named = [at for at, stay in enumerate(stays) if not places.isdisjoint(stay.places)]
+        has_control = any(2 * rate < rates[at] for at in named for rate in rates[at + 1 :])
+        self._violate_if(named and not has_control, "GPUs are named as faulty although the spare fails as often")
+
+    def count_verdicts(self, events):
+        named = set()
+        for event in events:
+            places = set(map(tuple, event.get("places", ())))
+            if event.kind == "gpus_excluded":
+                named |= places
+            elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
+                named -= places
+        counts = self.world.counts
+        if self.plan.cause in FOLLOWING:
+            counts[WITHOUT_FAULTY_PLACE] += 1
+            counts[FALSE_VERDICTS] += bool(named)
+        elif self.plan.cause == "node_crashes":
+            counts["nodes that crash now and then, named"] += bool(named)
+        self._violate_if(self.plan.cause in SHARED and named, "GPUs are named as faulty after a fault that all share")
+
+    # The run returns to its full size.
+
+    def watch(self, fault):
+        if fault.kind in (*SHARED, "cell_cannot_start"):
+            self._fault_ends = kernel.now() + fault.delay_s + fault.duration_s
+
+    def note_training(self, seconds):
+        if self._trained_at is not None:
+            self._period_s = max(self._period_s, kernel.now() - self._trained_at)
+        self._trained_at = kernel.now()
+        if self.plan.cause in ("cell_crashes", "cell_hangs"):  # A replacement that fails in its first step costs that.
+            self._try_s = max(self._try_s, seconds if self._has_failed_twice() else 0.0)
+
+    def _has_failed_twice(self):
+        return any(stay.in_a_row > 1 for stays in self._stays.values() for stay in stays)
+
+    def check_return(self):
+        world = self.world
+        if kernel.now() < self._fault_ends or world.group is None:
+            return
+        if self.plan.cause in ("cell_crashes", "cell_hangs") and self._has_failed_twice() and world.phase == "train":
+            return  # The cost of this try is known once the step has ended.
+        running_s = kernel.now() - (self._trained_at or kernel.now())
+        limit_s = max(RETURN_S, 2 * max(self._period_s, running_s), 10 * self._try_s)
+        late_s = kernel.now() - self._fault_ends
+        self._violate_if(
+            late_s > limit_s, f"the run is not at full size {late_s:.0f} s after {self.plan.cause} has ended"
+        )
+        servers = world.servers.processes if world.servers else ()
+        if len(world.group.cells.live) == self.plan.cells and all(one.joined for one in servers):
+            self._fault_ends = math.inf

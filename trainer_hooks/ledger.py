@@ -1,0 +1,233 @@
+"""What has happened on each place that a run's cells and servers have used, and what follows from that.
+
+A place is the GPUs of one cell or server. One failure rarely tells a faulty place from faulty software or an outage, so
+the ledger only records the run's events, and every verdict is derived anew when it is needed. It is not thread-safe.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from trainer_hooks.log import Event
+
+#: Ray's node ID, and the GPU's index or, if that is unknown, a name of its bundle. A rebooted node gets a new ID.
+type Gpu = tuple[str, int | str]
+type Place = frozenset[Gpu]
+#: The role of a cell, or "rollout" for a server, and its index.
+type Owner = tuple[str, int]
+
+#: A place is faulty if chance alone would put so many of the failures there less often than this.
+_CHANCE = 0.001
+#: Failures of different cells on different nodes within this many seconds may have one cause.
+_TOGETHER_S = 120.0
+#: Seconds after which a move no longer counts, and a place that was unreachable is no longer avoided.
+_MEMORY_S = 24 * 3600.0
+
+
+def owner_of(fields: Mapping[str, Any]) -> Owner:
+    """Return the cell or server that an event's fields name."""
+    return "rollout" if fields["side"] == "rollout" else fields.get("role", "actor"), fields["cell"]
+
+
+@dataclass
+class _Failure:
+    time: float
+    owner: Owner
+    nodes: set[str]
+    is_try: bool
+    is_shared: bool = False
+
+
+@dataclass
+class Record:
+    """One cell or server on one place.
+
+    Attributes:
+        gpus: The place's name for an operator.
+        starts: How often it has started there and received the weights.
+        since: When its current service began, or None. `served_s` has the earlier ones.
+        failures: Its deaths in service, and its tries to start or to link that have failed.
+        is_doubtful: Whether its last try has failed, and no outage that has ended explains that.
+        left_at: When it moved away because it kept failing.
+    """
+
+    gpus: str
+    starts: int = 0
+    served_s: float = 0.0
+    since: float | None = None
+    failures: list[_Failure] = field(default_factory=list)
+    is_doubtful: bool = False
+    left_at: float = -math.inf
+
+    def service_s(self, now: float) -> float:
+        return self.served_s + (0.0 if self.since is None else now - self.since)
+
+    def end_service(self, now: float) -> None:
+        self.served_s = self.service_s(now)
+        self.since = None
+
+    def tally(self, now: float, *, tries: bool) -> tuple[int, float]:
+        """Return the failed tries and all tries, or the deaths and the seconds in service. Shared failures are left out."""
+        count = sum(one.is_try == tries and not one.is_shared for one in self.failures)
+        return count, count + self.starts if tries else self.service_s(now)
+
+    def describe(self, now: float) -> str:
+        tries = sum(one.is_try for one in self.failures)
+        service = f"{len(self.failures) - tries} failure(s) in {self.service_s(now) / 3600:.1f} h of service"
+        return service + (f", and {tries} failed start(s) or link(s)" if tries else "")
+
+
+class Verdict(NamedTuple):
+    """The GPUs of a faulty place that its control does not share, and the chance that the numbers are a coincidence."""
+
+    gpus: Place
+    chance: float
+    evidence: str
+
+
+class Ledger:
+    """Follows the events of a run, in order. The logs of earlier releases contribute only their exclusions.
+
+    Attributes:
+        now: The time of the latest event. The caller may advance it.
+        records: By owner and place. The place that was used last comes last.
+        exclusions: The `gpus_excluded` events that were not lifted.
+        excluded: Their GPUs.
+        proved: Those of them that were proved faulty, and on which nothing may start.
+    """
+
+    def __init__(self, events: Iterable[Event] = ()) -> None:
+        self.now = 0.0
+        self.records: dict[Owner, dict[Place, Record]] = defaultdict(dict)
+        self.exclusions: list[Event] = []
+        self.excluded: set[Gpu] = set()
+        self.proved: set[Gpu] = set()
+        self._unreachable: list[tuple[float, set[str]]] = []
+        self._recent: list[_Failure] = []
+        for event in events:
+            self.see(event)
+
+    def see(self, event: Event) -> None:
+        """Account for the next event."""
+        if event.kind == "run_started":
+            self.end_service()
+        self.now = max(self.now, event.time)
+        place = frozenset(map(tuple, event.get("places", ())))
+        if event.kind == "gpus_excluded":
+            self.exclusions.append(event)
+            self.excluded |= place
+            if "chance" not in event.fields:
+                self.proved |= place
+        elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
+            self.exclusions = [one for one in self.exclusions if place.isdisjoint(map(tuple, one.get("places", ())))]
+            self.excluded -= place
+            self.proved -= place
+        elif event.kind == "place":
+            self._record(owner_of(event.fields), place, event["gpus"], event["outcome"])
+
+    def end_service(self) -> None:
+        """Record that the driver has ended, and with it all cells and servers."""
+        for _, record in self._all():
+            record.end_service(self.now)
+
+    def _record(self, owner: Owner, place: Place, gpus: str, outcome: str) -> None:
+        records = self.records[owner]
+        records[place] = record = records.pop(place, None) or Record(gpus)
+        if outcome == "unreachable":
+            self._unreachable.append((self.now, {node for node, _ in place}))
+            return
+        if outcome in ("failed", "cut_off"):
+            record.is_doubtful = outcome == "cut_off" or record.since is None
+            record.failures.append(self._failure(owner, place, is_try=record.is_doubtful))
+        record.end_service(self.now)
+        if outcome == "abandoned":
+            record.left_at = self.now
+        elif outcome == "serving":
+            was_outage = record.is_doubtful  # It works where it has just failed.
+            for other in records.values():
+                if other.is_doubtful:
+                    other.left_at = -math.inf
+                    other.is_doubtful = not was_outage
+            record.starts += 1
+            record.since = self.now
+
+    def _failure(self, owner: Owner, place: Place, *, is_try: bool) -> _Failure:
+        new = _Failure(self.now, owner, {node for node, _ in place}, is_try)
+        self._recent = [one for one in self._recent if one.time > self.now - _TOGETHER_S]
+        for one in self._recent:
+            if one.is_try == is_try and one.owner != owner and one.nodes.isdisjoint(new.nodes):
+                one.is_shared = new.is_shared = True
+        self._recent.append(new)
+        return new
+
+    def _all(self) -> Iterator[tuple[Place, Record]]:
+        return (entry for records in self.records.values() for entry in records.items())
+
+    def verdict(self, owner: Owner, place: Place) -> Verdict | None:
+        """Return why a place is faulty, if the best one that its owner has used since did far better.
+
+        An earlier place is no control, because faulty software may have begun to fail only later.
+        """
+        records = self.records[owner]
+        later = list(records)[list(records).index(place) + 1 :]
+        for tries in (False, True):
+            count, extent = records[place].tally(self.now, tries=tries)
+            tallies = {other: records[other].tally(self.now, tries=tries) for other in later if place - other}
+            best = max(tallies, key=lambda other: tallies[other][1] / (tallies[other][0] + 1), default=None)
+            if count > 1 and best is not None and (chance := _chance(count, extent, *tallies[best])) < _CHANCE:
+                here, there = records[place].describe(self.now), records[best].describe(self.now)
+                return Verdict(place - best, chance, f"{here} there, against {there} on {records[best].gpus}")
+        return None
+
+    def named_by(self, owner: Owner) -> Place:
+        """Return the GPUs that are excluded because of the owner's failures."""
+        own = [event for event in self.exclusions if owner_of(event.fields) == owner]
+        return frozenset(tuple(gpu) for event in own for gpu in event.get("places", ()))
+
+    def tried_in_vain(self, owner: Owner) -> list[Place]:
+        """Return the places that the owner has left lately, without finding a better one."""
+        left = [place for place, record in self.records[owner].items() if record.left_at > self.now - _MEMORY_S]
+        return [place for place in left if self.verdict(owner, place) is None]
+
+    def rank(self, place: Place) -> tuple[bool, float]:
+        """Return whether an unknown place would be better, and the failures per second. The lowest rank is the best."""
+        records = [record for other, record in self._all() if other & place]
+        doubtful = self.avoids(place) or any(record.is_doubtful for record in records)
+        return doubtful, sum(len(one.failures) / (one.service_s(self.now) + 1.0) for one in records)
+
+    def is_free(self, place: Place) -> bool:
+        """Return whether a place is not excluded, and nothing serves there."""
+        is_used = any(other & place and record.since is not None for other, record in self._all())
+        return self.excluded.isdisjoint(place) and not is_used
+
+    @property
+    def unreachable(self) -> list[set[str]]:
+        """The nodes that the run has lately left with a restart, each time because no replacement could reach them."""
+        return [nodes for time, nodes in self._unreachable if time > self.now - _MEMORY_S]
+
+    def avoids(self, place: Place) -> bool:
+        """Return whether a restarted run should load its state elsewhere. A later guess replaces an earlier one."""
+        return bool(place & self.excluded) or any(node in nodes for node, _ in place for nodes in self.unreachable[-1:])
+
+    def describe(self) -> list[str]:
+        """Return one line for each place of the cells and servers that have failed."""
+        return [
+            f"{record.gpus}, under {role} cell {cell}: {record.describe(self.now)}"
+            for (role, cell), records in sorted(self.records.items())
+            if any(record.failures for record in records.values())
+            for record in records.values()
+        ]
+
+
+def _chance(count: int, extent: float, other_count: int, other_extent: float) -> float:
+    """Return the chance that at least `count` of all failures fall into `extent`, if the place makes no difference."""
+    if not (extent > 0 and other_extent > 0):
+        return 1.0
+    total = count + other_count
+    here, there = (math.log(part / (extent + other_extent)) for part in (extent, other_extent))
+    terms = (math.log(math.comb(total, k)) + k * here + (total - k) * there for k in range(count, total + 1))
+    return sum(map(math.exp, terms))
