@@ -15,11 +15,14 @@ def store_samples(directory: Path, rollout_id: int, samples: Sequence[Mapping[st
     directory.mkdir(exist_ok=True)
     longest = _CHARACTERS // (2 * max(1, len(samples)))
     file = directory / f"{rollout_id}.part"
-    with open(file, "w") as out:
-        for sample in samples:
-            texts = {name: _shortened(str(sample[name]), longest) for name in ("prompt", "response")}
-            out.write(json.dumps({**sample, **texts}, default=str) + "\n")
-    file.replace(file.with_suffix(".jsonl"))
+    try:
+        with open(file, "w") as out:
+            for sample in samples:
+                texts = {name: _shortened(str(sample[name]), longest) for name in ("prompt", "response")}
+                out.write(json.dumps({**sample, **texts}, default=str) + "\n")
+        file.replace(file.with_suffix(".jsonl"))
+    finally:
+        file.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
     for other in directory.glob("*.jsonl"):  # Remove old rollouts, and those discarded by a rollback.
         if not rollout_id - _KEPT < int(other.stem) <= rollout_id:
             other.unlink()

@@ -5,9 +5,13 @@ import json
 import random
 import shutil
 import zlib
+from pathlib import Path
 
+import httpx
 import pytest
 import torch
+import transformers
+from fake_rollouts import Servers
 from framework_runs import LIMIT_S, PYTHON, running
 from test_true_on_policy import INTERPRETED, interpreted_servers  # noqa: F401
 
@@ -19,6 +23,7 @@ from trainer_hooks.frameworks.checkpoints.directories import track
 from trainer_hooks.log import read_events
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
+CONTEXT = 20
 
 
 async def reward(args, sample):
@@ -36,6 +41,35 @@ async def reward_with_delays(args, sample):
 
         delayed.delays, module.post = True, delayed
     return await reward(args, sample)
+
+
+async def traits(client, router, context):
+    """Return what the fake servers must have in common with a real router and its servers."""
+    url = (await client.get(f"{router}/workers")).json()["workers"][0]["url"]
+    infos = [(await client.get(f"{one}/get_server_info")).json() for one in (router, url)]
+    params = dict(max_new_tokens=2, ignore_eos=True, sampling_seed=0, stop=None, skip_special_tokens=True)
+    body = {"input_ids": [7] * context, "sampling_params": params, "return_logprob": True}
+    meta = (await client.post(f"{router}/generate", json=body)).json()["meta_info"]
+    return {
+        "contexts": [info.get("context_length") for info in infos],
+        "tell their cache": ["max_total_num_tokens" in info for info in infos],
+        "beyond a full context": [len(meta["output_token_logprobs"]), meta["finish_reason"]["type"]],
+    }
+
+
+async def reward_that_marks_one_aborted(args, sample):
+    """The verifier is unreachable for the first response that has ended by itself. The router is also examined then."""
+    if sample.status == sample.Status.COMPLETED and not (path := Path(args.output_dir, "aborted")).exists():
+        path.write_text(str(sample.index))
+        async with httpx.AsyncClient(timeout=120, trust_env=False) as client:
+            found = await traits(client, f"http://{args.sglang_router_ip}:{args.sglang_router_port}", CONTEXT)
+        path.with_name("traits").write_text(json.dumps(found))
+        sample.status = sample.Status.ABORTED
+    return await reward(args, sample)
+
+
+def has_verdicts(args, group):
+    return all(sample.status != sample.Status.ABORTED for sample in group)
 
 
 def train(directory, options, python=PYTHON):
@@ -64,6 +98,52 @@ def test_batches_follow_the_rule_with_routing_replay(tmp_path):
     assert [sorted(event["trained"]) for event in events if event.kind == "weight_versions"][-1] == ["1", "2", "3"]
     rows = map(json.loads, (tmp_path / "run/metrics.jsonl").read_text().splitlines())
     assert all(0 < row["train/ess"] <= 1.001 for row in rows)
+
+
+def trained_samples(directory, rollout):
+    return torch.load(directory / f"samples-{rollout}.pt", weights_only=False)["samples"]
+
+
+def distance_from_transformers(models, sample):
+    """Return the largest error of a sample's logprobs, each under the policy among `models` that fits it best."""
+    tokens, length = torch.tensor(sample["tokens"]), sample["response_length"]
+    with torch.no_grad():
+        rows = torch.stack([model(tokens[None]).logits[0, -length - 1 : -1].log_softmax(-1) for model in models])
+    errors = rows[:, range(length), tokens[-length:]] - torch.tensor(sample["rollout_log_probs"])
+    return errors.abs().min(0).values.max().item()
+
+
+@pytest.mark.only("slime")
+def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_router(tmp_path):
+    make_job(tmp_path / "job", rollouts=0)
+    options = f"""--num-rollout 4 --num-trainer-cells 1 --no-warm-spares --rollout-num-gpus 1 --colocate --lr 1e-2
+        --custom-rm-path {__name__}.reward_that_marks_one_aborted --dynamic-sampling-filter-path {__name__}.has_verdicts
+        --sglang-context-length {CONTEXT} --sglang-max-total-tokens 256 --micro-batch-size 4 --save {tmp_path}/saved
+        --save-interval 1 --save-hf {tmp_path}/hf-{{rollout_id}} --override-opt_param-scheduler
+        --save-debug-rollout-data {tmp_path}/samples-{{rollout_id}}.pt"""
+    events = train(tmp_path, options)
+    assert "but the KV caches hold" in (tmp_path / "log").read_text()
+    aborted = int((tmp_path / "run/aborted").read_text())
+    assert [aborted in record["abandoned"] for record in records(events).values()].count(True) == 1
+    paths = [tmp_path / "job/hf", *(tmp_path / f"hf-{rollout}" for rollout in range(3))]
+    models = [transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32) for path in paths]
+    for rollout in range(4):
+        samples, allowed = trained_samples(tmp_path, rollout), models[max(0, rollout - 2) : rollout + 1]
+        assert max(len(sample["tokens"]) for sample in samples) == CONTEXT
+        assert max(distance_from_transformers(allowed, sample) for sample in samples) < 1e-4
+
+    fake = Servers()
+    fake.context = CONTEXT
+    client = httpx.AsyncClient(transport=httpx.MockTransport(fake.answer))
+    assert asyncio.run(traits(client, "http://127.0.0.1:3", CONTEXT)) == json.loads(
+        (tmp_path / "run/traits").read_text()
+    )
+
+    shutil.rmtree(tmp_path / "saved/iter_0000003")
+    track(str(tmp_path / "saved"), 2)
+    train(tmp_path, f"{options} --n-samples-per-prompt 8")
+    assert "drawn again, because of changes to --n-samples-per-prompt." in (tmp_path / "log").read_text()
+    assert len(trained_samples(tmp_path, 3)) == 4 * 8
 
 
 @pytest.mark.only("slime")

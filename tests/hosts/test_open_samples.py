@@ -1,15 +1,23 @@
 """Resumes with the samples that were drawn and not trained, with the framework's own data source and fake servers."""
 
+import inspect
 import logging
 import pickle
+import re
+import shutil
 import tarfile
+import threading
+import tracemalloc
 from itertools import chain
 from pathlib import Path
 
+import numpy as np
 import pytest
+import torch
 from fake_rollouts import AHEAD, FILTERED, PARTIAL, Run, write_prompts
 
 from trainer_hooks.chaos.testbed import no_gpu
+from trainer_hooks.frameworks.checkpoints import open_samples
 
 pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]
 MODES = {"ahead": AHEAD, "filtered": FILTERED, "partial": PARTIAL}
@@ -20,7 +28,7 @@ VISIBLE_CHANGES = [change for change in CHANGES if no_gpu.FRAMEWORK == "slime" o
 
 @pytest.fixture
 def start(dense, tmp_path, monkeypatch):
-    other = write_prompts(tmp_path / "other.jsonl", "n", 23)
+    other = write_prompts(dense / "other.jsonl", "n", 23)
 
     def start(more, directory="run", **named):
         (tmp_path / directory).mkdir(exist_ok=True)
@@ -75,6 +83,98 @@ def test_rollouts_ahead_resume_after_a_change_as_the_synchronous_run_does(start,
     batches = start(f"{AHEAD} {change}", events=first.events).resume(2).rollouts(3, 6)
     assert [[row[:-1] for row in batch] for batch in batches] == [[row[:-1] for row in batch] for batch in expected]
     assert warnings == [f"8 open groups are drawn again, because of changes to {change.split()[0]}."]
+
+
+@pytest.mark.parametrize("change", [CHANGES[0], "--max-rollouts-ahead 1", "--max-rollouts-ahead 0"])
+def test_the_surplus_of_a_filter_is_drawn_again_without_the_groups_between(start, change):
+    (first := start(FILTERED)).rollouts(2)
+    waiting = [group[0].group_index for group in first.source.rollouts.groups[0]]
+    end = first.source.sample_group_index
+    assert waiting != list(range(waiting[0], end))
+    drawn = start(f"{FILTERED} {change}").resume(1).source.get_samples(len(waiting) + 1)
+    assert [group[0].group_index for group in drawn] == [*waiting, end]
+    start(f"{FILTERED} {change}", events=first.events).resume(1).rollouts(2, 5)
+
+
+#: The options that the frameworks read for a rollout, and that do not shape a saved sample or do so through the prompts.
+NOT_IN_THE_DIGEST = """buffer_filter_path ci_test dump_details dynamic_sampling_filter_path hf_checkpoint input_key label_key
+    load metadata_key miles_router_middleware_paths moe_router_topk multimodal_keys num_layers over_sampling_batch_size
+    rollout_all_samples_process_path rollout_batch_size rollout_global_dataset rollout_max_prompt_len rollout_num_gpus
+    rollout_num_gpus_per_engine rollout_sample_filter_path router_policy save tool_key use_miles_router"""
+
+
+def test_the_digest_has_every_other_option_that_the_framework_reads(start):
+    run = start(PARTIAL)
+    source = inspect.getsource(run.module) + inspect.getsource(no_gpu.framework_module("rollout.data_source"))
+    read = {
+        name
+        for name in re.findall(r'(?:\bargs\.|attr\(args, ")(\w+)', source)
+        if not name.startswith(("eval_", "sglang_"))
+    }
+    assert read - run.source.rollouts.digest.keys() - set(NOT_IN_THE_DIGEST.split()) == set() and len(read) > 30
+
+
+def test_saving_neither_copies_the_replayed_experts_nor_waits_for_the_disk(start, monkeypatch):
+    (run := start(AHEAD)).rollouts(1)
+    samples = list(chain(*chain(*run.source.rollouts.groups)))
+    for sample in samples:
+        experts = np.full((500, 48, 8), sample.index, np.int32)
+        sample.rollout_routed_experts = torch.from_numpy(experts) if no_gpu.FRAMEWORK == "slime" else experts
+    write, disk = open_samples._write, threading.Event()
+    with monkeypatch.context() as patched:
+        patched.setattr(
+            open_samples, "_write", lambda *given: ("samples" not in given[1] or disk.wait(60)) and write(*given)
+        )
+        tracemalloc.start()
+        run.source.save(0)
+        assert run.source._writer.is_alive()
+        expected = [list(sample.tokens) for sample in samples]
+        samples[0].tokens += [7]
+        disk.set()
+        run.source.finish_save()
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+    assert peak < len(samples) * experts.nbytes / 10
+    loaded = list(chain(*chain(*start(AHEAD).resume(0).source.rollouts.groups)))
+    assert [sample.tokens for sample in loaded] == expected
+    for new, old in zip(loaded, samples, strict=True):
+        assert type(new.rollout_routed_experts) is type(old.rollout_routed_experts)
+        assert np.array_equal(new.rollout_routed_experts, old.rollout_routed_experts)
+
+
+@pytest.mark.parametrize("fault", ["full disk", "lock in a sample"])
+def test_samples_that_could_not_be_saved_are_drawn_again(start, monkeypatch, warnings, fault):
+    def dump(state, file, protocol):
+        if "samples" in state:
+            raise OSError(28, "No space left on device")
+        file.write(pickle.dumps(state))
+
+    expected = start("", "alone").rollouts(4)
+    first = start(AHEAD)
+    first.rollouts(2)
+    with monkeypatch.context() as patched:
+        if fault == "full disk":
+            patched.setattr(pickle, "dump", dump)
+        else:
+            first.source.rollouts.groups[0][0][0].metadata["lock"] = threading.Lock()
+        first.source.save(1)
+        first.source.finish_save()
+    assert not list(Path(first.args.save).glob("rollout/*.partial"))
+    batches = start(AHEAD, events=first.events).resume(1).rollouts(2, 4)
+    assert [[row[:-1] for row in batch] for batch in batches] == [[row[:-1] for row in batch] for batch in expected[2:]]
+    assert "8 open groups are drawn again, because their samples were not saved." in warnings
+
+
+def test_the_files_go_when_their_checkpoints_do(start):
+    run = start(AHEAD)
+    saved = Path(run.args.save)
+    for number in range(6):
+        run.rollout(number)
+        if number != 4:  # The checkpoint of an asynchronous script can follow the next rollout.
+            (saved / f"iter_{number:07d}").mkdir()
+        if number in (2, 3):
+            shutil.rmtree(saved / f"iter_{number - 1:07d}")
+    assert sorted(path.stem[-1] for path in saved.glob("rollout/open_samples_*")) == list("0345")
 
 
 def unpack(mode, directory):

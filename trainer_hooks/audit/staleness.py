@@ -83,6 +83,7 @@ class AheadRules(Rules):
         self._policies: dict[str, int] = {}
         self._new_versions: list[str] = []
         self._opened: dict[int, range] = {}
+        self._group_size: int | None = None
         #: The number of the event that trained each sample, and the rollouts of those that no restore has voided.
         self._trained = SampleTable("I")
         self._standing: dict[int, int] = {}
@@ -102,8 +103,12 @@ class AheadRules(Rules):
             self._policies[self._new_versions.pop()] = event["rollout_id"]
 
     def on_weight_versions(self, event: Event) -> Problems:
-        if (record := event.get("ahead")) is None:
+        record = event.get("ahead")
+        if record is None or self._group_size not in (None, record.get("group_size")):
+            self._opened.clear()  # The open samples have been given up, or drawn again with other indices.
+        if record is None:
             return
+        self._group_size = record.get("group_size")
         self.on_attempt(event)
         due = event["rollout_id"]
         if self._due is None:
@@ -116,7 +121,13 @@ class AheadRules(Rules):
             yield from self._open(rollout, samples, due, record["limit"])
         if self._next is not None and due >= self._next:
             yield f"rollout {due} was never opened"
-        if lost := set(self._samples_of(due)) - {row[0] for row in record["trained"]} - set(record["abandoned"]):
+        if carried := record.get("carried", []):
+            self._opened[due + 1] = self._lists.put(carried)
+        if (
+            lost := set(self._samples_of(due))
+            - {row[0] for row in record["trained"]}
+            - {*record["abandoned"], *carried}
+        ):
             yield f"{len(lost)} samples of rollout {due} are neither trained nor abandoned, such as {min(lost)}"
         oldest = due - record["limit"]
         for version in event["trained"]:
@@ -134,8 +145,11 @@ class AheadRules(Rules):
             yield f"rollout {rollout} opens out of order: rollout {self._next} is next"
         if rollout > policy + ahead:
             yield f"rollout {rollout} opens early, under policy {policy}"
-        if rollout == policy and (before := self._samples_of(rollout)) and before[0] != samples[0]:
-            yield f"rollout {rollout} opens again at sample {samples[0]} instead of {before[0]}"
+        skipped = set(self._samples_of(rollout)).difference(samples) if rollout == policy else ()
+        if skipped and (first := min(map(int, skipped))) < max(
+            samples
+        ):  # A smaller batch leaves the last ones for later.
+            yield f"rollout {rollout} opens again without sample {first}"
         self._opened[rollout] = self._lists.put(samples)
         self._next = rollout + 1
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 from argparse import Namespace
 from collections.abc import Iterable, Mapping
 from itertools import chain
@@ -14,13 +15,18 @@ _OTHER = "other"
 
 def migrate_open_rollouts(saved: Mapping[str, Any]) -> Mapping[str, Any]:
     """Convert the saved `vars` of `OpenRollouts`."""
-    if not saved or "digest" in saved:
+    if not saved or "lengths" not in saved:
         return saved
+    history = {}
+    for groups, steps in zip(saved["groups"], saved["lengths"], strict=True):
+        for sample, lengths in zip(chain(*groups), zip(*steps, strict=True), strict=True):
+            history[str(sample.index)] = list(lengths)
     group_size, batch_size, _ = saved["sizes"]
     known = dict(
         n_samples_per_prompt=group_size, rollout_batch_size=batch_size, rollout_max_response_len=saved["limit"]
     )
-    return {**saved, "digest": {name: json.dumps(value) for name, value in known.items()}}
+    digest = {name: json.dumps(value) for name, value in known.items()}
+    return {name: own for name, own in saved.items() if name != "lengths"} | {"digest": digest, "history": history}
 
 
 def migrate_open_samples(state: dict[str, Any], args: Namespace, prompts: Iterable[Any] | None) -> dict[str, Any]:
@@ -37,7 +43,7 @@ def migrate_open_samples(state: dict[str, Any], args: Namespace, prompts: Iterab
         if (sample.rollout_routed_experts is None) == bool(args.use_rollout_routing_replay):
             digest["use_rollout_routing_replay"] = _OTHER
     places = {group[0].group_index: (group[0].index, len(group)) for group in state["groups"].values()}
-    return {**state, "rollouts": rollouts, "places": places, "epoch_size": None}
+    return {"places": places, "epoch_size": None, "samples": (pickle.dumps((state["groups"], rollouts, {})), [])}
 
 
 def _record(sample: Any) -> str:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import importlib
+import math
 import pkgutil
 import warnings
 from argparse import Namespace
-from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from itertools import accumulate, chain
 from typing import TYPE_CHECKING, Any
 
@@ -26,6 +28,10 @@ if TYPE_CHECKING:
 
 #: How often the requests of one sample may be aborted within a step.
 _ABORTS = 10
+_CANNOT_CONTINUE = (
+    "--max-rollouts-ahead has no effect, because custom generate functions and images cannot be continued"
+)
+_step: ContextVar[_Step] = ContextVar("step")
 
 
 def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None:
@@ -43,7 +49,9 @@ def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None
         problems += [problem] if is_wrong else []
     raise_if(problems, f"--max-rollouts-ahead {args.max_rollouts_ahead}")
     if args.custom_generate_function_path or args.multimodal_keys:
-        warnings.warn("--max-rollouts-ahead gains nothing for custom generate functions and images", stacklevel=1)
+        warnings.warn(_CANNOT_CONTINUE, stacklevel=1)
+        args.max_rollouts_ahead = 0
+        return
     args.framework_name = framework
     args.rollout_function_path = f"{__name__}.generate_rollout"
     if args.use_tis:
@@ -56,7 +64,18 @@ def use_rollouts_ahead(framework: str, args: Namespace, is_tested: bool) -> None
 def generate_rollout(args: Namespace, rollout_id: int, data_source: KeepsOpenSamples, evaluation: bool = False) -> Any:
     """Finish a rollout and return it, and advance the later ones. Evaluation keeps the framework's own function."""
     step = _Step(args, data_source)
+    if data_source.all_prompts and not any(map(_can_continue, data_source.all_prompts)):
+        warnings.warn(_CANNOT_CONTINUE, stacklevel=1)
+        return step.module.generate_rollout(args, rollout_id, data_source)
     return step.module.run(step.run(rollout_id))
+
+
+async def finish_sample(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Sample:
+    """Generate the rest of a sample's response. The framework calls this where it would call its own `generate`."""
+    step = _step.get()
+    sample.generate_function_path, sample.status = None, step.statuses.pop(id(sample))
+    await step.extend(sample, sampling_params, args.rollout_max_response_len)
+    return sample
 
 
 def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, object, dict[str, torch.Tensor]]:
@@ -68,87 +87,140 @@ def tis_with_sample_size(args: Namespace, **given: Any) -> tuple[torch.Tensor, o
     return loss, masks, metrics | {"ess": ess.expand_as(weights)}
 
 
+def _can_continue(sample: Sample) -> bool:
+    """Return whether a sample has no state outside its tokens."""
+    return not getattr(sample, "generate_function_path", None) and not any((sample.multimodal_inputs or {}).values())
+
+
 class _Step:
     """The generation under one policy."""
 
     def __init__(self, args: Namespace, source: KeepsOpenSamples) -> None:
         self.args = args
         self.source = source
+        self.rollouts = source.rollouts
         self.module = importlib.import_module(f"{args.framework_name}.rollout.sglang_rollout")
         self.state = self.module.GenerateState(args)
-        self.drops = self.module.MetricGatherer()
-        self.server: dict[str, Any] = {}
-        #: The rewarded groups of the due rollout, and the filter's ranks for them, by their first sample's index.
-        self.finished: dict[int, list[Any]] = {}
-        self.ranks: dict[int, tuple[bool, int]] = {}
+        #: The statuses that the framework does not see until it calls `finish_sample`, by the sample's `id`.
+        self.statuses: dict[int, Any] = {}
 
     async def run(self, policy: int) -> Any:
-        args = self.args
-        rollouts = self.source.rollouts
-        with suppress(httpx.HTTPError, TimeoutError, ValueError):  # Not every router forwards this.
-            url = f"http://{args.sglang_router_ip}:{args.sglang_router_port}/get_server_info"
-            self.server = await asyncio.wait_for(self.module.get(url), 10)
-        num_rollout = args.num_rollout or args.num_epoch * (len(self.source.dataset) // args.rollout_batch_size)
-        rollouts.begin(policy, num_rollout, lambda _: self.source.get_samples(self.source.groups_per_draw))
-        due, *later = rollouts.groups
-        turns = [self._extend(group, rollouts.length_after_turn) for group in chain(*later)]
-        await asyncio.gather(*map(self._finish, due), *turns)
+        args, source, rollouts = self.args, self.source, self.rollouts
+        _step.set(self)
+        source.server_limits = source.server_limits or await self._ask_for_limits()
+        drops = self.module.MetricGatherer()
+        if args.dynamic_sampling_filter_path:
+            queue = list(chain(*rollouts.groups))
+            rollouts.groups = []
+            rollouts.begin(policy, policy + 1, lambda _: queue)
+            samples, closed = await self._fill_batch(queue, drops)
+            carried = [group for group in queue if group[0].index not in closed]
+            dropped = closed.keys() - samples
+            abandoned = {sample.index for group in queue if group[0].index in dropped for sample in group}
+        else:
+            rollouts.begin(policy, source.count_rollouts(), lambda _: self._draw(args.rollout_batch_size))
+            due, *later = rollouts.groups
+            results = await asyncio.gather(*map(self._finish, due), *map(self._take_turn, chain(*later)))
+            samples = closed = {group[0].index: result for group, result in zip(due, results, strict=False)}
+            carried, abandoned = None, set()
         servers = max(1, (args.rollout_num_gpus or 1) // args.rollout_num_gpus_per_engine)
-        rollouts.warn_if_cache_is_full(policy, servers * self.server.get("max_total_num_tokens", 0))
-        chosen = {index for _, index in sorted(self.ranks.values())[: args.rollout_batch_size]}
-        abandoned = {sample.index for group in due if group[0].index not in chosen for sample in group}
-        record, metrics = rollouts.end(policy, abandoned)
+        rollouts.warn_if_cache_is_full(policy, servers * source.server_limits.get("max_total_num_tokens", 0))
+        source.release(group[0] for group in rollouts.groups[0] if group[0].index in closed)
+        record, metrics = rollouts.end(policy, abandoned, carried=carried)
+        rollouts.warn_if_dropping_is_faster(policy)
         ahead_records.append(record)
-        self.source.release(chain(*due))
-        samples = [self.finished[index] for index in sorted(chosen)]
+        batch = [samples[index] for index in sorted(samples)]
         if path := args.rollout_sample_filter_path:
-            self.module.load_function(path)(args, samples)
+            self.module.load_function(path)(args, batch)
         if path := args.rollout_all_samples_process_path:
-            finished = [self.finished[index] for index in sorted(self.finished)]
-            self.module.load_function(path)(args, finished, self.source.get_samples)
-        return self.module.RolloutFnTrainOutput(samples=samples, metrics=self.drops.collect() | metrics)
+            self.module.load_function(path)(args, [closed[index] for index in sorted(closed)], source.get_samples)
+        return self.module.RolloutFnTrainOutput(samples=batch, metrics=drops.collect() | metrics)
 
-    async def _finish(self, group: list[Sample]) -> None:
-        """Finish, reward and filter a group. Draw more once too few can pass, which happens equally often in any order."""
-        args = self.args
-        index = group[0].index
-        await self._extend(group, lambda _: args.rollout_max_response_len)
-        group = await asyncio.gather(*map(self._reward, group))
-        # This passes over finished samples, runs the others whole, and computes the rewards of --group-rm.
-        group = await self.module.generate_and_rm_group(args, group, self.state.sampling_params.copy())
-        path = args.dynamic_sampling_filter_path
-        verdict = self.module.call_dynamic_filter(path and self.module.load_function(path), args, group)
-        self.finished[index] = group
-        if verdict.keep or getattr(verdict, "keep_when_insufficient", False):
-            self.ranks[index] = not verdict.keep, index
-            return
-        self.drops.on_dynamic_filter_drop(reason=verdict.reason)
-        due = self.source.rollouts.groups[0]
-        if len(due) - len(self.finished) + len(self.ranks) < args.rollout_batch_size:
-            due += (more := self.source.get_samples(self.source.groups_per_draw))
-            await asyncio.gather(*map(self._finish, more))
+    async def _ask_for_limits(self) -> dict[str, Any]:
+        """Return the settings of a server, or {} if none answers. A router would answer this route for itself."""
 
-    async def _reward(self, sample: Sample) -> Sample:
-        if sample.status in (sample.Status.COMPLETED, sample.Status.TRUNCATED):
-            if hooks := getattr(self.module, "apply_rollout_sample_hooks", None):
-                sample = await hooks(self.args, sample, evaluation=False)
-            if sample.reward is None and not self.args.group_rm:
-                sample.reward = await self.module.async_rm(self.args, sample)
-        return sample
+        async def get(url: str) -> Any:
+            with suppress(httpx.HTTPError, TimeoutError, ValueError):
+                return await asyncio.wait_for(self.module.get(url), 10)
+            return {}
 
-    async def _extend(self, group: list[Sample], length_of: Callable[[Sample], int]) -> None:
-        """Generate a group up to the given lengths, unless it has state outside its tokens, which cannot be continued."""
-        custom = self.args.custom_generate_function_path or getattr(group[0], "generate_function_path", None)
-        if not custom and not any((group[0].multimodal_inputs or {}).values()):
-            await asyncio.gather(*map(self._continue, group, range(len(group)), map(length_of, group)))
+        router = f"http://{self.args.sglang_router_ip}:{self.args.sglang_router_port}"
+        workers = (await get(f"{router}/workers")).get("workers", ())
+        urls = [one["url"] for one in workers] or (await get(f"{router}/list_workers")).get("urls", ())
+        answers = await asyncio.gather(*(get(f"{url.partition('@')[0]}/get_server_info") for url in urls))
+        return next(filter(None, answers), {})
 
-    async def _continue(self, sample: Sample, place: int, end: int) -> None:
-        """Generate until the response ends or has `end` tokens. It is ABORTED if it can go on. `place` is in its group."""
-        params = dict(self.state.sampling_params)
-        if seeds := getattr(self.state, "group_sampling_seeds", None):
-            params["sampling_seed"] = seeds[place]
-        for name in vars(sample).keys() & {"session_id", "routing_key"}:
-            setattr(sample, name, getattr(sample, name) or str(sample.index))
+    def _draw(self, count: int) -> list[list[Sample]]:
+        most = self.source.groups_per_draw
+        groups = [group for at in range(0, count, most) for group in self.source.get_samples(min(most, count - at))]
+        self.source.drawn_groups |= {group[0].index: copy.deepcopy(group) for group in groups}
+        return groups
+
+    async def _fill_batch(self, queue: list[list[Sample]], drops: Any) -> tuple[dict[int, Any], dict[int, Any]]:
+        """Give the open groups turns until a batch has passed the filter. Token counts decide, and not the timing.
+
+        Return the first groups that have passed, and those with the dropped ones, by the index of their first sample.
+        """
+        args, rollouts, passed = self.args, self.rollouts, self.source.passed_groups
+        keeps, size = self.module.load_function(args.dynamic_sampling_filter_path), args.rollout_batch_size
+        for group in (group for group in queue if rollouts.age(group) > rollouts.ahead):
+            passed.pop(group[0].index, None)  # More groups have passed than the batches could take in time.
+            group[:] = copy.deepcopy(self.source.drawn_groups[group[0].index])
+            rollouts.history |= {str(sample.index): [] for sample in group}
+        dropped: dict[int, Any] = {}
+        while True:
+            queue += self._draw(rollouts.groups_to_draw(len(passed), len(queue) - len(passed) - len(dropped)))
+            judged = passed | dropped
+            running = {group[0].index: group for group in queue if group[0].index not in judged}
+            for index, group in zip(running, await asyncio.gather(*map(self._advance, running.values())), strict=True):
+                if group is not None:
+                    verdict = self.module.call_dynamic_filter(keeps, args, group)
+                    is_short = len(dropped) >= args.over_sampling_batch_size - size
+                    if verdict.keep or (is_short and getattr(verdict, "keep_when_insufficient", False)):
+                        passed[index] = group
+                    else:
+                        dropped[index] = group
+                        drops.on_dynamic_filter_drop(reason=verdict.reason)
+            if len(passed) >= size:
+                batch = {index: passed.pop(index) for index in sorted(passed)[:size]}
+                return batch, batch | dropped
+
+    async def _advance(self, group: list[Sample]) -> Any:
+        """Return a group with its rewards if it ends within its turn or cannot wait any longer, and otherwise None."""
+        if self.rollouts.age(group) < self.rollouts.ahead and all(map(_can_continue, group)):
+            await self._take_turn(group)
+            if any(sample.status == sample.Status.ABORTED for sample in group):
+                return None
+        return await self._finish(group)
+
+    async def _finish(self, group: list[Sample]) -> Any:
+        """Pass a group through the framework's own function, which applies the hooks and the rewards."""
+        for sample in group:
+            if _can_continue(sample) and sample.reward is None:  # The buffer may hold rewarded ones.
+                self.statuses[id(sample)], sample.status = sample.status, sample.Status.PENDING
+                sample.generate_function_path = f"{__name__}.finish_sample"
+        return await self.module.generate_and_rm_group(self.args, group, self.state.sampling_params.copy())
+
+    async def _take_turn(self, group: list[Sample]) -> None:
+        """Generate a group's quota, if it can be continued."""
+
+        async def take(place: int, sample: Sample) -> None:
+            params = dict(self.state.sampling_params)
+            if seeds := getattr(self.state, "group_sampling_seeds", None):
+                params["sampling_seed"] = seeds[place]
+            for name in vars(sample).keys() & {"session_id", "routing_key"}:
+                setattr(sample, name, getattr(sample, name) or str(sample.index))
+            async with self.state.semaphore:
+                await self.extend(sample, params, self.rollouts.length_after_turn(sample))
+
+        if all(map(_can_continue, group)):
+            await asyncio.gather(*map(take, range(len(group)), group))
+
+    async def extend(self, sample: Sample, params: dict[str, Any], end: int) -> None:
+        """Generate until the response ends or has `end` tokens. It is ABORTED if it can go on."""
+        context = (
+            self.source.server_limits.get("context_length") or vars(self.args).get("sglang_context_length") or math.inf
+        )
         stops = self.args.rollout_stop or ()
         # A server cannot see a stop string that began in its prompt, so such a response goes on token by token.
         beginnings = tuple(part for stop in stops for part in ("\ufffd", *accumulate(stop)))
@@ -156,12 +228,13 @@ class _Step:
         limit = self.args.rollout_max_response_len
         aborts = 0
         while sample.status in (sample.Status.PENDING, sample.Status.ABORTED) and sample.response_length < end:
-            before = sample.response_length
+            if (before := sample.response_length) and len(sample.tokens) >= context:
+                sample.status = sample.Status.TRUNCATED
+                break
             length = before + 1 if self._tail(sample, window).endswith(beginnings) else end
             if before:  # Miles would take an empty text for no response.
                 sample.response = " "
-            async with self.state.semaphore:
-                await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
+            await self.module.generate(self.args, sample, params | {"max_new_tokens": length})
             if before:  # A character may span two parts.
                 sample.response = self._tail(sample, sample.response_length, params["skip_special_tokens"])
             aborts += sample.status == sample.Status.ABORTED
@@ -170,7 +243,7 @@ class _Step:
             is_cut = sample.status == sample.Status.TRUNCATED and sample.response_length == length
             if is_cut and any(stop in self._tail(sample, window) for stop in stops):
                 sample.status = sample.Status.COMPLETED
-            elif is_cut and length < limit and len(sample.tokens) != self.server.get("context_length"):
+            elif is_cut and length < limit and len(sample.tokens) < context:
                 sample.status = sample.Status.ABORTED
 
     def _tail(self, sample: Sample, count: int, skip_special_tokens: bool = False) -> str:

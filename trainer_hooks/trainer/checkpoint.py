@@ -14,6 +14,8 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
+from copy import copy, deepcopy
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -73,17 +75,25 @@ class Checkpoints:
         self._abandoned = False
         for unfinished in self.directory.glob("rollout-*.partial"):  # Left by a driver that died.
             shutil.rmtree(unfinished)
-        self.spill = Spill(Path(args.output_dir) / "spill", args)
-        self.open_rollouts: OpenRollouts[Sample] = OpenRollouts(args, args.rollout_batch_size)
+        self.open_rollouts: OpenRollouts[Sample] = OpenRollouts(args, args.rollout_batch_size, prompts=prompts.prompts)
+        self._open_json = self._thread.submit(str)
+        self.spill = Spill(Path(args.output_dir) / "spill", args, digest=self.open_rollouts.digest)
         self._accepted = {event["rollout_id"] for event in self.log.recovered if event.kind == "accepted"}
         if not self._accepted:  # Any existing spill files belong to another run.
             self.spill.forget_through(math.inf)
 
     def keep(self, rollout_id: int, samples: Sequence[Sample]) -> None:
-        """Spill a finished rollout. Call this before logging it as accepted."""
+        """Spill a finished rollout, with open rollouts in the background. Call this before logging it as accepted."""
         self._accepted.add(rollout_id)
-        if self.args.save or self.args.save_interval:
-            self.spill.write(rollout_id, samples, self._dump_open())
+        if not (self.args.save or self.args.save_interval):
+            return
+        if not self.open_rollouts.ahead:
+            return self.spill.write(rollout_id, samples)
+        # The trainer replaces the fields of samples and never changes them, so shallow copies suffice.
+        shallow = {id(sample): copy(sample) for sample in chain(samples, *chain(*self.open_rollouts.groups))}
+        state, batch = deepcopy((vars(self.open_rollouts), samples), shallow)
+        text = self._open_json = self._thread.submit(json.dumps, state, default=Sample.to_dict)
+        self._thread.submit(lambda: self.spill.write(rollout_id, batch, text.result()))
 
     def kept(self, rollout_id: int) -> list[Sample] | None:
         """Return a rollout that was accepted before a restore, or None if it has to be generated."""
@@ -92,12 +102,10 @@ class Checkpoints:
             self._load_open(self.spill.open_after(rollout_id))
         return samples
 
-    def _dump_open(self) -> str:
-        return json.dumps(vars(self.open_rollouts), default=Sample.to_dict) if self.open_rollouts.ahead else ""
-
     def _load_open(self, text: str) -> None:
         saved = json.loads(text or "{}", object_hook=lambda own: Sample.from_dict(own) if "status" in own else own)
         self.open_rollouts.restore(saved)
+        self._open_json = self._thread.submit(str, text if self.open_rollouts.groups else "")
 
     def resume(self) -> int:
         """Restore the newest checkpoint in `--load` and return the next rollout id, which is 0 without `--load`."""
@@ -125,6 +133,7 @@ class Checkpoints:
 
     def _restore(self, found: list[Path]) -> int:
         """Load the newest undamaged checkpoint and return the next rollout id."""
+        self._thread.submit(int).result()  # Wait for the spill.
         for checkpoint in reversed(found):
             try:
                 state = read_state(checkpoint)
@@ -216,7 +225,7 @@ class Checkpoints:
             "rollout_id": rollout_id,
             "version": self.actor.version,
             "data": self.prompts.state_dict(),
-            "open": self._dump_open(),
+            "open": self._open_json.result(),
             "steps": {role: self.actor.arbiter.committed.get(role) for role in self.groups},
         }
         return lambda: self._complete(partial, state, savings, began)

@@ -6,12 +6,14 @@ import argparse
 import json
 import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from megatron_rollout.directories import write_atomically
+from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import SPILL_FORMAT, UnsupportedFormat, check_format
+from trainer_hooks.sample_digest import changed_options
 from trainer_hooks.trainer.data import Sample
 
 logger = logging.getLogger(__name__)
@@ -23,8 +25,9 @@ _OPTIONS = ("rollout_batch_size", "n_samples_per_prompt", "rollout_seed", "rm_ty
 class Spill:
     """A directory with one JSON Lines file per rollout: a header, then one line per sample."""
 
-    def __init__(self, directory: Path, args: argparse.Namespace) -> None:
+    def __init__(self, directory: Path, args: argparse.Namespace, *, digest: Mapping[str, str] | None = None) -> None:
         self.directory = directory
+        self._digest = digest or {}
         self._options = {name: getattr(args, name) for name in _OPTIONS}
         self._ahead = getattr(args, "max_rollouts_ahead", 0)
 
@@ -35,9 +38,11 @@ class Spill:
         except (TypeError, ValueError):
             return
         header = {"format": SPILL_FORMAT, "crc32": zlib.crc32((body + open_after).encode()), **self._options}
+        header["digest"] = self._digest
         header |= {"ahead": self._ahead, "open": open_after} if self._ahead else {}
-        self.directory.mkdir(parents=True, exist_ok=True)
-        write_atomically(self._path(rollout_id), f"{json.dumps(header)}\n{body}")
+        with optional_file(self.directory):  # A missing rollout is generated again.
+            self.directory.mkdir(parents=True, exist_ok=True)
+            write_atomically(self._path(rollout_id), f"{json.dumps(header)}\n{body}")
 
     def read(self, rollout_id: int) -> list[Sample] | None:
         """Return the samples of a rollout, or None if it is missing, damaged or was generated with other options.
@@ -53,6 +58,8 @@ class Spill:
             header = dict(json.loads(first))
             check_format(header.get("format", 1), SPILL_FORMAT, path)
             if header.get("ahead", 0) > self._ahead or any(header[key] != own for key, own in self._options.items()):
+                return None
+            if changed_options(header.get("digest", {}), self._digest):
                 return None
             samples = [Sample.from_dict(json.loads(line)) for line in body.splitlines()]
             if "format" in header and header["crc32"] != zlib.crc32(body + header.get("open", "").encode()):

@@ -2,6 +2,7 @@
 
 import json
 import random
+import threading
 import zlib
 from collections import Counter
 from contextlib import suppress
@@ -22,6 +23,7 @@ from trainer_hooks.trainer.data import PromptData
 from trainer_hooks.trainer.options import parse_args, validate
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rewards import RewardError
+from trainer_hooks.trainer.spill import Spill
 
 BATCH, LIMIT, ROLLOUTS = 6, 100, 8
 
@@ -226,6 +228,41 @@ def test_a_run_resumes_with_another_limit(tmp_path, synchronous, before, after):
     assert problems(read_events(job.log.path)) == []
 
 
+@pytest.mark.parametrize("change", ["--rollout-temperature 0.5", "template"])
+def test_open_and_spilled_samples_are_generated_again_after_a_change(tmp_path, caplog, change):
+    options = "--max-rollouts-ahead 2 --save-interval 3"
+    with pytest.raises(Killed):
+        kill_in(4, Job(tmp_path, options)).train()
+    job = Job(tmp_path, f"{options} {change}".removesuffix("template"))
+    if change == "template":
+        job.prompts.prompts = [replace(one, prompt=f"<{one.prompt}") for one in job.prompts.prompts]
+    job.train()
+    flag = "--prompt-data" if change == "template" else change.split()[0]
+    assert caplog.messages == [f"The open samples are drawn again, because of changes to {flag}."]
+    assert [row["rollout/staleness_max"] for row in job.rows[3:6]] == [0, 1, 2]
+    assert {row[1][0] for batch in job.trained[3:] for row in batch} == {ord("<" if change == "template" else "q")}
+    assert problems(read_events(job.log.path)) == []
+
+
+def test_training_does_not_wait_for_the_spill_of_open_samples(tmp_path, monkeypatch, undisturbed):
+    """The spill of each of the first rollouts is written only when the next one has been trained."""
+    write, trained = Spill.write, threading.Semaphore(0)
+
+    def late(spill, rollout_id, *more):
+        while len(job.trained) < min(rollout_id + 2, 3):
+            assert trained.acquire(timeout=30)
+        write(spill, rollout_id, *more)
+
+    job = Job(tmp_path, "--max-rollouts-ahead 2 --save-interval 3")
+    job.refit = lambda: trained.release() or Job.refit(job)
+    with monkeypatch.context() as patched:
+        patched.setattr(Spill, "write", late)
+        patched.setattr(Spill, "forget_through", lambda *_: None)
+        job.train()
+    (first,) = json.loads(Spill(tmp_path / "spill", job.args).open_after(0))["groups"][0][1][1:]
+    assert (first["index"], first["response_length"]) == (9, 34) and job.trained == undisturbed.trained
+
+
 def test_a_failing_reward_ends_the_run_only_when_its_rollout_is_due(tmp_path, undisturbed):
     def reward(sample):
         if sample.index == 4 * BATCH:
@@ -304,7 +341,7 @@ def test_the_audit_sees_a_resume_that_skips_the_open_prompts(tmp_path):
     state = json.loads(path.read_text())
     path.write_text(json.dumps(state | {"open": "", "data": state["data"] | {"samples": 30, "groups": 15}}))
     job = Job(tmp_path, "--max-rollouts-ahead 2 --save-interval 3").train()
-    assert problems(read_events(job.log.path)) == ["rollout 3 opens again at sample 30 instead of 18"]
+    assert problems(read_events(job.log.path)) == ["rollout 3 opens again without sample 18"]
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,7 @@ class Run:
         self.log = EventLog(directory / "events.jsonl")
         self.group: Any = Group(self.log)
         self.data = {"next": 0}
-        prompts: Any = SimpleNamespace(state_dict=lambda: dict(self.data), load_state_dict=self.data.update)
+        prompts: Any = SimpleNamespace(prompts=[], state_dict=lambda: dict(self.data), load_state_dict=self.data.update)
         self.checkpoints = Checkpoints(self.args, "run", {"actor": self.group}, prompts)
 
     @property

@@ -2,21 +2,25 @@
 
 import asyncio
 import functools
+import inspect
 import json
 import pkgutil
 import random
 import sys
 from base64 import b64encode
 from collections import Counter
+from copy import copy
 from itertools import chain
 
 import httpx
 import numpy as np
+import pytest
 
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.chaos.testbed.job import options
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
 from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.checkpoints.open_samples import keep_open_samples
 from trainer_hooks.frameworks.launch import install
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.log import Event
@@ -28,6 +32,7 @@ PARTIAL = "--partial-rollout --over-sampling-batch-size 8"
 END = b"\0"
 PROMPTS = 19
 REWARDED = []
+_source = functools.cache(inspect.getsource)
 
 
 class Bytes:
@@ -81,7 +86,7 @@ class Servers:
         self.aborts = 0.0
         #: The prompts whose requests last until they are aborted.
         self.held = ()
-        self.tokens = self._abort_calls = 0
+        self._abort_calls = 0
 
     async def answer(self, request):
         path, is_server = request.url.path, str(request.url).startswith(tuple(f"{url}/" for url in self.URLS))
@@ -90,7 +95,10 @@ class Servers:
         self._abort_calls += path == "/abort_request"
         limits = {"context_length": self.context, "max_total_num_tokens": self.cache}
         of_server = {"/get_server_info": limits, "/abort_request": {}, "/v1/loads": {}}
-        of_router = {"/get_server_info": {}, "/workers": {"workers": [{"url": url} for url in self.URLS]}}
+        of_router = {
+            "/get_server_info": {"router_manager": True},
+            "/workers": {"workers": [{"url": url} for url in self.URLS]},
+        }
         body = (of_server if is_server else of_router).get(path)
         return httpx.Response(404) if body is None else httpx.Response(200, json=body)
 
@@ -107,7 +115,6 @@ class Servers:
         reason = "stop" if new.endswith((END, *stops)) else "length"
         if calls != self._abort_calls or random.SystemRandom().random() < self.aborts:
             new, reason = new[: len(new) // 2], "abort"
-        self.tokens += len(new)
         meta = {"finish_reason": {"type": reason}, "weight_version": str(self.version), "prompt_tokens": len(ids)}
         meta["output_token_logprobs"] = [[-float(self.version), token] for token in new]
         if "custom_params" in params:
@@ -115,21 +122,31 @@ class Servers:
         return {"text": Bytes().decode(new, params["skip_special_tokens"]), "meta_info": meta}
 
 
+@functools.cache
+def parsed(job, more, script="train.py"):
+    """Return the options as the framework's parser and the launcher leave them. That takes longer than a rollout."""
+    parser = framework_module("utils.arguments")
+    given = f"""--prompt-data {write_prompts(job / "letters.jsonl")} --custom-rm-path {__name__}.reward
+        --num-rollout 6 --rollout-shuffle --rollout-stop </é> --rollout-skip-special-tokens --save {job}/unused
+        --save-interval 1 --sglang-router-ip 127.0.0.1 --sglang-router-port 3 {more}"""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setenv("MILES_USE_LEGACY_ROLLOUT_V1", "1")  # Without it, v0.1.0 has a tokenizer of its own.
+        patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
+        patched.setattr(parser, "parse_args", parser.parse_args)
+        patched.setattr(inspect, "getsource", _source)  # Megatron reads its help texts from its source.
+        install(pkgutil.resolve_name(f"trainer_hooks.{FRAMEWORK}.FRAMEWORK"))
+        return parser.parse_args()
+
+
 class Run:
     """One driver. Runs in the same `directory` can resume each other, and `events` then continues their log."""
 
-    def __init__(self, job, directory, monkeypatch, more, script="train.py", events=()):
-        parser, self.module = framework_module("utils.arguments"), framework_module("rollout.sglang_rollout")
-        given = f"""--prompt-data {write_prompts(directory / "prompts.jsonl")} --custom-rm-path {__name__}.reward
-            --num-rollout 6 --rollout-shuffle --rollout-stop </é> --rollout-skip-special-tokens --save {directory}
-            --save-interval 1 --sglang-router-ip 127.0.0.1 --sglang-router-port 3 {more}"""
-        monkeypatch.setenv("MILES_USE_LEGACY_ROLLOUT_V1", "1")  # Without it, v0.1.0 has a tokenizer of its own.
-        with monkeypatch.context() as patched:
-            patched.setattr(sys, "argv", [script, *options(job, *live_options(job), *given.split(), generates=True)])
-            patched.setattr(parser, "parse_args", parser.parse_args)
-            install(pkgutil.resolve_name(f"trainer_hooks.{FRAMEWORK}.FRAMEWORK"))
-            self.args = args = parser.parse_args()
-        vars(args).update(sglang_enable_deterministic_inference=True, load=str(directory))
+    def __init__(self, job, directory, monkeypatch, more, events=()):
+        self.module = framework_module("rollout.sglang_rollout")
+        self.args = args = copy(parsed(job, more))
+        vars(args).update(sglang_enable_deterministic_inference=True, load=str(directory), save=str(directory))
+        if "given_data_source_path" not in args:
+            keep_open_samples(args)  # It depends on the files in the directory.
         monkeypatch.setattr(type(self.module.GenerateState), "_instances", {})
         for module in (self.module, framework_module("rollout.data_source")):
             monkeypatch.setattr(module, "load_tokenizer", _tokenizer)
@@ -158,6 +175,8 @@ class Run:
         self.log("refit", version=version)
         self.log("weight_versions", rollout_id=number, **check.check(self.output.samples, version, version, False))
         self.source.save(number)
+        if hasattr(self.source, "finish_save"):
+            self.source.finish_save()
         return list(chain(*self.output.samples))
 
     def rollouts(self, *numbers):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import copyreg
+import io
 import logging
 import pickle
 import pkgutil
@@ -13,9 +15,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from trainer_hooks.ahead import OpenRollouts, Response
 from trainer_hooks.compat.open_samples import migrate_open_samples
+from trainer_hooks.failures import optional_file
 from trainer_hooks.formats import OPEN_SAMPLES_FORMAT, check_format
+from trainer_hooks.frameworks.checkpoints.directories import path_of
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +36,7 @@ def keep_open_samples(args: Namespace) -> None:
     is_async = args.num_trainer_cells and "fully_async" in str(option("rollout_function_path"))
     has_files = any(any(Path(path).glob(_FILE.format("*"))) for path in map(option, ("load", "save")) if path)
     if args.max_rollouts_ahead or has_files or (is_stock and (is_async or option("partial_rollout"))):
-        args.tracks_drawn_groups = bool(args.max_rollouts_ahead or is_async)
+        args.tracks_drawn_groups = bool(is_async)
         args.given_data_source_path = args.data_source_path
         args.data_source_path = f"{__name__}.data_source"
 
@@ -53,41 +59,70 @@ class KeepsOpenSamples:
 
     def __init__(self, args: Namespace) -> None:
         self._options = args
-        filters = args.dynamic_sampling_filter_path
-        self.groups_per_draw = args.over_sampling_batch_size if filters else args.rollout_batch_size
+        self.groups_per_draw = args.over_sampling_batch_size
         #: The groups that the rollout function has, as they were drawn, by the index of their first sample.
-        self._drawn: dict[int, list[Response]] = {}
+        self.drawn_groups: dict[int, list[Response]] = {}
+        #: Those of them that have passed the filter, as the framework has returned them.
+        self.passed_groups: dict[int, list[Any]] = {}
+        #: What a server has said about its context and its cache.
+        self.server_limits: dict[str, Any] = {}
+        self._writer: threading.Thread | None = None
         self._lock = threading.RLock()  # A fully asynchronous rollout draws in its own thread.
         self._base: Any = super()
         super().__init__(args)  # type: ignore[call-arg]
-        self._prompts = getattr(getattr(self, "dataset", None), "origin_samples", None)
-        self.rollouts: OpenRollouts[Any] = OpenRollouts(args, self.groups_per_draw, prompts=self._prompts)
+        self.all_prompts = getattr(getattr(self, "dataset", None), "origin_samples", None)
+        self.rollouts: OpenRollouts[Any] = OpenRollouts(args, self.groups_per_draw, prompts=self.all_prompts)
 
     def get_samples(self, num_samples: int) -> list[list[Any]]:
         with self._lock:
             groups = self._base.get_samples(num_samples)
             for group in groups if self._options.tracks_drawn_groups else ():
-                self._drawn[group[0].index] = copy.deepcopy(group)
+                self.drawn_groups[group[0].index] = copy.deepcopy(group)
                 if getattr(self._options, "fully_async", False):  # Miles drops groups without telling the data source.
-                    weakref.finalize(group[0], self._drawn.pop, group[0].index, None)
+                    weakref.finalize(group[0], self.drawn_groups.pop, group[0].index, None)
             return groups
 
     def release(self, samples: Iterable[Any]) -> None:
         """Leave these samples' groups out of later checkpoints, because they were handed to training or dropped."""
         for sample in samples:
-            self._drawn.pop(sample.index, None)
+            self.drawn_groups.pop(sample.index, None)
+
+    def count_rollouts(self) -> int:
+        args = self._options
+        return int(args.num_rollout or args.num_epoch * (len(self.dataset) // args.rollout_batch_size))
 
     def save(self, rollout_id: int) -> None:
+        """Also save which groups are open. Their samples follow in the background, and are drawn again if that fails."""
+        self.finish_save()
         path = Path(self._options.save, _FILE.format(rollout_id))
         path.parent.mkdir(parents=True, exist_ok=True)
         with self._lock:
-            groups = self._drawn | {group[0].index: group for group in getattr(self, "buffer", ())}
+            groups = self.drawn_groups | {group[0].index: group for group in getattr(self, "buffer", ())}
             places = {group[0].group_index: (group[0].index, len(group)) for group in groups.values()}
-            state = {"format": OPEN_SAMPLES_FORMAT, "places": places, "epoch_size": len(self._prompts or ())}
-            state |= {"groups": groups, "rollouts": vars(self.rollouts)}
-            path.with_suffix(".partial").write_bytes(pickle.dumps(state))
-            path.with_suffix(".partial").replace(path)
+            state = {"format": OPEN_SAMPLES_FORMAT, "places": places, "epoch_size": len(self.all_prompts or ())}
+            _write(path, state)
             self._base.save(rollout_id)
+            with optional_file(path):  # An agent's samples may hold anything.
+                state["samples"] = _pickled((groups, vars(self.rollouts), self.passed_groups))
+        self._writer = threading.Thread(target=self._write_and_prune, args=(path, state, rollout_id))
+        self._writer.start()
+        if rollout_id + 1 == self.count_rollouts():  # Ray kills this process when the script ends.
+            self.finish_save()
+
+    def finish_save(self) -> None:
+        if self._writer:
+            self._writer.join()
+
+    def _write_and_prune(self, path: Path, state: dict[str, Any], rollout_id: int) -> None:
+        """Also delete the files whose checkpoints are gone. That of the previous rollout may be yet to come."""
+        args = self._options
+        with optional_file(path):
+            for old in path.parent.glob("open_samples_*.pickle") if any(Path(args.save).glob("iter_*")) else ():
+                number = int(old.stem.rpartition("_")[2])
+                checkpoint = path_of(args.save, number + (args.train_backend == "fsdp"))  # FSDP counts from 1.
+                if args.num_critic_only_steps <= number < rollout_id - 1 and not checkpoint.exists():
+                    old.unlink()
+            _write(path, state)
 
     def load(self, rollout_id: int | None = None) -> None:
         """Also continue the saved samples. If other options or data have shaped them, draw them again instead."""
@@ -97,31 +132,29 @@ class KeepsOpenSamples:
         state = pickle.loads(path.read_bytes())
         check_format(state["format"], OPEN_SAMPLES_FORMAT, path)
         if state["format"] == 1:
-            state = migrate_open_samples(state, self._options, self._prompts)
-        if flags := self.rollouts.changes(state["rollouts"]):
-            self._draw_again(state["places"], state["epoch_size"], f"of changes to {', '.join(flags)}")
-            return
-        self.rollouts.restore(state["rollouts"])
-        is_open = {group[0].index for groups in self.rollouts.groups for group in groups}
-        self._drawn = {index: group for index, group in state["groups"].items() if index in is_open}
-        if waiting := [group for index, group in state["groups"].items() if index not in is_open]:
+            state = migrate_open_samples(state, self._options, self.all_prompts)
+        if "samples" not in state:
+            return self._draw_again(state, "their samples were not saved")
+        stream, arrays = state["samples"]
+        groups, rollouts, passed = pickle.loads(stream, buffers=arrays)
+        if flags := self.rollouts.changes(rollouts):
+            return self._draw_again(state, f"of changes to {', '.join(flags)}")
+        self.rollouts.restore(rollouts)
+        self.passed_groups = passed
+        is_open = {group[0].index for rollout in self.rollouts.groups for group in rollout}
+        self.drawn_groups = {index: group for index, group in groups.items() if index in is_open}
+        if waiting := [group for index, group in groups.items() if index not in is_open]:
             self._base.add_samples(waiting)
 
-    def _draw_again(self, places: dict[int, tuple[int, int]], epoch_size: int | None, reason: str) -> None:
-        """Rewind the position to the first open group, and pass over the later groups that are not open.
-
-        `places` has the first sample's index and the size of each open group, by group index.
-        """
-        if not places:
+    def _draw_again(self, state: dict[str, Any], reason: str) -> None:
+        """Rewind the position to the first open group, and pass over the later groups that are not open."""
+        if not (places := state["places"]):  # The first sample's index and the size of each, by group index.
             return
-        end = getattr(self, "sample_group_index", 0)
-        if not self._prompts or not all(isinstance(index, int) and index < end for index in places):
-            logger.warning(
-                "%d open groups are dropped, because %s. The data source cannot rewind.", len(places), reason
-            )
-            return
+        end = getattr(self, "sample_group_index", 0)  # A custom data source may have no such position.
+        if not (self.all_prompts and hasattr(self, "buffer") and all(index in range(end) for index in places)):
+            return logger.warning("%d open groups are dropped, because %s.", len(places), reason)
         logger.warning("%d open groups are drawn again, because %s.", len(places), reason)
-        first, size = min(places), epoch_size or len(self._prompts)
+        first, size = min(places), state["epoch_size"] or len(self.all_prompts)
         drawn = max(0, self.epoch_id * size + self.sample_offset - (end - first))
         self.epoch_id = max(0, drawn - 1) // size  # An epoch ends only when the next one is drawn from.
         self.sample_offset = drawn - self.epoch_id * size
@@ -134,3 +167,26 @@ class KeepsOpenSamples:
         groups = (self._base.get_samples(1)[0] for _ in range(first, max(closed, default=-1) + 1))
         if waiting := [group for group in groups if group[0].group_index in places]:
             self._base.add_samples(waiting)
+
+
+def _pickled(value: object) -> tuple[bytes, list[pickle.PickleBuffer]]:
+    """Pickle `value` without copying its arrays. Replayed experts are large, and are never changed in place."""
+
+    def reduced(tensor: torch.Tensor) -> Any:
+        return (torch.from_numpy, (tensor.numpy(),)) if tensor.dtype == torch.int32 else tensor.__reduce_ex__(5)
+
+    arrays: list[pickle.PickleBuffer] = []
+    pickler = pickle.Pickler(stream := io.BytesIO(), 5, buffer_callback=arrays.append)
+    pickler.dispatch_table = copyreg.dispatch_table | {torch.Tensor: reduced}
+    pickler.dump(value)
+    return stream.getvalue(), arrays
+
+
+def _write(path: Path, state: dict[str, Any]) -> None:
+    partial = path.with_suffix(".partial")
+    try:
+        with open(partial, "wb") as file:
+            pickle.dump(state, file, 5)
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)
