@@ -13,6 +13,11 @@ the weight update are stretched to a quarter of a step, and the other run gets t
 include the first rollout, which gains nothing. On a busy machine, real work outlasts the pacing and distorts `speedup`.
 `charged_speedup` counts only what `COSTS` charges for the steps that were taken.
 
+model runs slime's rollout functions against a model of eight such servers on a virtual clock (see ahead/modelled.py), so
+the load of the machine does not matter. Each of `CASES` compares whole steps with those at K = 0, of which training takes a
+quarter. `filtered_speedup` is the lowest with a filter, `worst_ratio` the lowest of all, and `worst_silent_ratio` the lowest
+in a run that did not warn. `save_pause_ratio` compares the caller's CPU time in a save of open samples with plain pickling.
+
 learning/K/SEED runs the main job with --use-rollout-logprobs in one process (see ahead/local_job.py), and records its
 held-out reward. tis/K/SEED does the same with --use-tis. At K = 0 neither option has anything to correct, so one baseline
 serves both.
@@ -25,6 +30,7 @@ import json
 import math
 import os
 import shlex
+import subprocess
 import sys
 import tempfile
 from itertools import pairwise
@@ -44,10 +50,30 @@ AHEAD, ROLLOUTS, SAMPLES, SEEDS = 2, 12, 64, range(1, 6)
 #: The seconds of an engine step, and what each request and each prefilled token adds.
 COSTS = {"step_s": 0.06, "request_s": 0.0011, "prefill_token_s": 0.0002}
 LENGTHS = {"mean_length": 16, "limit": 128}
+MODEL = dict(servers=8, groups=16, group_size=8, rollouts=24, sigma=1.0, seed=0, aheads=[AHEAD], over_sampling=1)
+MODEL |= dict(passing=1.0, agents=False, reward_s=0.0, cache_tokens=10**9)
+#: The changes to `MODEL`. slime's scripts with a filter draw twice the batch. A rollout has about 2,800 tokens.
+CASES: dict[str, dict[str, Any]] = {
+    "plain": {},
+    "filter, 80% pass": dict(over_sampling=2, passing=0.8, aheads=[AHEAD, 3]),
+    "filter, 60% pass": dict(over_sampling=2, passing=0.6),
+    "filter, 40% pass": dict(over_sampling=2, passing=0.4),
+    "slow rewards, 60% pass": dict(over_sampling=2, passing=0.6, reward_s=5.0),
+    "agents, 80% pass": dict(over_sampling=2, passing=0.8, agents=True, rollouts=6),
+    "surplus without a filter": dict(over_sampling=2),
+    "equal lengths": dict(sigma=0.0),
+    "cache of half a rollout": dict(cache_tokens=1400),
+    "cache of little more than a rollout": dict(cache_tokens=3400),
+    "saving": dict(limit=2000),
+}
 CORRECTIONS = {"learning": "--use-rollout-logprobs", "tis": "--use-tis"}
 #: The series of learning runs, by the name of their mean reward.
 SERIES = {"reward_synchronous": "learning/0", "reward_ahead": f"learning/{AHEAD}", "reward_ahead_tis": f"tis/{AHEAD}"}
-RUNS = [f"speed/{k}" for k in (0, AHEAD)] + [f"{series}/{seed}" for seed in SEEDS for series in SERIES.values()]
+RUNS = (
+    ["model"]
+    + [f"speed/{k}" for k in (0, AHEAD)]
+    + [f"{series}/{seed}" for seed in SEEDS for series in SERIES.values()]
+)
 
 
 def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str, Any]:
@@ -67,6 +93,24 @@ def speed(slime: Slime, directory: Path, ahead: int, train_s: float) -> dict[str
     with TrainerRun(directory, options.split(), slime._program(directory / "job", "train_host"), environment) as run:
         run.finish(900)
     return speed_figures(directory)
+
+
+def model(slime: Slime, directory: Path) -> dict[str, Any]:
+    """Run `CASES` in slime's environment."""
+    directory.mkdir(parents=True)
+    cases = json.dumps({name: COSTS | LENGTHS | MODEL | changes for name, changes in CASES.items()})
+    path = os.pathsep.join(map(str, (HERE.parent / "plugins", HERE.parent)))
+    command = [str(slime.python), str(HERE / "ahead/modelled.py"), str(directory / "results"), cases]
+    with open(directory / "log", "w") as log:
+        environment = os.environ | slime._variables() | {"PYTHONPATH": path}
+        subprocess.run(command, env=environment, stdout=log, stderr=log, check=True, timeout=3600)
+    cases_run = json.loads((directory / "results").read_text())
+    saving = cases_run.pop("saving")
+    for case in cases_run.values():
+        train_s = case["0"]["generate_s"] / 3
+        for run in case.values():
+            run["speedup"] = round(4 * train_s / (run["generate_s"] + train_s), 3)
+    return {"settings": MODEL, "cases": cases_run, "saving": saving}
 
 
 def charged_s(steps: list[list[float]]) -> float:
@@ -122,6 +166,12 @@ def summarize(runs: dict[str, Any]) -> dict[str, Any]:
         figures["training_share"] = base["train_s"] / base_s
         figures["prefill_ratio"] = ahead["prefilled_tokens"] / base["prefilled_tokens"]
         figures["same_batches"] = base["batches"] == ahead["batches"]
+    if modelled := runs.get("model"):
+        cases = {name: case[str(AHEAD)] for name, case in modelled["cases"].items()}
+        figures["filtered_speedup"] = min(run["speedup"] for name, run in cases.items() if name.startswith("filter"))
+        figures["worst_ratio"] = min(run["speedup"] for run in cases.values())
+        figures["worst_silent_ratio"] = min(run["speedup"] for run in cases.values() if not run["warning"])
+        figures["save_pause_ratio"] = modelled["saving"]["pause_s"] / modelled["saving"]["plain_s"]
     for figure, series in SERIES.items():
         rewards = [run["after"] for name, run in runs.items() if name.startswith(f"{series}/")]
         if len(rewards) > 1:
@@ -146,6 +196,8 @@ def main() -> None:
         kind, *numbers = name.split("/")
         if kind in CORRECTIONS:
             found = learning(directory / name, CORRECTIONS[kind], *map(int, numbers))
+        elif kind == "model":
+            found = model(Slime.find(args.host_root, args.host_python), directory / name)
         elif name == "speed/0" or "speed/0" in runs:
             train_s = runs["speed/0"]["train_s"] if "speed/0" in runs else 0.0
             found = speed(Slime.find(args.host_root, args.host_python), directory / name, int(numbers[0]), train_s)

@@ -1,0 +1,214 @@
+"""Run slime's parser, data source and rollout functions against a model of its servers, on a virtual clock.
+
+`bench_ahead.py` starts this with slime's Python. The arguments are a JSON file for the results and the settings as JSON.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+import logging
+import math
+import pickle
+import pkgutil
+import random
+import selectors
+import sys
+import tempfile
+import time
+import warnings
+from argparse import Namespace
+from dataclasses import dataclass
+from itertools import chain
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+
+from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401
+
+# isort: split
+from slime.rollout import data_source, sglang_rollout
+from slime.utils import arguments
+
+from trainer_hooks.chaos.testbed.job import make_job, options
+from trainer_hooks.chaos.testbed.train_host import live_options
+from trainer_hooks.frameworks.launch import install
+from trainer_hooks.slime import FRAMEWORK
+
+PROMPT_TOKENS = 6
+
+
+class VirtualClock(selectors.SelectSelector):
+    """Lets time pass instead of waiting."""
+
+    now = 0.0
+
+    def select(self, timeout: float | None = None) -> list[Any]:
+        assert timeout is not None, "every task waits for another"
+        self.now += timeout
+        return []
+
+
+class Bytes:
+    def encode(self, text: str, **_: object) -> list[int]:
+        return list(text.encode())
+
+    def decode(self, ids: list[int], **_: object) -> str:
+        return bytes(ids).decode()
+
+
+@dataclass(eq=False)
+class Request:
+    prompt: int
+    wanted: int
+    done: asyncio.Future[None]
+    made: int = 0
+    is_cached: bool = False
+
+
+class Servers:
+    """Servers that share all requests equally and decode in lockstep. A full cache evicts the newest requests."""
+
+    def __init__(self, case: Namespace) -> None:
+        self.case = case
+        self.requests: list[Request] = []
+        self.stepping: asyncio.Future[None] | None = None
+
+    async def get(self, url: str) -> dict[str, Any]:
+        return {"workers": [{"url": "server"}], "max_total_num_tokens": self.case.cache_tokens // self.case.servers}
+
+    async def post(self, url: str, body: dict[str, Any], **_: object) -> dict[str, Any]:
+        case, ids, params = self.case, body["input_ids"], body["sampling_params"]
+        normal = case.sigma * random.Random(f"{case.seed}/{ids[:PROMPT_TOKENS]}/{params['sampling_seed']}").gauss()
+        left = math.ceil(case.mean_length * math.exp(normal - case.sigma**2 / 2)) - (len(ids) - PROMPT_TOKENS)
+        request = Request(len(ids), min(left, params["max_new_tokens"]), asyncio.Future())
+        self.requests.append(request)
+        if self.stepping is None or self.stepping.done():
+            self.stepping = asyncio.ensure_future(self.step())
+        await request.done
+        reason = "abort" if request.made < request.wanted else "stop" if request.made == left else "length"
+        meta = {"finish_reason": {"type": reason}, "output_token_logprobs": [[-1.0, ord("a")]] * request.made}
+        return {"text": "a" * request.made, "meta_info": meta}
+
+    async def step(self) -> None:
+        case = self.case
+        while self.requests:
+            await asyncio.sleep(1e-6)  # The client reacts first.
+            running, held, prefilled = [], 0, 0
+            for request in self.requests:
+                held += (tokens := request.prompt + request.made)
+                fits = held <= case.cache_tokens
+                prefilled += tokens * (fits and not request.is_cached)
+                request.is_cached = fits
+                running += [request] * fits
+            work_s = len(running) * case.request_s + prefilled * case.prefill_token_s
+            await asyncio.sleep(case.step_s + work_s / case.servers if running else 0)
+            for request in running:
+                request.made += not request.done.done()
+            self.end([request for request in self.requests if request.made == request.wanted])
+
+    def end(self, requests: list[Request]) -> None:
+        for request in requests:
+            request.done.set_result(None)
+        self.requests = [request for request in self.requests if not request.done.done()]
+
+    async def abort(self, urls: list[str]) -> None:
+        self.end(self.requests)
+
+
+async def reward(args: Namespace, sample: Any) -> float:
+    await asyncio.sleep(args.case.reward_s)
+    return 0.0
+
+
+def keeps_a_share(args: Namespace, group: list[Any]) -> bool:
+    return bool(random.Random(f"{args.case.seed}/{group[0].prompt}").random() < args.case.passing)
+
+
+async def episode(args: Namespace, sample: Any, sampling_params: dict[str, Any]) -> Any:
+    return await sglang_rollout.generate(args, sample, sampling_params)
+
+
+def parse(job: Path, case: Namespace, ahead: int) -> Namespace:
+    given = f"""--max-rollouts-ahead {ahead} --use-tis --prompt-data {job}/many.jsonl --custom-rm-path {__name__}.reward
+        --num-rollout {case.rollouts} --rollout-batch-size {case.groups} --n-samples-per-prompt {case.group_size}
+        --over-sampling-batch-size {case.groups * case.over_sampling} --rollout-max-response-len {case.limit}
+        --rollout-num-gpus {case.servers} --sglang-server-concurrency 4096""".split()
+    given += ["--dynamic-sampling-filter-path", f"{__name__}.keeps_a_share"] * (case.passing < 1)
+    given += ["--custom-generate-function-path", f"{__name__}.episode"] * case.agents
+    argv = ["train.py", *options(job, *live_options(job), *given, generates=True)]
+    with mock.patch.object(sys, "argv", argv), mock.patch.object(arguments, "parse_args", arguments.parse_args):
+        install(FRAMEWORK)
+        with contextlib.redirect_stdout(io.StringIO()):
+            return Namespace(
+                **vars(arguments.parse_args()) | {"sglang_enable_deterministic_inference": True}, case=case
+            )
+
+
+def run(job: Path, case: Namespace, ahead: int) -> dict[str, Any]:
+    """Return the seconds of generation, the mean length of the trained responses, and the warnings about K."""
+    clock, servers = VirtualClock(), Servers(case)
+    loop = asyncio.SelectorEventLoop(clock)
+    loop.time = lambda: clock.now  # type: ignore[method-assign]
+    fakes = dict(
+        post=servers.post, get=servers.get, abort_servers_until_idle=servers.abort, run=loop.run_until_complete
+    )
+    with (
+        mock.patch.multiple(sglang_rollout, **fakes, tqdm=mock.Mock()),
+        mock.patch.object(logging.getLogger("trainer_hooks.ahead"), "warning") as logged,
+        warnings.catch_warnings(record=True, action="default") as warned,
+    ):
+        args = parse(job, case, ahead)
+        type(sglang_rollout.GenerateState)._instances = {}
+        source = pkgutil.resolve_name(args.data_source_path)(args)
+        generate = pkgutil.resolve_name(args.rollout_function_path)
+        batches = (generate(args, number, source).samples for number in range(case.rollouts))
+        lengths = [sample.response_length for batch in batches for sample in chain(*batch)]
+        loop.run_until_complete(servers.stepping)
+    loop.close()
+    said = [str(one.message) for one in warned] + [call.args[0] % call.args[1:] for call in logged.call_args_list]
+    warning = next((line for line in said if "--max-rollouts-ahead" in line), None)
+    return {"generate_s": round(clock.now, 2), "mean_length": round(sum(lengths) / len(lengths), 2), "warning": warning}
+
+
+def saving(job: Path, case: Namespace) -> dict[str, float]:
+    """Return the CPU seconds for which a save of open samples with replayed experts holds its caller, and a plain one."""
+    args = parse(job, case, 2)
+    args.save = str(job)
+    source = pkgutil.resolve_name(args.data_source_path)(args)
+    source.rollouts.groups = [source.get_samples(case.groups)]
+    for sample in chain(*source.rollouts.groups[0]):
+        sample.tokens, sample.loss_mask = list(range(case.limit)), [1] * case.limit
+        sample.rollout_log_probs = torch.rand(case.limit).tolist()
+        sample.rollout_routed_experts = torch.ones(case.limit, 48, 8, dtype=torch.int32)  # As in Qwen3-30B-A3B.
+    began = time.thread_time()
+    source.save(0)
+    pause_s = time.thread_time() - began
+    source.finish_save()
+    began = time.thread_time()
+    size = (job / "plain").write_bytes(pickle.dumps(source.rollouts.groups))
+    return {"pause_s": round(pause_s, 3), "plain_s": round(time.thread_time() - began, 3), "gigabytes": size / 1e9}
+
+
+def main(output: str, settings: str) -> None:
+    for module in (sglang_rollout, data_source):
+        module.load_tokenizer, module.load_processor = lambda *_, **__: Bytes(), lambda *_, **__: None
+    with tempfile.TemporaryDirectory() as directory:
+        job = make_job(Path(directory, "job"), rollouts=0)
+        prompts = (json.dumps({"prompt": f"q{i:05d}", "answer": ""}) for i in range(5000))
+        (job / "many.jsonl").write_text("\n".join(prompts))
+        logging.disable(logging.INFO)
+        results: dict[str, Any] = {}
+        for name, given in json.loads(settings).items():
+            case = Namespace(**given)
+            is_save = name == "saving"
+            results[name] = saving(job, case) if is_save else {str(k): run(job, case, k) for k in (0, *case.aheads)}
+        Path(output).write_text(json.dumps(results))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
