@@ -32,7 +32,9 @@ def main() -> None:
     sampling = SamplingParams(max_new_tokens=0, prompt_logprobs=True, prompt_scoring=PromptScoring(top_k=args.top_k))
     before = peak_gb()
     engine.add(GenerationRequest("prompt", tuple(i % 1000 for i in range(args.tokens)), sampling))
-    (output,) = engine.step().finished
+    while not (finished := engine.step().finished):
+        pass
+    (output,) = finished
     print(f"{len(output.prompt_top_ids) // 4} top logprobs; the peak memory grew by {peak_gb() - before:.2f} GB")
 
 

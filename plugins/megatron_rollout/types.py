@@ -17,6 +17,8 @@ from megatron_rollout.seeds import derive_seed
 
 #: Lower temperatures mean greedy sampling, because dividing logits by them would overflow.
 GREEDY_BELOW = 1e-6
+#: A generation call with this `text` or `model` gets a 400 that lists the fields that have arrived.
+FIELDS_PROBE = "megatron-rollout-fields:"
 
 
 def several(value: Any) -> tuple[Any, ...]:
@@ -371,6 +373,14 @@ class GenerationOutput:
     queue_s: float = field(default=0.0, compare=False)
     decode_s: float = field(default=0.0, compare=False)
     preemptions: int = field(default=0, compare=False)
+
+
+class ContextOverflow(ValueError):
+    """A request does not fit the context. Agent libraries recognize this by the first words of the message."""
+
+    @classmethod
+    def of(cls, limit: int, problem: str, remedy: str = "shorten it") -> ContextOverflow:
+        return cls(f"This model's maximum context length is {limit} tokens, but {problem}; {remedy}")
 
 
 class EngineFailed(RuntimeError):

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# make_env.sh sglang|areal|nemo-rl DIR
+# make_env.sh sglang|areal|nemo-rl|agents DIR
 # Makes DIR, an environment with SGLang 1.0.1 or AReaL 1.0.4 and what their launcher and client import, or with what a
 # checkout of NeMo RL imports. Run it with the project's environment active: DIR borrows torch and the other large packages
-# from there. SGLang's gets the plugin as a wheel.
+# from there. SGLang's gets the plugin as a wheel. That for agents has litellm, LangChain and verifiers.
 set -euo pipefail
-[[ "${1-} $#" =~ ^(sglang|areal|nemo-rl)\ 2$ ]] || { sed -n 2p "$0" >&2; exit 2; }
+[[ "${1-} $#" =~ ^(sglang|areal|nemo-rl|agents)\ 2$ ]] || { sed -n 2p "$0" >&2; exit 2; }
 project=$(cd "$(dirname "$0")/../.." && pwd)
 python=$2/bin/python
 install() { uv pip install -q --no-config --python "$python" "$@"; }
@@ -16,6 +16,8 @@ if [[ $1 == sglang ]]; then
   install --no-deps --reinstall-package megatron-rollout "$project" sglang==1.0.1 torchvision==0.26.0
   install blake3 gguf ipython meteorjson msgspec nvidia-ml-py openai==2.8.0 partial-json-parser psutil pybase64 \
     sentencepiece xxhash zstandard
+elif [[ $1 == agents ]]; then
+  install litellm==1.115.1 langchain-openai==1.8.11 verifiers==0.4.0
 elif [[ $1 == nemo-rl ]]; then
   install --no-deps absl-py==2.5.1 antlr4-python3-runtime==4.9.3 cffi cloudpickle datasets==4.8.5 dill hydra-core==1.3.8 \
     importlib-metadata multiprocess nvidia-ml-py omegaconf==2.3.0 psutil pycparser pyvers scipy soundfile \

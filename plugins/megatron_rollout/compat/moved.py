@@ -94,6 +94,8 @@ NAMES = moved_names(
     engine.attention -> model.layers.attention: padded_lengths varlen_attention
     engine.attention.reference -> compat.frozen.attention_backends: install
     engine.forward_fused -> engine.forward_exact: InvariantForward
+    engine.images -> compat.frozen.scoring: prompt_images
+    engine.prompt_logprobs -> compat.frozen.scoring: score_prompt
     engine.sampler.sampler -> engine.sampler.penalties: Penalties
     engine.sampler.sampler -> engine.sampler.sampler: cut=apply_top_k_top_p
     engine.sampler.sampler -> engine.prompt_logprobs: prompt_logprobs

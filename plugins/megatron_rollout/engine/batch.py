@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from megatron_rollout.types import PromptImage
+
+if TYPE_CHECKING:
+    from megatron_rollout.engine.sample import Sample
 
 
 @dataclass
@@ -38,6 +42,7 @@ class Batch:
             requests, `cached`, `positions` and `places` assume that none was, and the runner corrects them on the device.
         next_token: The token that follows an incomplete prefill.
         page_of: [KV blocks], each block's page in the cache of the windowed layers, if they have their own.
+        to_score: The prefills that ask for prompt logprobs, by row.
     """
 
     decoding: int
@@ -59,6 +64,7 @@ class Batch:
     ids: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
     block_counts: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
     page_of: np.ndarray | None = None
+    to_score: Mapping[int, Sample] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if not len(self.ids):  # Without ids, the whole table is uploaded.

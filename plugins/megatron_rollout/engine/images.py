@@ -7,8 +7,6 @@ and gets RoPE tables with one row per token.
 
 from __future__ import annotations
 
-import contextlib
-import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -20,7 +18,7 @@ from torch import Tensor
 from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.model.vision.encoder import VisionEncoder
-from megatron_rollout.types import GenerationRequest, PromptImage
+from megatron_rollout.types import PromptImage
 
 #: An image, the range of its tokens that a forward pass computes, and the index of the first of those in the pass.
 Span = tuple[PromptImage, range, int]
@@ -112,29 +110,3 @@ def place_images(batch: Batch, encoder: VisionEncoder, model: Any) -> tuple[Batc
             positions[:, at : at + count] = mrope_positions(images, start + count)[:, start:]
             spans += _spans(images, start, start + count, at)
     return replace(batch, positions=positions[0]), ImageTokens(encoder, model, positions, spans) if spans else None
-
-
-@contextlib.contextmanager
-def prompt_images(request: GenerationRequest, encoder: VisionEncoder | None, model: Any) -> Iterator[None]:
-    """Give a request's images to the model's own forward pass, which scores prompts."""
-    if encoder is None or not (request.images and request.sampling.prompt_logprobs):
-        yield
-        return
-    length = len(request.prompt_ids)
-    spans = list(_spans(request.images, 0, length, 0))
-    tokens = ImageTokens(encoder, model, mrope_positions(request.images, length), spans)
-
-    def rotary(module: Any, inputs: Any, angles: Tensor) -> Tensor:
-        own = tokens.per_token(angles[:, 0, 0].chunk(2, -1)[0])
-        return torch.cat((own.repeat(1, 2)[:, None, None], angles[length:]))
-
-    def deepstack(number: int, module: Any, inputs: Any, outputs: tuple[Tensor, Any]) -> None:
-        tokens.add_deepstack(outputs[0], number)
-
-    with contextlib.ExitStack() as hooks:
-        hooks.enter_context(model.rotary_pos_emb.register_forward_hook(rotary))
-        if model.pre_process:
-            hooks.enter_context(model.embedding.register_forward_hook(lambda _, __, hidden: tokens.embed(hidden)))
-        for layer in model.decoder.layers:
-            hooks.enter_context(layer.register_forward_hook(functools.partial(deepstack, layer.layer_number - 1)))
-        yield

@@ -8,7 +8,7 @@ import functools
 import logging
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,6 +32,7 @@ from megatron_rollout.engine.cuda_graphs import MAX_PREFILL_GRAPH, CudaGraphs, g
 from megatron_rollout.engine.forward import output_logits
 from megatron_rollout.engine.grammar.constraints import Constraints
 from megatron_rollout.engine.images import place_images
+from megatron_rollout.engine.prompt_logprobs import ScoreTables, prompt_temperature
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.engine.sampler.draws import Draws
 from megatron_rollout.engine.sampler.memory import sampling_bytes
@@ -77,6 +78,7 @@ class Launched:
         batch: The step. Only its counts remain valid, since its arrays may be views.
         accepted: How many drafts of each decoding request were accepted, if the step had drafts.
         selections: Like `routing`, for the keys that sparse attention has selected.
+        scores: For each row of `batch.to_score`, its sample's id at the launch and the tables of its chunk.
     """
 
     samples: list[Sample]
@@ -88,6 +90,7 @@ class Launched:
     batch: Batch
     accepted: Tensor | None = None
     selections: tuple[Tensor, Tensor] | None = None
+    scores: dict[int, tuple[int, list[Tensor]]] = field(default_factory=dict)
 
     def rows(self) -> Iterable[tuple[int, Sample, int]]:
         """Return the rows of `draws` that are not after a rejected draft, each with its sample and that sample's id."""
@@ -215,11 +218,31 @@ class ModelRunner:
             self.sampler.penalties.register(slot, sample.params, sample.output_ids, sample.stop_ids)
             self.constraints.admit(sample)
         step = Launched(samples, [sample.id for sample in samples], version, None, None, torch.cuda.Event(), batch)
+        if batch.to_score:
+            whole = self._all_tokens(hidden) if self.model.post_process else hidden
+            step.scores = {row: (sample.id, self._score(batch, row, whole)) for row, sample in batch.to_score.items()}
         self._sample(step, hidden)
         step.routing = self._recorded(self.forward.routing, len(batch.tokens))
         step.selections = self._recorded(self.forward.selections, len(batch.tokens))
         step.done.record()
         return step
+
+    def _score(self, batch: Batch, row: int, hidden: Tensor) -> list[Tensor]:
+        """Start scoring the prompt tokens that a row of the batch predicts. `hidden` has all tokens of the step."""
+        request, cached = batch.to_score[row].request, int(batch.cached[row])
+        predicted = range(cached + 1, cached + 1 + int(batch.counts[row]))
+        temperature = prompt_temperature(request.sampling, self.sampler.raw_logprobs)
+        tables = ScoreTables(request.prompt_ids, request.sampling.prompt_scoring, predicted, temperature)
+        if self.model.post_process:
+            own = hidden[int(batch.bounds[row]) :]
+            tables.fill(
+                lambda start, end: output_logits(self.model, own[start - cached : end - cached]),
+                self.sampler.vocab_size,
+            )
+        return tables.to_host(self.groups.pp)
+
+    def _all_tokens(self, hidden: Tensor) -> Tensor:
+        return gather_from_sequence_parallel_region(hidden, group=self.groups.tp) if self._shards > 1 else hidden
 
     def _recorded(self, record: Tensor | None, tokens: int) -> tuple[Tensor, Tensor] | None:
         """Start copying the tokens' places in the KV cache, and their rows of a record [tokens, layers, k], to the host."""
@@ -281,8 +304,7 @@ class ModelRunner:
         """Return [scored tokens, vocabulary] on every rank."""
         model, pipeline, n = self.model, self.groups.pp, batch.scored_tokens
         if model.post_process:
-            if self._shards > 1:
-                hidden = gather_from_sequence_parallel_region(hidden, group=self.groups.tp)
+            hidden = self._all_tokens(hidden)
             hidden = hidden.index_select(0, self.forward.inputs["scored"][:n]) if batch.has_prefill else hidden[:n]
             logits = output_logits(model, hidden)
         else:

@@ -8,14 +8,11 @@ import resource
 import socket
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 import uvicorn
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Histogram, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 from starlette.applications import Starlette
 from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
@@ -31,6 +28,7 @@ from megatron_rollout.http import control, openai, sglang, token_routes
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.errors import RequestError, error_body, to_http_error
 from megatron_rollout.http.leader import LeaderClient
+from megatron_rollout.http.metrics import Metrics
 from megatron_rollout.http.partial_responses import partial_responses
 from megatron_rollout.http.protocol import JSONReply
 
@@ -73,7 +71,7 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
     serving or is full, 504 after a timeout, and 500 for internal errors.
     """
     frontend = Frontend(client, settings or FrontendSettings())
-    metrics = _Metrics(frontend)
+    metrics = Metrics(frontend)
     routes = [
         Route(path, _endpoint(frontend, metrics, path, handler), methods=methods.split())
         for methods, paths, handler in (*ROUTES, ("GET", "/metrics", metrics.scrape))
@@ -86,7 +84,7 @@ def build_app(client: LeaderClient, settings: FrontendSettings | None = None) ->
 
 
 def _endpoint(
-    frontend: Frontend, metrics: _Metrics, path: str, handler: control.Handler
+    frontend: Frontend, metrics: Metrics, path: str, handler: control.Handler
 ) -> Callable[[Request], Awaitable[Response]]:
     """Wrap a handler with the token check, error responses and metrics."""
     settings = frontend.settings
@@ -117,72 +115,9 @@ def _error_response(error: HTTPException) -> Response:
 async def _no_such_route(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     error.detail = f"{request.method} {request.url.path}: {error.detail.lower()}"
+    if request.url.path.startswith(("/v1/responses", "/v1/messages")):
+        error.detail += "; use /v1/chat/completions"
     return _error_response(error)
-
-
-class _Metrics(Collector):
-    """Serves `/metrics` from a separate registry, because several apps may run in one process."""
-
-    def __init__(self, frontend: Frontend) -> None:
-        self._frontend = frontend
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(self)
-        self.requests = Counter(
-            "megatron_rollout_http_requests", "HTTP requests handled", ["route", "status"], registry=self._registry
-        )
-        self.seconds = Histogram(
-            "megatron_rollout_http_request_seconds",
-            "Seconds until the response starts, or until a stream's first event",
-            ["route"],
-            buckets=(0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800),
-            registry=self._registry,
-        )
-
-    async def scrape(self, frontend: Frontend, request: Request) -> Response:
-        """Handle `/metrics` in the Prometheus text format."""
-        return Response(generate_latest(self._registry), media_type=CONTENT_TYPE_LATEST)
-
-    def collect(self) -> Iterator[Metric]:
-        """Yield the engine's current gauges and counters."""
-        frontend, status = self._frontend, self._frontend.client.status()
-        version = -1 if status.weight_version is None else status.weight_version
-        held = min(status.prefill.held_requests, status.waiting_requests)  # An abort may have ended them since.
-        for name, text, value in (
-            ("serving", "1 if the cell takes requests", not status.reason),
-            ("weight_version", "Version of the weights, -1 before any", version),
-            ("running_requests", "Samples in the engine's batch", status.running_requests),
-            ("waiting_requests", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
-            ("held_requests", "Queued samples that wait so that conversations stay cached", held),
-            ("outstanding_tokens", "Tokens that samples in flight may still need", status.outstanding_tokens),
-            ("kv_usage_ratio", "Share of the KV cache in use", status.kv_usage),
-            ("http_samples_in_flight", "Samples of HTTP calls in flight", frontend.samples_in_flight),
-        ):
-            yield GaugeMetricFamily(f"megatron_rollout_{name}", text, value=float(value))
-        for name, text, value in (
-            ("generated_tokens", "Tokens sampled", status.generated_tokens),
-            ("prompt_tokens", "Tokens of prompts processed", status.prompt_tokens),
-            ("prefill_tokens", "Tokens prefilled, without those from the prefix cache", status.prefill.tokens),
-            ("repeated_prefill_tokens", "Prefilled tokens that were computed before", status.prefill.repeated_tokens),
-            ("sample_tokens", "Tokens of finished samples", frontend.finished_tokens),
-            ("http_disconnects", "Calls aborted because their client disconnected", frontend.disconnects),
-        ):
-            yield CounterMetricFamily(f"megatron_rollout_{name}", text, value=float(value))
-        samples = CounterMetricFamily("megatron_rollout_samples", "Samples finished", labels=["finish_reason"])
-        for reason, count in frontend.finished.items():
-            samples.add_metric([reason], count)
-        yield samples
-        if steps := frontend.client.spec.engine.draft_tokens:
-            drafts = status.drafts
-            for name, text, value in (
-                ("accept_length", "Tokens per decode step, over all finished samples", drafts.tokens_per_step),
-                ("accept_rate", "Share of draft tokens accepted, over all finished samples", drafts.accept_rate),
-                ("num_steps", "Most draft tokens per step", steps),
-                ("num_draft_tokens", "Most verified tokens per step", steps + 1),
-            ):
-                yield GaugeMetricFamily(f"sglang:spec_{name}", text, value=float(value))
-            yield CounterMetricFamily(
-                "sglang:spec_verify_calls", "Decode steps of finished samples", value=drafts.steps
-            )
 
 
 def serve(app: Starlette, sock: socket.socket) -> ServerHandle:

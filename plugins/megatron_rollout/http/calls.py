@@ -34,6 +34,8 @@ from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.types import (
+    FIELDS_PROBE,
+    ContextOverflow,
     GenerationOutput,
     GenerationRequest,
     PromptImage,
@@ -171,6 +173,7 @@ class Frontend:
         self.finished: collections.Counter[str] = collections.Counter()  # The keys are finish reasons.
         self.finished_tokens = 0
         self.disconnects = 0
+        self.on_finished: Callable[[GenerationOutput, float], None] = lambda output, latency_s: None
 
     def check_serving(self) -> None:
         """Raise RequestError 503, which routers retry elsewhere, if the cell is not accepting requests."""
@@ -203,6 +206,8 @@ class Frontend:
     async def json(self, request: Request) -> dict[str, Any]:
         """Return the request's JSON body, or raise RequestError with status 400, 408 or 413."""
         body = await protocol.read_json_object(request, self.max_body_bytes, self.body_timeout_s)
+        if FIELDS_PROBE in (body.get("text"), body.get("model")):
+            raise RequestError(400, " ".join([FIELDS_PROBE, *body, *(body.get("sampling_params") or ())]))
         if (call := getattr(request.state, "call", None)) is not None:
             call.read(body)
         return body
@@ -232,7 +237,7 @@ class Frontend:
         if not ids:
             raise bad_field(where, "the prompt has no tokens")
         if len(ids) > context:
-            raise bad_field(where, f"the prompt has {len(ids)} tokens, more than the context length of {context}")
+            raise bad_field(where, ContextOverflow.of(context, f"the prompt has {len(ids)} tokens"))
         if min(ids) < 0 or max(ids) >= vocabulary:
             position, token = next((i, token) for i, token in enumerate(ids) if not 0 <= token < vocabulary)
             raise bad_field(where, f"token {token} at position {position} is outside the vocabulary of {vocabulary}")
@@ -413,9 +418,11 @@ class Frontend:
             del self.calls[call_id]
             self._streamed_samples -= streamed
             self.samples_in_flight -= len(samples)
-        for future in call.futures.values():
-            self.finished[future.result().finish_reason] += 1
-            self.finished_tokens += len(future.result().output_ids)
+        for sample in samples:
+            output = call.futures[sample.request.request_id].result()
+            self.finished[output.finish_reason] += 1
+            self.finished_tokens += len(output.output_ids)
+            self.on_finished(output, sample.latency_s)
 
     def abort(self, request_id: str | None, *, prefix: bool = False) -> None:
         """Abort a call, a prompt or a sample by its id, or all for None, in whatever stage. Any thread may call this."""

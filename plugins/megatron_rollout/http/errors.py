@@ -8,22 +8,23 @@ from typing import Any
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
-from megatron_rollout.types import EngineFailed
+from megatron_rollout.types import ContextOverflow, EngineFailed
 
 logger = logging.getLogger(__name__)
 
 
 class RequestError(HTTPException):
-    """An error response. `param` names the request field at fault."""
+    """An error response. `param` names the request field at fault, and `code` is OpenAI's name for the error."""
 
-    def __init__(self, status_code: int, detail: str, param: str | None = None) -> None:
+    def __init__(self, status_code: int, detail: str, param: str | None = None, *, cause: object = None) -> None:
         super().__init__(status_code, detail)
         self.param = param
+        self.code = "context_length_exceeded" if isinstance(cause, ContextOverflow) else status_code
 
 
-def bad_field(name: str, problem: str) -> RequestError:
+def bad_field(name: str, problem: str | ValueError) -> RequestError:
     """Return a 400 error for the request field `name`."""
-    return RequestError(400, f"{name}: {problem}", name)
+    return RequestError(400, f"{name}: {problem}", name, cause=problem)
 
 
 def to_http_error(error: Exception) -> HTTPException:
@@ -38,7 +39,7 @@ def to_http_error(error: Exception) -> HTTPException:
     for kind, status in ((ValueError, 400), (EngineFailed, 503), (TimeoutError, 504)):
         if isinstance(error, kind):
             logger.info("answered with %d", status, exc_info=error)  # The traceback helps if the bug is ours.
-            return RequestError(status, str(error), getattr(error, "param", None))
+            return RequestError(status, str(error), getattr(error, "param", None), cause=error)
     logger.error("a call failed", exc_info=error)
     return RequestError(500, f"{type(error).__name__}: {error}")
 
@@ -46,7 +47,8 @@ def to_http_error(error: Exception) -> HTTPException:
 def error_body(error: HTTPException) -> dict[str, Any]:
     """Return an OpenAI error body, with `message` repeated at the top level for SGLang clients."""
     kind = "invalid_request_error" if error.status_code < 500 else "api_error"
-    about = {"message": error.detail, "type": kind, "param": getattr(error, "param", None), "code": error.status_code}
+    param, code = (error.param, error.code) if isinstance(error, RequestError) else (None, error.status_code)
+    about = {"message": error.detail, "type": kind, "param": param, "code": code}
     return {"error": about, "message": error.detail}
 
 

@@ -55,7 +55,7 @@ class ImageLoader:
         try:
             return await asyncio.wrap_future(self._threads.submit(work))
         except ValueError as error:
-            raise bad_field(field, str(error)) from error
+            raise bad_field(field, error) from error
 
     def _get_processor(self) -> ImageProcessor:
         with self._lock:

@@ -40,6 +40,7 @@ class EngineStatus:
         generated_tokens, prompt_tokens: Totals since the start.
         adapter: The name of the loaded LoRA adapter.
         stepped_at: The `time.monotonic()` of the last engine step.
+        sampled_tokens: Like `generated_tokens`, but with those of unfinished requests.
     """
 
     state: str
@@ -56,6 +57,7 @@ class EngineStatus:
     drafts: DraftCounts = DraftCounts()
     stepped_at: float = -math.inf
     prefill: PrefillCounts = PrefillCounts()
+    sampled_tokens: int = 0
 
     @property
     def kv_usage(self) -> float:
@@ -165,6 +167,7 @@ class LeaderClient:
             drafts=engine.draft_counts,
             stepped_at=self._loop.stepped_at,
             prefill=engine.prefill_counts,
+            sampled_tokens=engine.tokens_sampled,
         )
 
     def _state(self) -> tuple[str, str]:

@@ -376,6 +376,7 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
             return_logprob=True,
             return_text_in_logprobs=True,
             top_logprobs_num=body.top_logprobs,
+            require_reasoning=bool(message.get("reasoning_content")),
             **body.model_dump(include={*RoutingReplayFields.model_fields, *_SamplerFields.model_fields}),
         )
         choice["meta_info"] = _lazy_meta_info(frontend, sample, asked)

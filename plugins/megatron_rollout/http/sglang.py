@@ -121,12 +121,13 @@ async def generate(frontend: Frontend, request: Request) -> Response:
         check_experts(frontend, one, len(ids))
         vocab_size = frontend.client.architecture.vocab_size
         scoring = prompt_scoring(one, len(ids), vocab_size, one.sampling_params.max_new_tokens)
+        is_unlimited = (fields.get("sampling_params") or {}).get("max_new_tokens", 0) is None  # As in SGLang.
         frontend.add_samples(
             samples,
             names[i],
             ids,
             one.sampling_params,
-            one.sampling_params.max_new_tokens,
+            None if is_unlimited else one.sampling_params.max_new_tokens,
             top_logprobs=one.top_logprobs_num if one.return_logprob else 0,
             prompt_logprobs=scoring is not None,
             scoring=scoring,
@@ -256,12 +257,17 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     routed_experts_start_len, layers, top_k], with zeros for dense layers. `indexer_topk` is alike, but starts at 0.
     """
     output, prompt_ids = sample.output, sample.request.prompt_ids
+    cached = 0 if output is None else output.cached_tokens
     meta: dict[str, Any] = {
         "id": sample.request.request_id,
         "finish_reason": None if output is None else _finish_reason(output),
         "prompt_tokens": len(prompt_ids),
         "completion_tokens": len(sample.ids),
-        "cached_tokens": 0 if output is None else output.cached_tokens,
+        "reasoning_tokens": frontend.tokens.reasoning_length(sample.ids) if asked.require_reasoning else 0,
+        "cached_tokens": cached,
+        "cached_tokens_details": {"device": cached, "host": 0} if cached else None,
+        "num_retractions": 0 if output is None else output.preemptions,
+        "dp_rank": None,
         "weight_version": version_name(frontend.version_of(sample)),
     }
     if output is not None:
@@ -269,7 +275,10 @@ def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
         meta["weight_versions"] = [
             {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
         ]
-        meta["e2e_latency"] = sample.latency_s
+        meta |= {"e2e_latency": sample.latency_s, "queue_time": output.queue_s}
+        meta["first_token_latency"] = sample.latency_s - output.decode_s
+        if len(sample.ids) > 1 and output.decode_s:
+            meta["decode_throughput"] = (len(sample.ids) - 1) / output.decode_s
     if output is not None and output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
     if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:

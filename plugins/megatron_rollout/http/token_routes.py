@@ -39,10 +39,10 @@ async def tokenize(frontend: Frontend, request: Request) -> Response:
         body = _Texts(prompt=await chat_prompt(frontend, chat), add_special_tokens=chat.add_special_tokens)
     texts = body.prompt if isinstance(body.prompt, list) else [body.prompt or ""]
     _check_size(frontend, "prompt", len(texts), 0)
-    rows = []
+    tokenizer, rows = frontend.tokens.tokenizer, []
     total = 0
     for text in texts:
-        rows.append(await encode(frontend.tokens.tokenizer, text, MAX_TOKENS, "prompt", body.add_special_tokens))
+        rows.append(await encode(tokenizer, text, MAX_TOKENS, "prompt", body.add_special_tokens, is_context=False))
         _check_size(frontend, "prompt", len(texts), total := total + len(rows[-1]))
         await asyncio.sleep(0)
     listed = isinstance(body.prompt, list)

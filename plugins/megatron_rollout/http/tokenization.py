@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import codecs
 import functools
 import re
@@ -14,6 +15,7 @@ from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import SamplingFields
 from megatron_rollout.http.tools import ends_in_reasoning, partial_match_length
 from megatron_rollout.reasoning_tags import reasoning_tags
+from megatron_rollout.types import ContextOverflow
 
 #: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
@@ -85,6 +87,11 @@ class TokenText:
         rest = self.last_turn(ids).rpartition(self.reasoning.close)[2]
         opened = rf"(?:\A|assistant|\Amodel)\W{{0,16}}{re.escape(self.reasoning.opening)}"
         return ends_in_reasoning(rest, tags=self.reasoning) or re.search(opened, rest) is not None
+
+    def reasoning_length(self, ids: Sequence[int]) -> int:
+        """Return how many tokens of a response that begins with reasoning belong to that, with its closing tag."""
+        close = self.reasoning.close  # It may have several tokens.
+        return bisect.bisect_left(range(len(ids)), True, key=lambda end: close in self.decode(ids[:end], False))
 
     def text(self, token_id: int) -> str:
         """Return one token's text, with replacement characters for invalid bytes."""
@@ -202,7 +209,9 @@ def split_prompts(value: Any, param: str) -> list[Prompt]:
     return value
 
 
-async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_tokens: bool = False) -> list[int]:
+async def encode(
+    tokenizer: Any, text: str, limit: int, where: str, add_special_tokens: bool = False, *, is_context: bool = True
+) -> list[int]:
     """Tokenize a prompt. As in training, no BOS is added by default.
 
     Raises RequestError 400 without a tokenizer, and as soon as a prefix of a long text exceeds `limit` tokens.
@@ -219,6 +228,7 @@ async def encode(tokenizer: Any, text: str, limit: int, where: str, add_special_
     while size < len(text):
         # A prefix may end inside a word, which then takes more tokens than it does in the full text.
         if len(await asyncio.to_thread(ids_of, text[:size])) > limit + _CHARACTERS_PER_TOKEN:
-            raise bad_field(where, f"the prompt of {len(text)} characters has more than {limit} tokens")
+            problem = f"the prompt of {len(text)} characters has more than {limit} tokens"
+            raise bad_field(where, ContextOverflow.of(limit, problem) if is_context else problem)
         size *= 4
     return await asyncio.to_thread(ids_of, text)

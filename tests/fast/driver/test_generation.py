@@ -100,7 +100,7 @@ def test_bad_batches_and_parameters_are_rejected(generation: MegatronGeneration)
         generation.generate(padded_left)
     with pytest.raises(ValueError, match="temperature must be a finite number >= 0, got -0.5"):
         generation.generate(batch([[1]], temperature=[-0.5]))
-    with pytest.raises(GenerationFailed, match=r"sample 1 .* on cell \d: .*257 tokens, the context holds 256"):
+    with pytest.raises(GenerationFailed, match=r"sample 1 .* on cell \d: .*256 tokens, but the prompt has 257"):
         generation.generate(batch([[1], [1] * 257]))
     full = generation.generate(batch([[1] * 256]))
     assert (response(full, 0).__len__(), full["truncated"].tolist()) == (1, [True])
@@ -321,7 +321,7 @@ def test_the_openai_client_talks_to_a_real_cell(client: OpenAI, reference: Any) 
         for choice in chunk.choices:
             pieces[choice.index] += choice.delta.content or ""
     assert pieces == [choice.message.content for choice in whole.choices]
-    with pytest.raises(BadRequestError, match="257 tokens, more than the context length of 256"):
+    with pytest.raises(BadRequestError, match="length is 256 tokens, but the prompt has 257"):
         client.completions.create(model=model, prompt=[1] * 257, max_tokens=1)
 
 

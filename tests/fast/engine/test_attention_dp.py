@@ -6,7 +6,6 @@ from unittest import mock
 
 import on_simulated_gpu
 import pytest
-import torch
 from drafts import ModelWithHead
 from fp8_support import make_checkpoints
 from group_scenarios import EAGER_KINDS, AsTheLeader, answers_of_one_rank, grouped_lives, kinds_of
@@ -114,30 +113,21 @@ def test_the_estimate_of_the_weights_is_that_of_a_rank(four_ranks, models):
 
 
 def _scores(rank, world, checkpoint, prompts):
-    from megatron_rollout.engine import prompt_logprobs
     from megatron_rollout.model.layers import expert_exchange
-
-    def reserve(size):  # Only the last rank lacks memory, and only for the last prompt.
-        if rank == world - 1 and size > 50 * (6 * 64 + 8 * 2 * 24) * 4:
-            raise torch.OutOfMemoryError
 
     engine = AsTheLeader(build_rank(checkpoint, tp=world, attention_dp=2).engine)
     for number, prompt in enumerate(prompts):
         sampling = SamplingParams(max_new_tokens=(0, 3, 2)[number % 3], prompt_logprobs=number != 1)
         engine.add(GenerationRequest(str(number), tuple(prompt), sampling))
-    with (
-        mock.patch.multiple(prompt_logprobs, _MLP_POSITIONS=16, _reserve=reserve),
-        mock.patch.object(expert_exchange, "_GATHERED_TOKENS", 14),
-    ):
+    with mock.patch.object(expert_exchange, "_GATHERED_TOKENS", 14):
         return drain(engine)
 
 
-def test_groups_score_prompts_of_different_lengths_and_one_that_does_not_fit_fails_alone(four_ranks, models):
+def test_groups_score_prompts_of_different_lengths(four_ranks, models):
     prompts = [*random_prompts(6), [7] * 90]
     outputs, *_ = four_ranks.run(_scores, models["mla"], prompts)
-    assert "a prompt of 90 tokens" in outputs.pop("6").error
     model = load_reference(models["mla"])
-    for number, prompt in enumerate(prompts[:-1]):
+    for number, prompt in enumerate(prompts):
         output = outputs[str(number)]
         assert output.logprobs == pytest.approx(logprobs(model, prompt, list(output.output_ids)), abs=1e-4)
         if number != 1:

@@ -65,7 +65,7 @@ def test_penalties_limits_and_nuclei_see_the_accepted_drafts(one_rank, checkpoin
 def _whole_cache(rank, world, checkpoint):
     engine = gpu_like_engine(checkpoint, 1, **NGRAM)
     request = GenerationRequest("a", (1,) * (engine.max_request_tokens - 20), SamplingParams(max_new_tokens=20))
-    with pytest.raises(ValueError, match=f"is 20, but the KV cache holds {engine.max_request_tokens} tokens"):
+    with pytest.raises(ValueError, match=f"is {engine.max_request_tokens} tokens, but .* is 20; .*KV cache"):
         engine.check(replace(request, prompt_ids=(0, *request.prompt_ids)))
     engine.check(request)
     answer = run_alone(engine, request)

@@ -124,12 +124,12 @@ def _with_a_soft_cap(rank, world, checkpoint):
         engine = _engine(checkpoint, 8)
     output = run_alone(engine, _request("sampled", range(50), 8))
     scoring = SamplingParams(max_new_tokens=0, prompt_logprobs=True)
-    return output, run_alone(engine, GenerationRequest("scored", output.prompt_ids + output.output_ids, scoring))
+    return output, engine.reference_scores(GenerationRequest("scored", output.prompt_ids + output.output_ids, scoring))
 
 
 def test_generation_and_training_apply_the_same_soft_cap(one_rank, mistral):
     [(output, scored)] = one_rank.run(_with_a_soft_cap, str(mistral))
-    assert output.logprobs == pytest.approx(scored.prompt_logprobs[-8:], abs=1e-4)
+    assert output.logprobs == pytest.approx(scored["prompt_logprobs"][-8:], abs=1e-4)
     uncapped = logprobs(load_reference(mistral), output.prompt_ids, output.output_ids)
     assert output.logprobs != pytest.approx(uncapped, abs=0.1)
 

@@ -304,7 +304,10 @@ BAD = [
     ({"prompt": [1, "x"]}, r"prompt\[0\]: must be a string or a non-empty list of token ids, got 1"),
     ({"prompt": [1, 400]}, "prompt: token 400 at position 1 is outside the vocabulary of 320"),
     ({"prompt": [-1]}, "prompt: token -1 at position 0 is outside the vocabulary"),
-    ({"prompt": [[1], [5] * 300]}, r"prompt\[1\]: the prompt has 300 tokens, more than the context length of 256"),
+    (
+        {"prompt": [[1], [5] * 300]},
+        r"prompt\[1\]: This model's maximum context length is 256 tokens, but the prompt has 300",
+    ),
     ({"logprobs": 21}, "top_logprobs: 21 is more than 20"),
     ({"best_of": 3}, r"best_of: must be n \(1\)"),
     ({"guided_json": {}, "guided_choice": ["a"]}, "guided_choice: cannot be combined with json_schema"),

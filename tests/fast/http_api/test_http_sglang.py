@@ -187,7 +187,7 @@ def test_null_and_absent_fields_have_their_defaults(cell):
     )  # fmt: skip
     assert generate(client, text="x", **dict.fromkeys(names))["meta_info"]["completion_tokens"] > 0
     fields = (
-        "max_new_tokens", "temperature", "top_p", "top_k", "min_p", "stop", "stop_token_ids", "ignore_eos", "n",
+        "temperature", "top_p", "top_k", "min_p", "stop", "stop_token_ids", "ignore_eos", "n",
         "sampling_seed", "no_stop_trim", "skip_special_tokens", "spaces_between_special_tokens", "custom_params",
         "frequency_penalty", "repetition_penalty", "regex", "json_schema", "logit_bias", "min_new_tokens",
         "stream_interval",
@@ -266,7 +266,7 @@ BAD = [
     ({"text": "x", "lora_path": "a"}, "lora_path: this cell generates with no adapter, not with 'a'"),
     ({"text": "x", "return_routed_experts": True}, "return_routed_experts: this cell does not record them"),
     ({"text": "x", "return_indexer_topk": True}, "return_indexer_topk: this cell does not record them"),
-    ({"input_ids": [5] * 257}, "input_ids: the prompt has 257 tokens, more than the context length of 256"),
+    ({"input_ids": [5] * 257}, "input_ids: This model's maximum context length is 256 tokens, but the prompt has 257"),
 ]
 
 

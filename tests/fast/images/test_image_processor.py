@@ -47,7 +47,7 @@ def test_formats_modes_and_rotations_give_the_pixels_of_transformers(checkpoint)
         (PROMPT * 2, [picture(16, 16)], "placeholders for 2 images, but the request has 1"),
         ([1], [picture(16, 16)], "placeholders for 0 images, but the request has 1"),
         ([PAD] * 3, [picture(16, 16)], "make 4 tokens, but the prompt has 3 placeholders"),
-        (PROMPT, [picture(48, 48, mode="1")], "40 tokens with its images, the context holds 30"),
+        (PROMPT, [picture(48, 48, mode="1")], "length is 30 tokens, but the prompt has 40 tokens with its images"),
         (PROMPT, [picture(100, 100, mode="1")], "10000 pixels, the limit is 9999"),
         (PROMPT, [bytes(5001)], "5001 bytes, the limit is 5000"),
         (PROMPT * 257, [""] * 257, "257 images, the limit is 256"),

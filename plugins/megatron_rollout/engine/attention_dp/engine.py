@@ -23,15 +23,11 @@ from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.attention_dp.reports import Report, exchange
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.engine import Engine, StepResult
-from megatron_rollout.engine.prompt_logprobs import _has_room, _TooLong
 from megatron_rollout.engine.runner import Launched, _StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP
-from megatron_rollout.types import GenerationOutput, GenerationRequest, PrefillCounts, SamplingParams, TokenDelta
-
-#: What a group scores while another one scores a prompt.
-_NO_PROMPT = GenerationRequest("", (0,), SamplingParams(max_new_tokens=0, prompt_logprobs=True))
+from megatron_rollout.types import GenerationOutput, GenerationRequest, PrefillCounts, TokenDelta
 
 
 class GroupedEngine(Engine):
@@ -77,7 +73,7 @@ class GroupedEngine(Engine):
         """Return the result of all groups, and note their states."""
         ended = tuple(output.request_id for output in own.finished)
         report = Report(ended, self._pending is not None, super().occupancy[:2], super().lockstep_state)
-        report = replace(report, prefill=super().prefill_counts)
+        report = replace(report, prefill=super().prefill_counts, sampled=super().tokens_sampled)
         self._reports, results = exchange(report, own, self._peers, with_leader=self.groups.tp.rank() == 0)
         others = {output.request_id: output for result in results for output in result.finished}
         for output in others.values():
@@ -124,6 +120,10 @@ class GroupedEngine(Engine):
         return sum((report.prefill for report in self._reports), PrefillCounts())
 
     @property
+    def tokens_sampled(self) -> int:
+        return sum(report.sampled for report in self._reports)
+
+    @property
     def lockstep_state(self) -> dict[str, int]:
         """Sums over the groups. A rank adds up its counterparts, so it differs from the leader if any of them does."""
         sums = {name: sum(report.lockstep[name] for report in self._reports) % 2**63 for name in super().lockstep_state}
@@ -137,21 +137,10 @@ class GroupedEngine(Engine):
         dist.all_reduce(message, dist.ReduceOp.MAX, group=self._peers)
         return message.tolist()
 
-    def _score(self, request: GenerationRequest, padded_to: int = 0) -> tuple[dict[str, Any], str | None]:
-        """Score a prompt in the same pass as those of other groups. If the longest does not fit, only that one fails."""
-        if not request.sampling.prompt_logprobs:
-            return {}, None
-        length = len(request.prompt_ids)
-        while True:
-            longest, _, _ = self._largest(length, 0, 0)
-            if self._all_can_score(longest):
-                self._real_tokens.fill_(length)
-                return super()._score(request, longest)
-            if longest == length:
-                return {}, str(_TooLong.of(length))
-
-    def _all_can_score(self, length: int) -> bool:
-        return not any(self._largest(not _has_room(self.model.config, length, self.groups)))
+    def reference_scores(self, request: GenerationRequest) -> dict[str, Any]:
+        """Score the prompt in every group, since the pass is a collective of all."""
+        self._real_tokens.fill_(len(request.prompt_ids))
+        return super().reference_scores(request)
 
     def _launch(self, batch: Batch, samples: list[Sample]) -> Launched:
         shape = self._agree(len(batch.tokens), batch.has_prefill)
@@ -162,12 +151,7 @@ class GroupedEngine(Engine):
             self.runner.launch_dummy(shape)
 
     def _agree(self, tokens: int, prefill: bool) -> _StepShape:
-        """Return the shape of this step's pass, after taking part in those in which other groups score prompts."""
-        while True:
-            scored, most, any_prefill = self._largest(0, tokens, prefill)
-            if not scored:
-                self._real_tokens.fill_(tokens)
-                return _StepShape(most, bool(any_prefill))
-            if self._all_can_score(scored):
-                self._real_tokens.zero_()
-                super()._score(_NO_PROMPT, scored)
+        """Return the shape of this step's pass."""
+        most, any_prefill = self._largest(tokens, prefill)
+        self._real_tokens.fill_(tokens)
+        return _StepShape(most, bool(any_prefill))

@@ -28,6 +28,7 @@ class Report:
         lockstep: The group's `Engine.lockstep_state`.
         result_bytes: The size of the result that it sends to the leader.
         prefill: The group's `Engine.prefill_counts`.
+        sampled: The group's `Engine.tokens_sampled`.
     """
 
     finished: tuple[str, ...]
@@ -36,6 +37,7 @@ class Report:
     lockstep: dict[str, int]
     result_bytes: int = 0
     prefill: PrefillCounts = PrefillCounts()
+    sampled: int = 0
 
 
 def exchange(

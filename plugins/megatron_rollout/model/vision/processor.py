@@ -19,7 +19,7 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from megatron_rollout.model.vision.cache import ImageCache
 from megatron_rollout.model.vision.config import VisionConfig, read_vision_config
-from megatron_rollout.types import PromptImage
+from megatron_rollout.types import ContextOverflow, PromptImage
 
 MAX_IMAGES = 256
 MAX_BYTES = 32 << 20
@@ -92,7 +92,7 @@ class ImageProcessor:
             copied = end
         expanded += ids[copied:]
         if len(expanded) > max_tokens:
-            raise ValueError(f"the prompt has {len(expanded)} tokens with its images, the context holds {max_tokens}")
+            raise ContextOverflow.of(max_tokens, f"the prompt has {len(expanded)} tokens with its images")
         images: list[PromptImage] = []
         while opened:  # Popping frees each full-size image before the next is decoded.
             digest, image, size, tokens, start = opened.pop(0)
