@@ -62,6 +62,7 @@ CASES: dict[str, dict[str, Any]] = {
     "agents, 80% pass": dict(over_sampling=2, passing=0.8, agents=True, rollouts=6),
     "surplus without a filter": dict(over_sampling=2),
     "equal lengths": dict(sigma=0.0),
+    "full cache": dict(cache_tokens=300),
     "cache of half a rollout": dict(cache_tokens=1400),
     "cache of little more than a rollout": dict(cache_tokens=3400),
     "saving": dict(limit=2000),

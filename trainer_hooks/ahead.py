@@ -128,7 +128,7 @@ class OpenRollouts[S: Response]:
         """Warn in every tenth step if the due rollout alone exceeds the servers' KV caches. 0 means an unknown size."""
         tokens = sum(len(sample.tokens) for sample in chain(*self.groups[0]))
         if 0 < cache_tokens < tokens and policy % 10 == 0:
-            remedy = "--max-rollouts-ahead gains little or nothing; set it to 0, or give the servers more memory"
+            remedy = "--max-rollouts-ahead may gain nothing; compare with 0, or give the servers more memory"
             logger.warning("A rollout has %d tokens, but the KV caches hold %d, so %s.", tokens, cache_tokens, remedy)
 
     def warn_if_dropping_is_faster(self, policy: int) -> None:

@@ -219,8 +219,9 @@ def test_a_partial_rollout_resumes_with_its_buffer(start):
     assert [(group[0].group_index, group[0].tokens) for group in source.get_samples(2)] == [(1, [7]), (2, [])]
 
 
+@pytest.mark.parametrize("group_size", [4, 2])
 @pytest.mark.parametrize("drops", [False, True], ids=["slime", "miles"])
-def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, drops):
+def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, drops, group_size):
     """Of four groups, 2 is trained, 1 is put back, and 0 runs. Nothing holds 3, which in Miles means that it was dropped."""
     args = start("").args
     vars(args).update(rollout_function_path="rollout.fully_async_rollout.f", num_trainer_cells=1, fully_async=drops)
@@ -236,10 +237,11 @@ def test_a_fully_asynchronous_rollout_resumes_with_its_prompts_in_flight(start, 
 
     with_early_position(Manager)(args=args, data_source=source)._get_rollout_data(0)
     source.finish_save()
+    args.n_samples_per_prompt = group_size
     source = pkgutil.resolve_name(args.data_source_path)(args)
     source.load(0)
-    found = [(group[0].group_index, group[0].tokens) for group in source.get_samples(4)]
-    assert found == [(index, []) for index in ((0, 1, 4, 5) if drops else (0, 1, 3, 4))]
+    found = [(group[0].group_index, group[0].tokens, len(group)) for group in source.get_samples(4)]
+    assert found == [(index, [], group_size) for index in ((0, 1, 4, 5) if drops else (0, 1, 3, 4))]
 
 
 def test_the_effective_sample_size_is_among_the_metrics_of_tis(start):

@@ -13,6 +13,7 @@ import pytest
 from fake_rollouts import Run, write_prompts
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK
+from trainer_hooks.frameworks.ahead import _Step
 
 pytestmark = [pytest.mark.only("slime", "miles-rl", "miles-0.1", "miles"), pytest.mark.timeout(120)]
 #: How often each function has seen each sample, and the groups of each call for all samples.
@@ -179,3 +180,31 @@ def test_a_filter_trains_each_group_that_passes_once_whatever_the_timing(seed, d
     check_with_filter(
         Trial(seed, dense, tmp_path, monkeypatch), [has_verdicts, keeps_by_chance, keeps_in_waves][seed // 2 % 3]
     )
+
+
+@pytest.mark.parametrize("bug", ["rewards twice", "ignores changes", "loses the surplus"])
+def test_planted_bugs_are_noticed(bug, dense, tmp_path, monkeypatch):
+    finish, fill_batch = _Step._finish, _Step._fill_batch
+
+    async def finish_twice(step, group):
+        group = await finish(step, group)
+        return [await step.module.generate_and_rm(step.args, one, step.state.sampling_params | seed) for one in group]
+
+    async def fill_and_lose(step, queue, drops):
+        batch, closed = await fill_batch(step, queue, drops)
+        closed |= step.source.passed_groups
+        step.source.passed_groups.clear()
+        return batch, closed
+
+    trial, seed = Trial(0, dense, tmp_path, monkeypatch), {"sampling_seed": 0}
+    with pytest.raises(AssertionError):
+        if bug == "rewards twice":
+            monkeypatch.setattr(_Step, "_finish", finish_twice)
+            check_without_filter(trial)
+        elif bug == "ignores changes":
+            monkeypatch.setattr("trainer_hooks.ahead.changed_options", lambda *_: [])
+            trial.change = "--rollout-seed 7"
+            check_without_filter(trial)
+        else:
+            monkeypatch.setattr(_Step, "_fill_batch", fill_and_lose)
+            check_with_filter(trial, keeps_by_chance)
