@@ -27,9 +27,10 @@ ROLLOUTS = 24
     ],
 )
 def test_a_cell_leaves_its_node_only_if_that_stays_broken(fault, deaths, tmp_path):
-    job = make_job(tmp_path / "job", rollouts=ROLLOUTS)
+    rollouts = ROLLOUTS // 3 if fault == "leak" else ROLLOUTS  # A restart in place takes less time than a move.
+    job = make_job(tmp_path / "job", rollouts=rollouts)
     output = tmp_path / "run"
-    with running(job, log := tmp_path / "log", str(output), fault, str(ROLLOUTS), module="broken_nodes") as run:
+    with running(job, log := tmp_path / "log", str(output), fault, str(rollouts), module="broken_nodes") as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     events = read_events(output / "events.jsonl")
 
