@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain, pairwise
 from typing import Any, Protocol
 
+from megatron_rollout.compat._adapters import old_members
 from trainer_hooks.compat.open_samples import migrate_open_rollouts
 from trainer_hooks.sample_digest import changed_options, sample_digest
 
@@ -32,6 +33,7 @@ class Response(Protocol):
     response_length: int
 
 
+@old_members("open_rollouts:OpenRollouts", "lengths")
 class OpenRollouts[S: Response]:
     """The rollouts that have been drawn and not trained. Its `vars` are all the state that a checkpoint needs."""
 
@@ -40,8 +42,7 @@ class OpenRollouts[S: Response]:
         self.digest = sample_digest(args, prompts)
         self.ahead: int = args.max_rollouts_ahead
         self.limit: int = args.rollout_max_response_len
-        self.sizes = [args.n_samples_per_prompt, args.rollout_batch_size]
-        self.groups_per_draw = groups_per_draw
+        self.sizes = [args.n_samples_per_prompt, args.rollout_batch_size, groups_per_draw]
         #: The prompt groups of each open rollout, beginning with the one that is due.
         self.groups: list[list[list[S]]] = []
         #: The response length of each open sample after each step since it opened, by its index as a string.
@@ -78,10 +79,10 @@ class OpenRollouts[S: Response]:
 
     def groups_to_draw(self, passed: int, unfinished: int) -> int:
         """Return how many groups a filter lacks for a batch and half of K more, at the recent rate of passing."""
-        size = self.sizes[1]
-        rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + self.groups_per_draw / size)
+        _, size, per_draw = self.sizes
+        rate = (len(self.closed) - self.closed.count(None) + 1) / (len(self.closed) + per_draw / size)
         missing = math.ceil((size * (1 + self.ahead / 2) - passed) / rate) - unfinished
-        return min(missing, (self.ahead + 1) * self.groups_per_draw)
+        return min(missing, (self.ahead + 1) * per_draw)
 
     @property
     def quota(self) -> int:
@@ -134,7 +135,7 @@ class OpenRollouts[S: Response]:
     def warn_if_dropping_is_faster(self, policy: int) -> None:
         """Warn in every tenth step if a draw of the framework has a whole batch that ends within one quota."""
         short = sum(length is not None and length < self.quota for length in self.closed)
-        if policy % 10 == 5 and short * self.groups_per_draw > self.sizes[1] * len(self.closed):
+        if policy % 10 == 5 and short * self.sizes[2] > self.sizes[1] * len(self.closed):
             cause = "dropping the slowest groups of --over-sampling-batch-size takes fewer decode steps"
             logger.warning("--max-rollouts-ahead gains little or nothing, because %s; raise it or set it to 0.", cause)
 

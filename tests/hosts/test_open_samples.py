@@ -177,6 +177,36 @@ def test_the_files_go_when_their_checkpoints_do(start):
     assert sorted(path.stem[-1] for path in saved.glob("rollout/open_samples_*")) == list("0345")
 
 
+class OwnSource:
+    """A data source that has none of the attributes of the framework's."""
+
+    def __init__(self, args):
+        self.inner = no_gpu.framework_module("rollout.data_source").RolloutDataSourceWithBuffer(args)
+
+    def get_samples(self, num_samples):
+        return self.inner.get_samples(num_samples)
+
+    def add_samples(self, samples):
+        self.inner.add_samples(samples)
+
+    def save(self, rollout_id):
+        self.inner.save(rollout_id)
+
+    def load(self, rollout_id=None):
+        self.inner.load(rollout_id)
+
+
+@pytest.mark.parametrize(("change", "kept"), [("--rollout-top-p 0.95", 8), ("--n-samples-per-prompt 8", 0)])
+def test_a_source_that_cannot_rewind_gets_back_the_groups_that_still_fit(start, warnings, change, kept):
+    more = f"{AHEAD} --data-source-path {__name__}.OwnSource"
+    start(more).rollouts(2)
+    warnings.clear()
+    run = start(f"{more} {change}").resume(1)
+    assert warnings == [f"{kept} of 8 open groups are drawn again, because of changes to {change.split()[0]}."]
+    samples = run.rollout(2)
+    assert samples[0].group_index == 16 - kept and len(samples) == 4 * run.args.n_samples_per_prompt
+
+
 def unpack(mode, directory):
     """Put the files that 5eb94af saved after rollout 1 into `directory`, and return their open groups by group index."""
     with tarfile.open(Path(__file__).with_name("stored") / f"5eb94af-{no_gpu.FRAMEWORK}.tar.xz") as tar:
@@ -208,3 +238,24 @@ def test_the_samples_that_5eb94af_saved_are_drawn_again_after_a_change(start, tm
     assert all(is_shaped_by_its_options(run, sample) for sample in samples)
     drawn = start(f"{MODES[mode]} {change}", mode).resume(1).source.get_samples(len(saved))
     assert [group[0].group_index for group in drawn] == sorted(saved) and not any(group[0].tokens for group in drawn)
+
+
+@pytest.mark.only("slime", "miles-rl")
+def test_the_surplus_that_5eb94af_saved_does_not_enlarge_a_batch_without_the_filter(start, tmp_path):
+    saved = unpack("filtered", tmp_path)
+    batches = start(AHEAD, "filtered").resume(1).rollouts(2, 4)
+    assert [row[0] // 4 for batch in batches for row in batch[::4]] == sorted(saved)[:8] and len(batches[0]) == 16
+
+
+@pytest.mark.only("slime", "miles-rl")
+def test_open_rollouts_are_trained_when_no_prompt_can_run_ahead(start, tmp_path):
+    saved = unpack("ahead", tmp_path)
+    run = start(AHEAD, "ahead").resume(1)
+    with pytest.warns(DeprecationWarning):
+        lengths = run.source.rollouts.lengths
+    assert (
+        lengths == pickle.loads((tmp_path / "ahead/rollout/open_samples_1.pickle").read_bytes())["rollouts"]["lengths"]
+    )
+    for prompt in run.source.dataset.samples:
+        prompt.generate_function_path = f"{no_gpu.FRAMEWORK}.rollout.sglang_rollout.generate"
+    assert [row[0] // 4 for batch in run.rollouts(2, 5) for row in batch[::4]] == [*sorted(saved), 16, 17, 18, 19]

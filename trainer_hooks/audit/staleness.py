@@ -121,7 +121,8 @@ class AheadRules(Rules):
             yield from self._open(rollout, samples, due, record["limit"])
         if self._next is not None and due >= self._next:
             yield f"rollout {due} was never opened"
-        if carried := record.get("carried", []):
+        carried = record.get("carried", [])
+        if "carried" in record:
             self._opened[due + 1] = self._lists.put(carried)
         if (
             lost := set(self._samples_of(due))

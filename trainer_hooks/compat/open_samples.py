@@ -33,6 +33,9 @@ def migrate_open_samples(state: dict[str, Any], args: Namespace, prompts: Iterab
     """Convert a file of format 1 for a run of slime or Miles with `args` and the dataset `prompts`."""
     rollouts = migrate_open_rollouts(state["rollouts"])
     digest = rollouts["digest"]
+    _, batch_size, groups_per_draw = rollouts["sizes"]
+    if rollouts["ahead"] and groups_per_draw != batch_size and not args.dynamic_sampling_filter_path:
+        digest["dynamic_sampling_filter_path"] = _OTHER
     samples = [*chain(*state["groups"].values()), *chain(*chain(*rollouts["groups"]))]
     if prompts is not None and {_record(one) for one in samples} - {_record(one) for one in prompts}:
         digest["prompt_data"] = _OTHER

@@ -66,6 +66,10 @@ def generate_rollout(args: Namespace, rollout_id: int, data_source: KeepsOpenSam
     step = _Step(args, data_source)
     if data_source.all_prompts and not any(map(_can_continue, data_source.all_prompts)):
         warnings.warn(_CANNOT_CONTINUE, stacklevel=1)
+        if data_source.drawn_groups:  # An earlier release has opened them.
+            data_source.add_samples(list(data_source.drawn_groups.values()))  # type: ignore[attr-defined]
+            data_source.drawn_groups.clear()
+            data_source.rollouts.restore({})
         return step.module.generate_rollout(args, rollout_id, data_source)
     return step.module.run(step.run(rollout_id))
 

@@ -15,7 +15,7 @@ import pytest
 
 from trainer_hooks.audit.staleness import AheadRules
 from trainer_hooks.cells.quorum import Arbiter, NoLiveCells
-from trainer_hooks.log import EventLog, read_events
+from trainer_hooks.log import Event, EventLog, read_events
 from trainer_hooks.trainer import loop
 from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.checkpoint_files import complete
@@ -126,7 +126,7 @@ class Job:
         self.trained = json.loads(Path(directory, "weights").read_text())
 
     def train(self):
-        checkpoints = Checkpoints(self.args, "run", self.groups, self.prompts)
+        self.checkpoints = checkpoints = Checkpoints(self.args, "run", self.groups, self.prompts)
         report = Report(self.args.output_dir, ROLLOUTS)
         report.note = lambda text: None
         try:
@@ -192,7 +192,8 @@ def test_a_driver_that_is_killed_20_times_trains_the_same_bits(tmp_path, seed):
     def interrupt():
         if len(job.trained) > 3 and len(kills) < 20 and rng.random() < 0.07:
             kills.append(len(job.trained))
-            for file in tmp_path.glob("spill/*"):
+            job.checkpoints._thread.shutdown()  # The files that are lost must not depend on the writer's timing.
+            for file in sorted(tmp_path.glob("spill/*")):
                 if rng.random() < 0.2:
                     file.unlink(missing_ok=True)
             raise Killed
@@ -332,6 +333,16 @@ def test_the_audit_names_what_a_forged_log_breaks(undisturbed, forge, message):
     events = deepcopy(read_events(undisturbed.log.path))
     forge([event.fields for event in events if event.kind == "weight_versions"])
     assert problems(events)[0] == message
+
+
+def test_the_audit_forgets_what_an_abandoned_attempt_of_a_rollout_carried():
+    def step(rollout, opened, carried):
+        trained = [[sample, rollout, rollout] for sample in opened if sample not in carried]
+        record = dict(limit=2, opened=[[rollout, opened]], trained=trained, abandoned=[], carried=carried, group_size=1)
+        return "weight_versions", {"rollout_id": rollout, "trained": {}, "ahead": record}
+
+    steps = [step(0, [0, 1], [1]), ("restored", {}), step(0, [0, 1], []), step(1, [2], [])]
+    assert problems([Event(seq, 0.0, *one) for seq, one in enumerate(steps, 1)]) == []
 
 
 def test_the_audit_sees_a_resume_that_skips_the_open_prompts(tmp_path):

@@ -138,7 +138,8 @@ class KeepsOpenSamples:
         stream, arrays = state["samples"]
         groups, rollouts, passed = pickle.loads(stream, buffers=arrays)
         if flags := self.rollouts.changes(rollouts):
-            return self._draw_again(state, f"of changes to {', '.join(flags)}")
+            fitting = () if {"--prompt-data", "--n-samples-per-prompt"} & set(flags) else groups.values()
+            return self._draw_again(state, f"of changes to {', '.join(flags)}", fitting)
         self.rollouts.restore(rollouts)
         self.passed_groups = passed
         is_open = {group[0].index for rollout in self.rollouts.groups for group in rollout}
@@ -146,13 +147,20 @@ class KeepsOpenSamples:
         if waiting := [group for index, group in groups.items() if index not in is_open]:
             self._base.add_samples(waiting)
 
-    def _draw_again(self, state: dict[str, Any], reason: str) -> None:
-        """Rewind the position to the first open group, and pass over the later groups that are not open."""
+    def _draw_again(self, state: dict[str, Any], reason: str, fitting: Iterable[list[Any]] = ()) -> None:
+        """Rewind the position to the first open group, and pass over the later groups that are not open.
+
+        A custom data source without such a position gets back the untouched ones among the `fitting` groups.
+        """
         if not (places := state["places"]):  # The first sample's index and the size of each, by group index.
             return
-        end = getattr(self, "sample_group_index", 0)  # A custom data source may have no such position.
-        if not (self.all_prompts and hasattr(self, "buffer") and all(index in range(end) for index in places)):
-            return logger.warning("%d open groups are dropped, because %s.", len(places), reason)
+        end = getattr(self, "sample_group_index", 0)
+        if not (self.all_prompts and all(index in range(end) for index in places)):
+            if untouched := [group for group in fitting if not any(sample.tokens for sample in group)]:
+                self._base.add_samples(untouched)
+            return logger.warning(
+                "%d of %d open groups are drawn again, because %s.", len(untouched), len(places), reason
+            )
         logger.warning("%d open groups are drawn again, because %s.", len(places), reason)
         first, size = min(places), state["epoch_size"] or len(self.all_prompts)
         drawn = max(0, self.epoch_id * size + self.sample_offset - (end - first))
