@@ -33,6 +33,10 @@ def owner_of(fields: Mapping[str, Any]) -> Owner:
     return "rollout" if fields["side"] == "rollout" else fields.get("role", "actor"), fields["cell"]
 
 
+def _place_in(event: Event) -> Place:
+    return frozenset(map(tuple, event.get("places", ())))
+
+
 @dataclass
 class _Failure:
     time: float
@@ -94,7 +98,7 @@ class Ledger:
 
     Attributes:
         now: The time of the latest event. The caller may advance it.
-        records: By owner and place. The place that was used last comes last.
+        records: By owner and place. The places are in the order of their first use.
         exclusions: The `gpus_excluded` events that were not lifted.
         excluded: Their GPUs.
         proved: Those of them that were proved faulty, and on which nothing may start.
@@ -116,16 +120,16 @@ class Ledger:
         if event.kind == "run_started":
             self.end_service()
         self.now = max(self.now, event.time)
-        place = frozenset(map(tuple, event.get("places", ())))
+        place = _place_in(event)
         if event.kind == "gpus_excluded":
             self.exclusions.append(event)
             self.excluded |= place
             if "chance" not in event.fields:
                 self.proved |= place
         elif event.kind == "cell_resumed" or event.get("outcome") == "cleared":
-            self.exclusions = [one for one in self.exclusions if place.isdisjoint(map(tuple, one.get("places", ())))]
             self.excluded -= place
             self.proved -= place
+            self.exclusions = [one for one in self.exclusions if _place_in(one) & self.excluded or not _place_in(one)]
         elif event.kind == "place":
             self._record(owner_of(event.fields), place, event["gpus"], event["outcome"])
 
@@ -136,7 +140,7 @@ class Ledger:
 
     def _record(self, owner: Owner, place: Place, gpus: str, outcome: str) -> None:
         records = self.records[owner]
-        records[place] = record = records.pop(place, None) or Record(gpus)
+        record = records.setdefault(place, Record(gpus))
         if outcome == "unreachable":
             self._unreachable.append((self.now, {node for node, _ in place}))
             return
@@ -183,10 +187,16 @@ class Ledger:
                 return Verdict(place - best, chance, f"{here} there, against {there} on {records[best].gpus}")
         return None
 
-    def named_by(self, owner: Owner) -> Place:
-        """Return the GPUs that are excluded because of the owner's failures."""
-        own = [event for event in self.exclusions if owner_of(event.fields) == owner]
-        return frozenset(tuple(gpu) for event in own for gpu in event.get("places", ()))
+    def revisions(self, owner: Owner) -> tuple[list[Verdict], Place]:
+        """Return the verdicts on the owner's places that are new, and the GPUs whose verdict no longer holds."""
+        verdicts = list(filter(None, (self.verdict(owner, place) for place in self.records[owner])))
+        named = frozenset(gpu for one in self.exclusions if owner_of(one.fields) == owner for gpu in _place_in(one))
+        cleared = (named & self.excluded).difference(self.proved, *(verdict.gpus for verdict in verdicts))
+        return [verdict for verdict in verdicts if verdict.gpus - self.excluded], cleared
+
+    def name_of(self, gpus: Place) -> str:
+        """Name the places that contain any of these GPUs."""
+        return " and ".join(dict.fromkeys(record.gpus for place, record in self._all() if place & gpus))
 
     def tried_in_vain(self, owner: Owner) -> list[Place]:
         """Return the places that the owner has left lately, without finding a better one."""

@@ -70,9 +70,9 @@ KINDS: dict[str, Kind] = {
     ),
     "committed": Kind(
         "The step of these samples was applied by at least one live cell. version: of the weights after it. gradient: "
-        "its sketch (see `faults.sketch`).",
+        "its sketch (see `faults.sketch`). inexact: as in `quorum`, because the shares had rotated after an error.",
         {**_ATTEMPT, "samples": SAMPLES},
-        {"version": int, "loss": float, "gradient": list},
+        {"version": int, "loss": float, "gradient": list, "inexact": bool},
         durable=True,
     ),
     "weights": Kind(

@@ -39,8 +39,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2
     for problem in report.problems:
         print(f"PROBLEM  {problem}")
-    if report.counts.get("inexact_quorums"):
-        print("note: the run went on without a cell for which it had waited, so its bits do not repeat")
+    if report.counts.get("inexact"):
+        print("note: the run went on with fewer cells or other shares, so its bits do not repeat")
     if torn:
         print("note: the last line was cut off while it was written, and was ignored")
     print("  ".join(f"{name}={count}" for name, count in report.counts.items()))

@@ -43,10 +43,13 @@ class MembershipRules(Rules):
                 yield f"{role} cell {cell} ({incarnation}) {problem}"
         if left := before - members:
             self.counts["shrinks"] += len(left)
-        if event.get("inexact"):
-            self.counts["inexact_quorums"] += 1
+        self.on_committed(event)
         self._restored.discard(role)
         self._quorums[role] = quorum_id, members
+
+    def on_committed(self, event: Event) -> None:
+        if event.get("inexact"):
+            self.counts["inexact"] += 1
 
     def on_attempt(self, event: Event) -> Problems:
         quorum_id, members = self._quorums.get(event["role"], (0, set()))

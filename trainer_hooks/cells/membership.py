@@ -96,7 +96,7 @@ class Membership(Fleet):
         self._save_stalled_at = -math.inf
         self._heals = itertools.count(1)
         self._slowest_heal_s = 0.0
-        #: By cell, the sets of nodes from which it has failed to link since its last heal.
+        #: By cell, the sets of nodes from which it has failed to link since its last heal. The latest failure is last.
         self._cannot_link: dict[int, set[frozenset[str]]] = {}
         self._is_outage = False  # Whether no pair of several cells could connect, and no cell has healed since.
         self._served: Counter[int] = Counter()
@@ -123,8 +123,8 @@ class Membership(Fleet):
         return self.those(State.READY)
 
     def leaving(self, cell: Cell, why: str) -> None:
-        if cell.cause is not None and cell.cause.kind in OF_LINKS:
-            self._cannot_link.setdefault(cell.index, set()).add(self._nodes_of(cell))
+        if cell.cause is not None and cell.cause.kind in OF_LINKS and cell.cause.may_be_gpu:
+            self._cannot_link[cell.index] = self._cannot_link.pop(cell.index, set()) | {self._nodes_of(cell)}
         if cell in self.members:
             self._abort(f"cell {cell.index} is dead: {why}")
         self.on_down(cell, why)
@@ -172,11 +172,22 @@ class Membership(Fleet):
             self.on_up(cell)
 
     def heal_replacements(self) -> None:
-        """Heal all empty cells in parallel, each from a different live cell. Call this only between steps."""
+        """Heal all empty cells in parallel, each from a different live cell. Call this only between steps.
+
+        A round in which every link fails is taken for an outage. It also counts for the waiting cells whose link has
+        failed before, so that an outage costs one probe however many cells are out.
+        """
         while (waiting := self.those(State.EMPTY)) and (sources := self.live):
             sources.sort(key=lambda cell: self._served[cell.index])
-            with self._waiting_for(waiting[: len(sources)]), Threads(len(waiting)) as pool:
+            turns = {index: turn for turn, index in enumerate(tuple(self._cannot_link))}
+            waiting.sort(key=lambda cell: turns.get(cell.index, -1))
+            with self._waiting_for(waiting), Threads(len(waiting)) as pool:
                 list(pool.map(self._heal, waiting, sources))
+            if all(cell.cause and cell.cause.kind is DeathKind.FAILED_HEAL for cell in waiting[: len(sources)]):
+                cause = DeathCause(DeathKind.FAILED_HEAL, "other cells could not link", Diagnosis(may_be_gpu=False))
+                for cell in self.those(State.EMPTY):
+                    if cell.index in turns:
+                        self.mark_dead(cell, cause)
 
     def _heal(self, cell: Cell, source: Cell) -> None:
         """Probe the link and transfer the state in a group of two, so that a failure does not break the quorum."""
@@ -210,7 +221,9 @@ class Membership(Fleet):
         cell.misses += 1
         stalled = source.alive and time.monotonic() - began > probe_limit_s(self.timeouts.collective_s)
         if stalled or cell.misses >= _TRIES:
-            self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause))
+            own, other = (diagnose(errors.get(one.index)) for one in (cell, source))
+            diagnosis = own._replace(may_be_gpu=own.may_be_gpu and other.may_be_gpu)
+            self.mark_dead(cell, DeathCause(DeathKind.FAILED_HEAL, cause, diagnosis))
 
     def _in_pair(
         self, pair: Sequence[Cell], call: Callable[[int, Any, int], Any]
@@ -295,7 +308,7 @@ class Membership(Fleet):
             if not own and len(live) > 1:
                 failures = self._isolate(failures, cause)
             elif failures >= _TRIES and all(cell.alive for cell in live) and not is_interrupted(errors[first]):
-                self.mark_dead(self.cells[first], DeathCause(DeathKind.EXCEPTION, cause))
+                self.mark_dead(self.cells[first], DeathCause(DeathKind.EXCEPTION, cause, diagnose(errors[first])))
 
     def _log_quorum(self) -> None:
         inexact = self.wait and len(self.members) < len(self.cells)

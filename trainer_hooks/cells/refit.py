@@ -6,7 +6,7 @@ import itertools
 import os
 import time
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,8 +14,9 @@ from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.generation import Generation
 from megatron_rollout.threads import Threads
 from trainer_hooks.cells.quorum import NoLiveCells
+from trainer_hooks.cells.supervision.calls import finished_calls, outcome
 from trainer_hooks.cells.supervision.fleet import Cell
-from trainer_hooks.cells.supervision.health import DeathKind, answers_of, death_of, first_line
+from trainer_hooks.cells.supervision.health import DeathKind, death_of, first_line
 from trainer_hooks.cells.train_group import TrainGroup
 
 # Ranks have this many seconds to return after their transfer times out or is aborted.
@@ -52,6 +53,29 @@ def pairing(rollout_cells: Iterable[int], live: Sequence[int], trainer_cells: in
         owner = live[bisect_left(live, cell % trainer_cells) % len(live)]
         pairs.setdefault(owner, []).append(cell)
     return pairs
+
+
+def _errors(calls: Calls, deadline: float, abort: Callable[[Member, str], None]) -> list[tuple[Member, Exception]]:
+    """Wait for the calls. At the first error or at the deadline, abort the others and give them `GRACE_S` to return."""
+    waiting = {call: member for (member, _), call in calls.items()}
+    errors: list[tuple[Member, Exception]] = []
+
+    def receive(until: float) -> bool:
+        done = finished_calls(list(waiting), until - time.monotonic()) if waiting else []
+        answers = [(waiting.pop(call), outcome(call)) for call in done]
+        errors.extend((member, answer) for member, answer in answers if isinstance(answer, Exception))
+        return bool(done)
+
+    while not errors and receive(deadline):
+        pass
+    if errors:
+        abort(errors[0][0], first_line(errors[0][1]))
+    elif waiting:
+        abort(next(iter(waiting.values())), "it had not answered at the deadline")
+    deadline = time.monotonic() + GRACE_S
+    while receive(deadline):
+        pass
+    return errors + [(member, TimeoutError("it did not answer")) for member in waiting.values()]
 
 
 @dataclass
@@ -105,18 +129,17 @@ class WeightSync:
         members: list[Member] = [trainer, *targets]
         name, joined = self._groups.pop(trainer.index, ("", []))
 
-        def free(failed: tuple[Member, int], cause: str) -> None:
-            side = "trainer" if failed[0] is trainer else "rollout"
+        def free(failed: Member, cause: str) -> None:
+            side = "trainer" if failed is trainer else "rollout"
             for member in members:
                 for actor in member.actors:
-                    actor.abort_refit.remote(name, f"{side} cell {failed[0].index}: {cause}")
+                    actor.abort_refit.remote(name, f"{side} cell {failed.index}: {cause}")
 
         def errors_of(calls: Calls) -> dict[Member, Exception]:
             errors: dict[Member, Exception] = {}
-            for (cell, _), answer in answers_of(calls, deadline, free, grace_s=GRACE_S).items():
-                if isinstance(answer, Exception):
-                    errors.setdefault(cell, answer)
-                    self._report_death(cell, answer)
+            for member, error in _errors(calls, deadline, free):
+                errors.setdefault(member, error)
+                self._report_death(member, error)
             return errors
 
         errors: dict[Member, Exception] = {}

@@ -237,7 +237,9 @@ class TrainGroup(Membership):
             done, attempt = attempt, self.arbiter.begin(following, *quorum) if following else attempt
             votes, causes = self._ask(members, True, following)
             finished = self._applied(done, votes, causes, last=following is None)
-            extra = {} if gradient is None else {"gradient": list(gradient)}
+            extra: dict[str, Any] = {} if gradient is None else {"gradient": list(gradient)}
+            if self.wait and self._rotation % len(members):
+                extra["inexact"] = True
             everything = [sample for trained in samples.values() for sample in trained]
             self.log.append("committed", **done.to_dict(), samples=everything, **extra)
         answers = self.work(finished, lambda _, actor: running[actor], self.timeouts.progress_s, again=last_result)

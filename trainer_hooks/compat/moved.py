@@ -91,6 +91,7 @@ NAMES = moved_names(
     cells.ranks.state -> cells.ranks.state_transfer: receive_state send_state
     cells.refit -> cells.supervision.rollout_fleet: RolloutFleet
     cells.supervision.fleet -> compat.frozen.recovery: Restarts
+    cells.supervision.health -> compat.frozen.answers: answers_of
     cells.supervision.restarts -> compat.frozen.recovery: Restarts
     chaos -> chaos.cli: BuiltIn KILLS REWARD_BAND chosen curve_distance heals long_run main random_kills show
     chaos.slime -> chaos.slime: host_trials=framework_trials

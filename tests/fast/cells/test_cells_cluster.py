@@ -359,7 +359,7 @@ def test_wait_outlasts_the_restarts_and_the_audit_says_when_it_has_ended(tmp_pat
         group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
         train(group, log, 0, batches(1, 4))
         assert len(logged(log, "cell_given_up")) == 3 and logged(log, "attempt", "cells") == [([0, 1],)]
-        assert "inexact_quorums" not in audit(read_events(log.path), unfinished=True).counts
+        assert "inexact" not in audit(read_events(log.path), unfinished=True).counts
         group.build = fail_with("the model directory cannot be read")
         group.timeouts = replace(PATIENT, start_s=0.3)
         group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
@@ -432,6 +432,36 @@ def test_an_outage_during_a_replacement_excludes_nothing_and_the_cell_is_retried
         wait_for(lambda: group.cells[1].alive)
         train(group, log, 0, batches(1, 4))
         assert len(group.members) == 2 and group.restarts[1].at_steps == []
+
+
+def test_a_programs_own_hardware_still_hears_of_a_cell_that_keeps_crashing(tmp_path):
+    hardware, restarts = FakeHardware(), RestartPolicy(max_restarts=1, backoff_s=0.0)
+    hardware.readmit = hardware.missing.discard
+    with group_of(2, tmp_path / "log", hardware=hardware, restarts=restarts) as (group, log):
+        for _ in range(2):
+            whole(group)
+            group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
+        assert hardware.missing == {1} and logged(log, "gpus_excluded", "cell") == [(1,)]
+        group.resume(1)
+        assert not hardware.missing
+
+
+def test_with_wait_a_commit_on_rotated_shares_is_logged_as_inexact(tmp_path):
+    with group_of(3, tmp_path / "log", wait=True) as (group, log):
+        worker = group.cells[1].actors[0].worker
+        steps = iter([fail_with("it passes"), fail_with("it passes"), worker._step])
+        worker._step = lambda *given: next(steps)(*given)
+        train(group, log, 0, batches(1, 6))
+        assert logged(log, "committed", "inexact") == [(True,)] and len(group.live) == 3
+
+
+def test_a_heal_that_runs_out_of_memory_says_nothing_about_the_gpus(tmp_path):
+    with group_of(2, tmp_path / "log", restarts=RestartPolicy(backoff_s=600.0)) as (group, _):
+        group.cells[0].actors[0].worker.state = fail_with("CUDA out of memory")
+        group.mark_dead(group.cells[1], DeathCause(DeathKind.EXIT))
+        wait_for(lambda: group.cells[1].alive)
+        group.heal_replacements()
+        assert group.cells[1].cause.kind is DeathKind.FAILED_HEAL and not group.cells[1].suspect
 
 
 def test_crashes_alone_exclude_nothing(tmp_path):

@@ -119,6 +119,19 @@ def test_a_cell_that_keeps_failing_leaves_a_node_then_all_and_then_stays(four_no
     assert sum("probably software" in message for message in caplog.messages) == 1
 
 
+def test_roles_that_share_gpus_share_a_request_until_neither_wants_it(four_nodes, relocation, monkeypatch):
+    table = SlotTable(four_nodes, 8)
+    monkeypatch.setattr(ray.util, "placement_group_table", lambda group: {"bundles_to_node_id": {}})
+    monkeypatch.setattr(ray.util, "remove_placement_group", removed := mock.Mock())
+    monkeypatch.setattr(ray.util, "placement_group", requested := mock.Mock(wraps=ray.util.placement_group))
+    roles = [{**CELL, "role": role} for role in ("actor", "critic")]
+    for named in roles * 2:
+        relocation.move(named, table, table.span(0), table.of_cell(0))
+    for count, named in enumerate(roles):
+        relocation.note_useful_work(named, still_wants_spare=False)
+        assert (requested.call_count, removed.call_count) == (1, count)
+
+
 def test_a_cell_that_another_role_has_moved_does_not_move_again(four_nodes, relocation):
     table = SlotTable(four_nodes, 8)
     actor = SharedHardware(table, {0: table.of_cell(0)})

@@ -1,11 +1,14 @@
 """Errors are classified from their whole text. Each message of the table is real, and names its source."""
 
+import pickle
+from concurrent.futures import Future
+
 import pytest
 import torch
 from ray.exceptions import RayTaskError
 
 from trainer_hooks.cells.quorum import Vote
-from trainer_hooks.cells.ranks.link import GroupError
+from trainer_hooks.cells.ranks.link import GlooLink, GroupError
 from trainer_hooks.cells.supervision.calls import blame
 from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 from trainer_hooks.cells.supervision.health import DeathKind, first_line
@@ -92,6 +95,17 @@ def test_real_messages_are_classified_also_behind_ray_and_other_errors(source, e
 )
 def test_the_type_decides_for_new_wordings_and_for_quotations(error, diagnosis):
     assert diagnose(error) == diagnosis
+
+
+@pytest.mark.parametrize(
+    ("last_error", "diagnosis"),
+    [("Cuda failure 2 'out of memory'", LOST_CONTEXT_ON_ANY_GPU), ("Cuda failure 999 'unknown error'", Diagnosis())],
+)
+def test_the_error_of_a_link_carries_only_a_cause_that_no_peer_can_have(last_error, diagnosis):
+    (operation := Future()).set_exception(nccl(last_error))
+    with pytest.raises(GroupError) as caught:
+        GlooLink("link", 0, 2, "127.0.0.1").wait(operation, "the all-reduce", 1.0)
+    assert diagnose(pickle.loads(pickle.dumps(caught.value))) == diagnosis
 
 
 def test_the_logged_line_keeps_the_cause_that_nccl_names_last():

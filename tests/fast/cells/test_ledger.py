@@ -71,6 +71,22 @@ def test_a_verdict_is_withdrawn_when_the_failures_follow_the_cell():
     assert ledger.verdict(OWNER, place("a")) is None
 
 
+def test_a_return_to_a_place_keeps_its_verdict():
+    ledger = Ledger([entry(0, "a", "serving"), *crashes("a", range(300, 2100, 300)), entry(1900, "b", "serving")])
+    ledger.see(entry(1900, "a", "stopped"))
+    for event in (entry(9 * HOUR, "b", "stopped"), entry(9 * HOUR, "a", "serving")):
+        ledger.see(event)
+    assert [verdict.gpus for verdict in ledger.revisions(OWNER)[0]] == [place("a")]
+
+
+def test_an_exclusion_is_listed_until_all_its_gpus_are_cleared():
+    named = dict(side="trainer", cell=0, gpus="", cause="", chance=0.0, places=[["a", 0], ["b", 0]])
+    ledger = Ledger([Event(0, 0.0, "gpus_excluded", named), entry(1, "a", "cleared")])
+    assert len(ledger.exclusions) == 1 and ledger.revisions(OWNER) == ([], place("b"))
+    ledger.see(entry(2, "b", "cleared"))
+    assert ledger.exclusions == []
+
+
 def test_failures_that_other_cells_share_are_no_evidence():
     times = range(300, 2100, 300)
     events = [entry(0, "a", "serving"), entry(0, "z", "serving", 1), *crashes("a", times), *crashes("z", times, 1)]

@@ -22,6 +22,7 @@ from torch.distributed.distributed_c10d import AllreduceOptions
 
 from megatron_rollout.distributed.cross_world import end_waits
 from megatron_rollout.distributed.nccl import NcclCommunicator
+from trainer_hooks.cells.supervision.diagnosis import Diagnosis, diagnose
 
 #: How long a backend may take to release its resources after the link has ended.
 _RELEASE_S = 5.0
@@ -35,6 +36,9 @@ _GLOO_TIMEOUT = timedelta(days=7)
 
 class GroupError(RuntimeError):
     """A cross-cell operation failed. Its output is undefined, so recompute the input instead of reducing it again."""
+
+    #: That of this rank's own error. The text may quote the error of another cell.
+    diagnosis = Diagnosis()
 
 
 class Link(ABC):
@@ -54,11 +58,14 @@ class Link(ABC):
         self._end: Future[Any] = Future()  # Holds the reason.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"cross-cell {name}")
         self._last_used = float("-inf")
+        self._diagnosis = Diagnosis()
 
     def check(self) -> None:
         """Raise GroupError if the link has ended."""
         if self._end.done():
-            raise GroupError(f"{self.name}: {self._end.result()}")
+            error = GroupError(f"{self.name}: {self._end.result()}")
+            error.diagnosis = self._diagnosis
+            raise error
 
     def submit(self, call: Callable[..., None], *arguments: Any) -> Future[None]:
         """Run `call` on the link's thread, after all earlier calls."""
@@ -72,6 +79,8 @@ class Link(ABC):
             left = deadline - time.monotonic()
             done = operation in wait((operation, self._end), min(left, _CHECK_S), FIRST_COMPLETED).done
             if (cause := operation.exception() if done else self._backend_error()) is not None:
+                if (found := diagnose(cause)).proves_gpu_faulty or not found.may_be_gpu:  # A peer can cause the others.
+                    self._diagnosis = found
                 self.end(f"{what} failed: {cause}")
             self.check()
             self._last_used = time.monotonic()

@@ -36,8 +36,8 @@ def diagnose(error: BaseException | None) -> Diagnosis:
     while error is not None:
         error = getattr(error, "cause", None) or error  # Ray wraps a remote error.
         kind = type(error).__name__
-        if kind == "GroupError":  # It may quote the error of another cell.
-            break
+        if isinstance(carried := getattr(error, "diagnosis", None), Diagnosis):
+            return carried
         if kind.endswith("MemoryError"):
             return Diagnosis(may_be_gpu=False)
         for pattern, diagnosis in _MESSAGES.items() if kind in _LIBRARY_ERRORS else ():

@@ -426,9 +426,8 @@ class Fleet:
         slots = table.get(span.start, len(span))
         if slots is None or place_of(slots) != place_of(cell.failed_on):
             return slots is not None
-        return cell.retry_at == math.inf and not self._relocation.avoids(
-            slots
-        )  # Another role has lifted the exclusion.
+        # An operator may have lifted the exclusion through another role's cell.
+        return cell.retry_at == math.inf and not self._relocation.avoids(slots)
 
     def close(self) -> None:
         """Stop monitoring and replacing cells."""

@@ -27,6 +27,8 @@ class _Request(NamedTuple):
     table: SlotTable
     slots: list[Slot]
     time: float
+    #: The GPUs that it replaces. The cells and servers that share them also share the request.
+    instead_of: list[Slot]
 
 
 class Relocation:
@@ -74,19 +76,23 @@ class Relocation:
 
     def note_useful_work(self, named: Named, *, still_wants_spare: bool) -> None:
         """Revise the verdicts on a cell's places, because their control has grown."""
-        owner, ledger = owner_of(named), self.ledger
         with self._lock:
             if not still_wants_spare:
-                self._withdraw(owner)
-            ledger.now = time.time()
-            for place, record in list(ledger.records[owner].items()):
-                verdict = ledger.verdict(owner, place)
-                if verdict is not None and ledger.excluded.isdisjoint(verdict.gpus):
-                    gpus = _name([self._slots[gpu] for gpu in sorted(verdict.gpus, key=str) if gpu in self._slots])
-                    self.exclude(named, verdict.gpus, gpus or record.gpus, verdict.evidence, chance=verdict.chance)
-                elif verdict is None and (cleared := ledger.named_by(owner) & place - ledger.proved):
-                    logger.warning("The failures on %s no longer stand out, so the run may use it again.", record.gpus)
-                    self._append("place", named, cleared, gpus=record.gpus, outcome="cleared")
+                self._withdraw(owner_of(named))
+            self.ledger.now = time.time()
+            verdicts, cleared = self.ledger.revisions(owner_of(named))
+            for gpus, chance, evidence in verdicts:
+                if new := gpus - self.ledger.excluded:  # Places may overlap.
+                    self.exclude(named, new, self._describe(new), evidence, chance=chance)
+            if cleared:
+                name = self._describe(cleared)
+                logger.warning("The failures on %s no longer stand out, so the run may use it again.", name)
+                self._append("place", named, cleared, gpus=name, outcome="cleared")
+
+    def _describe(self, gpus: Place) -> str:
+        if gpus <= self._slots.keys():
+            return _name([self._slots[gpu] for gpu in sorted(gpus, key=str)])
+        return self.ledger.name_of(gpus)  # Only an earlier driver has used them.
 
     def move(
         self, named: Named, table: SlotTable, span: range, failed_on: Sequence[Slot], ranks: Sequence[int] | None = None
@@ -99,13 +105,13 @@ class Relocation:
             ranks: The ranks that the failure names. If given, the first move may leave only the suspect nodes.
         """
         owner, ledger = owner_of(named), self.ledger
-        slots = table.slots
-        place = place_of(slots[span.start : span.stop])
-        is_there = place_of(failed_on) <= place
-        must_leave = not ledger.proved.isdisjoint(place)
-        if not (all(slots[index].node for index in span) and (is_there or must_leave)):
-            return
         with self._lock:
+            slots = table.slots
+            place = place_of(slots[span.start : span.stop])
+            is_there = place_of(failed_on) <= place
+            must_leave = not ledger.proved.isdisjoint(place)
+            if not (all(slots[index].node for index in span) and (is_there or must_leave)):
+                return
             ledger.now = time.time()
             tried = [other for other in ledger.tried_in_vain(owner) if other != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
@@ -139,12 +145,16 @@ class Relocation:
                     ranked.append((self.ledger.rank(place), slots))
         (is_doubtful, _), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
         if is_doubtful and may_request:
-            if owner not in self._requests or len(self._requests[owner].slots) != len(like):
+            request = next((one for one in self._requests.values() if one.instead_of == like), None)
+            if request is None or request is not self._requests.get(owner):
                 self._withdraw(owner)
-                self._requests[owner] = _Request(table, table.reserve(like), time.monotonic())
-            if is_placed(self._requests[owner].slots):
-                return self._requests.pop(owner).slots
-            if time.monotonic() < self._requests[owner].time + _PATIENCE_S:
+                request = self._requests[owner] = request or _Request(
+                    table, table.reserve(like), time.monotonic(), like
+                )
+            if is_placed(request.slots):
+                self._requests = {other: one for other, one in self._requests.items() if one is not request}
+                return request.slots
+            if time.monotonic() < request.time + _PATIENCE_S:
                 return None
         if best is not None:
             self._withdraw(owner)
@@ -152,8 +162,11 @@ class Relocation:
         return best
 
     def _withdraw(self, owner: Owner) -> None:
-        if request := self._requests.pop(owner, None):
-            request.table.release(request.slots)
+        with self._lock:
+            if (request := self._requests.pop(owner, None)) and all(
+                one is not request for one in self._requests.values()
+            ):
+                request.table.release(request.slots)
 
 
 def _name(slots: Sequence[Slot]) -> str:

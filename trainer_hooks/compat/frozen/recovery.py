@@ -171,19 +171,29 @@ class FleetMembers:
 def follow_own_exclusions(fleet: Fleet, given: Mapping[str, Any]) -> None:
     """Let a program's own `Hardware` hear of faulty GPUs through `exclude`, and resume the cell when a spare arrives."""
     hardware: Any = fleet.hardware
-    report, launch_due = fleet._report_proof, fleet.launch_due
+    give_up, resume, launch_due = fleet._give_up, fleet.resume, fleet.launch_due
     awaiting: set[int] = set()
 
-    def report_proof(cell: Cell, slots: Sequence[Slot]) -> None:
-        report(cell, slots)
-        if hardware.exclude_nodes(cell.index, cell.faulty_ranks) or hardware.exclude(cell.index):
+    def give_up_and_exclude(cell: Cell, delay_s: float) -> None:
+        keeps_crashing = bool(cell.suspect and cell.ready_at and fleet.replaces and not cell.faulty_ranks)
+        is_faulty = keeps_crashing or cell.faulty_ranks or hardware.known_faulty(cell.index)
+        if is_faulty and (hardware.exclude_nodes(cell.index, cell.faulty_ranks) or hardware.exclude(cell.index)):
             awaiting.add(cell.index)
+            delay_s = math.inf
+            if keeps_crashing:
+                FleetMembers.report_exclusion(fleet, cell, fleet.describe(cell), cell.failed_on, str(cell.cause))
+        give_up(cell, delay_s)
+
+    def readmit_and_resume(index: int) -> None:
+        with fleet.changed:
+            resume(index)
+            awaiting.discard(index)
+            hardware.readmit(index)
 
     def resume_and_launch() -> None:
         for cell in fleet.those(State.GIVEN_UP) if fleet.replaces else ():
             if cell.index in awaiting and hardware.available(cell.index):
-                awaiting.remove(cell.index)
                 fleet.resume(cell.index)
         launch_due()
 
-    vars(fleet).update(_report_proof=report_proof, launch_due=resume_and_launch)
+    vars(fleet).update(_give_up=give_up_and_exclude, resume=readmit_and_resume, launch_due=resume_and_launch)

@@ -150,7 +150,9 @@ class ServerPool:
         self.control.end_update(version)
         for server in self.engines() if self._places else ():
             if server.handle is not None:
-                self._relocation.note_useful_work(self._last[server.number][1], still_wants_spare=server.has_failed)
+                slots, named = self._last[server.number]
+                wants_spare = server.has_failed or self._relocation.avoids(slots)
+                self._relocation.note_useful_work(named, still_wants_spare=wants_spare)
 
     def _follow_hardware(self, force: bool) -> None:
         if (table := self._slots) is None or self._args.rollout_external:

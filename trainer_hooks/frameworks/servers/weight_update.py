@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import ray
 
 from megatron_rollout.refit.checksums import combined
+from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.fleet import Cell
 from trainer_hooks.cells.supervision.health import DeathCause, DeathKind, first_line
 from trainer_hooks.cells.train_group import TrainGroup
@@ -89,6 +90,7 @@ class WeightUpdate:
         #: The cells whose servers have received the current update, and those that failed in the last try.
         self._done: set[Cell] = set()
         self._failing: Assignment = {}
+        self._errors: dict[int, Exception] = {}
         #: Each cell's incarnation and servers in its last update, or None if that failed.
         self._connections: dict[int, list[tuple[int, str]] | None] = {}
 
@@ -135,7 +137,7 @@ class WeightUpdate:
             self._connections.update(dict.fromkeys(cell.index for cell in changed))
             return error
         due = {cell: own for cell, own in assigned.items() if cell not in self._done}
-        failed = self._send(due, reconnect=changed is None or bool(changed))
+        self._errors = failed = self._send(due, reconnect=changed is None or bool(changed))
         self._done.update(cell for cell in due if cell.index not in failed)
         numbers = {cell: {one.number for one in own} for cell, own in due.items() if cell.index in failed}
         self._failing = {cell: [one for one in servers if one.number in own] for cell, own in numbers.items()}
@@ -233,7 +235,10 @@ class WeightUpdate:
         for number, failure in errors.items():
             self._pool.drop(number, failure)
         for cell in self._failing if working and not errors else ():
-            self._cells.mark_dead(cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(error)}"))
+            own = self._errors[cell.index]
+            self._cells.mark_dead(
+                cell, DeathCause(DeathKind.EXCEPTION, f"sending weights: {first_line(own)}", diagnose(own))
+            )
         return bool(errors or (self._failing and working))
 
     def _send_alone(self, sender: Cell, server: RolloutServer) -> Exception | None:

@@ -38,6 +38,7 @@ class PlacementGroup:
         self.strategy = strategy
         #: (node, GPU index) by bundle.
         self.places = {}
+        self.is_due = False
 
 
 class Worker(Process):
@@ -184,7 +185,7 @@ class Cluster:
 
     def _place(self):
         """Place the missing bundles of each group, all at once."""
-        for group in self._groups:
+        for group in (group for group in self._groups if group.is_due):
             missing = [bundle for bundle in range(len(group.bundle_specs)) if bundle not in group.places]
             listed = [node for node in self.machines if node.is_listed] if missing else []
             if group.strategy == "STRICT_PACK":  # Ray takes the node with the most room.
@@ -196,9 +197,18 @@ class Cluster:
                     node.reserved.add(gpu)
 
     def placement_group(self, bundles, strategy="PACK"):
-        self._groups.append(PlacementGroup(next(self.numbers), bundles, strategy))
-        self._place()
-        return self._groups[-1]
+        """As in Ray, a request for spares is not placed at once."""
+
+        def place():
+            group.is_due = True
+            self._place()
+
+        self._groups.append(group := PlacementGroup(next(self.numbers), bundles, strategy))
+        if len(self._groups) == 1:
+            place()
+        else:
+            kernel.current.later(1.0, place)
+        return group
 
     def remove_placement_group(self, group):
         self._groups.remove(group)

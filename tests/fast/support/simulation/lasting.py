@@ -63,6 +63,8 @@ COMMON = {
     "fabric-30-min": _common("fabric_stalls", 0.5, cells=4, spares=0),
     "fabric-60-min": _common("fabric_stalls", 1, cells=4, spares=0),
     "fabric-2-hours-8-cells": _common("fabric_stalls", 2, cells=8, spares=0),
+    "fabric-2-hours-16-cells": _common("fabric_stalls", 2, cells=16, spares=0, step_s=10.0),
+    "fabric-2-hours-64-cells": _common("fabric_stalls", 2, cells=64, spares=0, step_s=2.0),
     "fabric-errors-45-min-a-spare": _common("fabric_fails", 0.75, cells=4, spares=1),
     "fabric-errors-90-min-a-spare": _common("fabric_fails", 1.5, cells=4, spares=1),
     "fabric-3-hours-a-spare": _common("fabric_stalls", 3, spares=1),

@@ -35,6 +35,7 @@ class RecoveryRules:
         self._fault_ends = math.inf
         self._period_s = 0.0
         self._try_s = 0.0
+        self._probes_at = []
         self._trained_at = None
         self.note_operator()
         self.note_driver(resumes=False)
@@ -108,11 +109,20 @@ class RecoveryRules:
                 self._stays["trainer", cell.index][-1].in_a_row = 0
         elif event.kind == "quorum" and self.plan.options["on_cell_failure"] == "wait":
             self._check_wait(event)
+        elif event.kind == "heal_failed" and self.plan.cause == "fabric_stalls":
+            self._check_probes()
         elif event.kind == "refit":
             self._violate_if(event["version"] <= self._earlier_versions, "a restart reuses a weight version")
             self._versions_sent = event["version"] if is_written() else self._versions_sent
         elif event.kind == "gpus_excluded" and self.plan.cause in FOLLOWING:
             self._check_control(owner, set(map(tuple, event["places"])))
+
+    def _check_probes(self):
+        """Each failed round of probes has stopped the run for 30 s. A cell that starts late may add one to a try."""
+        if not self._probes_at or kernel.now() > self._probes_at[-1] + 29.0:
+            self._probes_at.append(kernel.now())
+        allowed_s = 120.0 + 0.25 * (kernel.now() - self._probes_at[0])
+        self._violate_if(30.0 * len(self._probes_at) > allowed_s, "the probes take more than a quarter of an outage")
 
     def _check_wait(self, quorum):
         missing = set(range(self.plan.cells)) - {cell for cell, _ in quorum["members"]}
