@@ -10,6 +10,7 @@ import importlib
 import shlex
 import sys
 from argparse import Namespace
+from types import SimpleNamespace
 from typing import Any
 
 from megatron_rollout.config import ConfigError
@@ -19,15 +20,22 @@ from trainer_hooks.frameworks.miles.options import check_trainer_cells, engine_c
 from trainer_hooks.frameworks.miles.version import has_rollout_manager, is_package, is_v0_2
 from trainer_hooks.frameworks.miles.worker_manager.auth import authorize_workers
 from trainer_hooks.frameworks.servers.process import server_command
+from trainer_hooks.frameworks.servers.router import extend_retries
 
 #: The tested development commit: the head of pull request 2542 of radixark/miles.
 TESTED = "688cf82b942b"
 #: Release v0.1.0, the package miles-rl, and a merge commit with the same files as `TESTED`.
 ALSO_TESTED = ("78527b9102b3", "miles 0.0.2", "14aca060a193")
+#: The modules that the development version runs as commands, and our replacements.
+_PROXIES = {
+    "miles.router.router": "trainer_hooks.frameworks.miles.router",
+    "miles.rollout.session.server": "trainer_hooks.frameworks.miles.sessions",
+}
 
 
 def use_servers(args: Namespace) -> None:
     """Make Miles start Megatron servers. Raise ImportError or PatchError for an unsupported version."""
+    extend_retries(args)
     if has_rollout_manager():
         importlib.import_module("trainer_hooks.frameworks.miles.rollout_manager.servers").use_servers()
     else:
@@ -49,6 +57,11 @@ def _use_servers_as_workers(command: list[str]) -> None:
     actor = "trainer_hooks.frameworks.miles.worker_manager.weights.Actor"
     patch(inference, "INFERENCE_CONTROLLER_WORKER_CLASS", controller, reason="Find dead servers around weight updates.")
     patch(train._TRAINER_ACTOR_CLASSES, "megatron", actor, reason="Survive a server's death in a weight update.")
+
+    def join(words: list[str]) -> str:
+        return shlex.join(_PROXIES.get(word, word) for word in words)
+
+    patch(inference, "shlex", SimpleNamespace(join=join), reason="Miles' router and session server survive a server.")
 
 
 def use_trainer_cells(args: Namespace) -> None:

@@ -300,7 +300,7 @@ def test_the_framework_can_still_be_passed_as_host():
 
 
 def test_miles_router_is_recognized_under_its_newer_option(checkpoints, caplog):
-    scoring = dict(opd_top_k_strategy="union", opd_topk_per_position=True)
+    scoring = dict(rollout_top_logprobs_num=4)
     assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="miles")) == [] and not caplog.text
     assert miles.problems(host_args(checkpoints["qwen3"], **scoring, router="sglang")) == []
     assert "--use-miles-router" in caplog.text

@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shlex
 import string
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -20,12 +22,15 @@ import pytest
 import torch
 import transformers
 from framework_runs import PYTHON
+from ray import cloudpickle
 
 from megatron_rollout.distributed.ports import bind_socket
 from trainer_hooks.chaos.testbed.job import make_job, options
 from trainer_hooks.chaos.testbed.no_gpu import framework_module
 from trainer_hooks.chaos.testbed.train_host import live_options, servers
 from trainer_hooks.frameworks.args import add_launcher_arguments
+from trainer_hooks.frameworks.servers.router_fields import check_router
+from trainer_hooks.miles import _use_servers_as_workers
 
 TOOL = {
     "type": "function",
@@ -94,13 +99,14 @@ def learn(checkpoint: Path) -> tuple[list[int], torch.Tensor]:
 
 
 @contextlib.contextmanager
-def serving(module: str, make_config: Callable[..., Any], args: Any, **settings: Any) -> Iterator[str]:
-    """Start one of Miles' own servers from its command line, and yield its URL."""
+def serving(spec: Any, module: str, **context: Any) -> Iterator[str]:
+    """Start one of Miles' own servers as its worker manager would, and yield its URL."""
     with bind_socket("127.0.0.1") as free:
         port = free.getsockname()[1]
-    config = make_config(args, host="127.0.0.1", port=port, **settings)
-    words = framework_module("utils.workers.argv_utils").config_to_argv(config)
-    process = subprocess.Popen([sys.executable, "-m", module, *words])
+    context |= dict(self_addrs={"primary": SimpleNamespace(host="127.0.0.1", port=port)}, cell_index=0)
+    words = shlex.split(cloudpickle.loads(cloudpickle.dumps(spec)).launch_command(SimpleNamespace(**context)))
+    assert words[1:3] == ["-m", f"trainer_hooks.frameworks.miles.{module}"]
+    process = subprocess.Popen(words)
     try:
         framework_module("utils.http_utils").wait_for_server_ready("127.0.0.1", port, process, timeout=120)
         yield f"http://127.0.0.1:{port}"
@@ -110,14 +116,19 @@ def serving(module: str, make_config: Callable[..., Any], args: Any, **settings:
 
 
 @contextlib.contextmanager
-def session_server(args: Any, engines: Sequence[str]) -> Iterator[str]:
-    """Start the session server with Miles' router, because sglang-router drops a chat's `input_ids`."""
-    router, session = framework_module("router.config"), framework_module("rollout.session.config")
-    with serving("miles.router.router", router.compute_miles_router_config, args) as url:
-        for engine in engines:
+def session_server(args: Any, engines: Sequence[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Start the session server and Miles' router with the launcher's commands. The router's first server is dead."""
+    inference, train = framework_module("ray.specs.inference"), framework_module("ray.specs.train")
+    for name in ("shlex", "compute_engine_launch_cmd", "INFERENCE_CONTROLLER_WORKER_CLASS"):
+        monkeypatch.setattr(inference, name, getattr(inference, name))
+    monkeypatch.setattr(train, "_TRAINER_ACTOR_CLASSES", dict(train._TRAINER_ACTOR_CLASSES))
+    _use_servers_as_workers([])
+    with serving(inference.specs_router(args)[0], "router") as url, bind_socket("127.0.0.1") as dead:
+        for engine in [f"http://127.0.0.1:{dead.getsockname()[1]}", *engines]:
             httpx.post(f"{url}/add_worker", params={"url": engine}).raise_for_status()
-        more = dict(instance_id="0", backend_url=url)
-        with serving("miles.rollout.session.server", session.compute_session_server_config, args, **more) as found:
+        check_router(args, SimpleNamespace(router_ip="127.0.0.1", router_port=httpx.URL(url).port))
+        routers = {inference.compute_router_pool_id(0): [{"primary": SimpleNamespace(addr=url)}]}
+        with serving(inference.spec_session_server(args), "sessions", spec_addrs=routers) as found:
             yield found
 
 
@@ -129,11 +140,11 @@ def test_an_agent_calls_a_tool_and_its_session_is_one_sample(tmp_path: Path, mon
     tokens, logprobs = learn(job / "hf")
     agentic = f"""--use-session-server --custom-agent-function-path {__name__}.agent --custom-rm-path {__name__}.reward
         --custom-generate-function-path miles.rollout.generate_hub.agentic_tool_call.generate
-        --rollout-temperature 0 --rollout-max-response-len 100 --num-gpus-per-node 3"""
+        --use-miles-router --rollout-temperature 0 --rollout-max-response-len 100 --num-gpus-per-node 3"""
     argv = ["train.py", *options(job, *live_options(job), *agentic.split(), generates=True)]
     monkeypatch.setattr(sys, "argv", argv)
     args = framework_module("utils.arguments").parse_args(add_launcher_arguments)
-    with servers(PYTHON, job / "hf") as engines, session_server(args, engines) as url:
+    with servers(PYTHON, job / "hf") as engines, session_server(args, engines, monkeypatch) as url:
         args.session_server_addrs = [url.removeprefix("http://")]
         framework_module("utils.http_utils").init_http_client(args)
         common = framework_module("rollout.inference_rollout.inference_rollout_common")

@@ -75,6 +75,8 @@ class Servers:
         )
         for name, function in replaced.items():
             monkeypatch.setattr(InferenceController, name, function)
+        probe = "trainer_hooks.frameworks.miles.worker_manager.controller.check_router"
+        monkeypatch.setattr(probe, lambda args, model: self.happened.append("router probed"))
         args, provider = SimpleNamespace(ft_components=ft_components), SimpleNamespace(stop_cells=self.stop_cells)
         self.controller = Controller(args, engine_provider=provider, router_providers=[])
         self.controller.servers = {"default": SimpleNamespace(server_cells=self.cells, remove_cell=self.remove_cell)}
@@ -120,7 +122,8 @@ def test_an_update_is_retried_if_a_server_dies(lives: str, monkeypatch: pytest.M
         asyncio.run(servers.controller.end_update_weights({"0": "", "1": ""}))
     assert (servers.start(), servers.happened) == ([lives], ["1 stopped"])
     asyncio.run(servers.controller.end_update_weights({"0": ""}))
-    assert servers.happened[1:] == ["0 ready"]
+    asyncio.run(servers.controller.end_update_weights({"0": ""}))
+    assert servers.happened[1:] == ["0 ready", "router probed", "0 ready"]
 
 
 def test_a_retried_update_keeps_the_old_actor(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -125,9 +125,6 @@ def _problems_with(args: argparse.Namespace, served_models: _ServedModels) -> li
         if (value := getattr(args, name, None)) not in (None, "ray"):
             found.append(f"--{name.replace('_', '-')} {value}: the launcher supports only Ray workers; use ray")
     found += [line for name, line in _REFUSED.items() if getattr(args, name, None)]
-    scores_student = getattr(args, "opd_top_k_strategy", None) in ("only-teacher", "union", "xor")
-    if scores_student and getattr(args, "opd_topk_per_position", False) and not _uses_miles_router(args):
-        logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     masks = hasattr(args, "rollout_sampling_logprobs_mode") and (args.rollout_top_p < 1 or args.rollout_top_k > 0)
     if (masks or getattr(args, "rollout_top_logprobs_num", 0)) and not _uses_miles_router(args):
         logger.warning(

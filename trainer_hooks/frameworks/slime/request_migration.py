@@ -9,7 +9,10 @@ its partial response, as in a partial rollout. That costs one prefill.
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
+import importlib.util
+import itertools
 import logging
 import random
 import threading
@@ -39,6 +42,8 @@ _POLL_S = 0.05
 #: Seconds between two polls of the partial responses: at least the first, and the second per running request.
 _SAVE_S = 1.0
 _SAVE_PER_REQUEST_S = 5e-4
+#: As many attempts as slime's `post` makes, a second apart.
+_ATTEMPTS = 60
 #: The sampling parameters that mean the same when a part of the response becomes prompt. Stop strings and penalties
 #: do not. A seed asks for samples that repeat, and a new prefill would round their logits differently.
 _CONTINUABLE = (
@@ -233,6 +238,31 @@ class RequestMigration:
                 self._http.post(f"{url}/abort_request", json={"rid": request.rid}).raise_for_status()
         except httpx.HTTPError as error:
             logger.warning("Could not migrate requests from the server at %s: %s", url, error)
+
+
+def retry_streams() -> None:
+    """Make slime's streaming rollout, which bypasses the retries of `post`, start a response again if it is cut off."""
+
+    async def generate_whole(args: Namespace, sample: Sample, sampling_params: dict[str, Any]) -> Any:
+        sample.status = sample.Status.PENDING
+        before = {name: copy.copy(value) for name, value in vars(sample).items()}
+        for attempt in itertools.count(1):
+            try:
+                if (await generate(args, sample, dict(sampling_params))).status != sample.Status.PENDING:
+                    return sample
+                raise httpx.ReadError("the stream ended before its response")
+            except httpx.HTTPError as error:
+                if attempt == _ATTEMPTS or (
+                    isinstance(error, httpx.HTTPStatusError) and error.response.is_client_error
+                ):
+                    raise
+            vars(sample).update({name: copy.copy(value) for name, value in before.items()})
+            await asyncio.sleep(1.0)
+
+    if importlib.util.find_spec(module := "slime.rollout.sglang_streaming_rollout"):
+        generate = patch(
+            module, "generate_streaming", generate_whole, reason="A dead server must not fail the rollout."
+        )
 
 
 def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:

@@ -7,11 +7,15 @@ from argparse import Namespace
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.auth import authorize_rollout_functions
+from trainer_hooks.frameworks.servers.router import extend_retries
+from trainer_hooks.frameworks.servers.router_fields import check_router
+from trainer_hooks.frameworks.slime.request_migration import retry_streams
 
 
 def adapt_options(args: Namespace) -> None:
     """Set the SGLang options that slime's trainer and rollout functions read themselves."""
     args.sglang_ep_size = 1  # Otherwise a colocated trainer sends each rank only its EP shard of the experts.
+    extend_retries(args)
     if args.deterministic:  # This makes slime send a seed with each request.
         args.sglang_enable_deterministic_inference = True
 
@@ -30,5 +34,8 @@ def with_megatron_servers(owner: type) -> type:
             args = getattr(self, "args", None)
             authorize_rollout_functions(args)
             check_engines([engine for model in self.servers.values() for engine in model.engines], args)
+            retry_streams()
+            if args is not None and self.servers:
+                check_router(args, next(iter(self.servers.values())))
 
     return WithMegatronServers

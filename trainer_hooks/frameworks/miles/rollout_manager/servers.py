@@ -17,6 +17,7 @@ from trainer_hooks.frameworks.miles.version import is_package
 from trainer_hooks.frameworks.server_protocols import RolloutManager
 from trainer_hooks.frameworks.servers.actors import probe_generation
 from trainer_hooks.frameworks.servers.process import Server, ServerActor, start_server
+from trainer_hooks.frameworks.servers.router_fields import check_router
 from trainer_hooks.frameworks.trainer_protocols import Placement
 
 require(
@@ -64,6 +65,7 @@ def prepare_manager(args: Namespace) -> None:
         patch("miles.ray.rollout", "SGLangEngine", MilesServerActor, reason="Start Megatron servers in miles-rl.")
     else:
         patch("miles.ray.rollout.server_group", "SGLangEngine", MilesServerActor, reason="Start Megatron servers.")
+    _replace_proxies(args)
     use_engine_spares("miles.ray.rollout" if is_package() else "miles.ray.rollout.server_group", args)
     authorize_rollout_functions(args)
 
@@ -78,6 +80,20 @@ def prepare_manager(args: Namespace) -> None:
     original = patch(httpx.AsyncClient, "send", send, reason="Miles ends the run if it cannot abort on a dead server.")
 
 
+def _replace_proxies(args: Namespace) -> None:
+    starter = "miles.ray.rollout.router_manager"  # miles-rl has none, and imports these functions when it calls them.
+    if args.use_miles_router:
+        from trainer_hooks.frameworks.miles.router import router, run_router
+
+        owner, name = (router, "run_router") if is_package() else (starter, "run_miles_router")
+        patch(owner, name, run_router, reason="Miles' router tries the other servers if one has died.")
+    if args.use_session_server:
+        from trainer_hooks.frameworks.miles.sessions import run_session_server, upstream
+
+        owner = upstream if is_package() else starter
+        patch(owner, "run_session_server", run_session_server, reason="Miles' session server repeats a failed turn.")
+
+
 def stop_dead_engines(manager: RolloutManager) -> None:
     """Run the health checks now, so that a server that died during training is replaced before the weight update."""
     manager.health_monitoring_pause()
@@ -89,6 +105,8 @@ def _with_megatron_servers(base: type) -> type:
         def __init__(self, args: Namespace, pg: Placement) -> None:
             prepare_manager(args)
             super().__init__(args, pg)
+            if self.servers:
+                check_router(args, next(iter(self.servers.values())))
 
     class SyncManager(Manager):
         def recover_updatable_engines(self) -> Any:

@@ -13,6 +13,7 @@ from miles.ray.rollout.inference_controller import InferenceController
 
 from trainer_hooks.frameworks.checkpoints.restart import NoLiveEngines
 from trainer_hooks.frameworks.servers.process import check_backend, listens, one_ends
+from trainer_hooks.frameworks.servers.router_fields import check_router
 
 #: Seconds that Miles itself waits for its servers.
 _RESTART_S = 3600.0
@@ -42,6 +43,8 @@ class CheckingController(InferenceController):
 class Controller(CheckingController):
     """Also removes dead servers. Miles polls only every ten seconds, and its trainer fails on an unresponsive one."""
 
+    _router_checked = False
+
     async def start_update_weights(self, model_id: str | None = None) -> Any:
         """Drop dead servers and start a weight update. Raise RuntimeError if none is left or will restart."""
         await self._remove_dead()
@@ -56,6 +59,9 @@ class Controller(CheckingController):
         await super().end_update_weights({} if died else snapshot_cell_id_to_hashes)
         if died:
             raise placement_group._RetryableWeightUpdateError(f"{', '.join(died)} died while the servers got weights")
+        if not self._router_checked:  # Servers register with the router after their first update.
+            self._router_checked = True
+            await asyncio.to_thread(check_router, self.args, next(iter(self.servers.values())))
 
     async def wait_expected_num_cells(self, **options: object) -> None:
         """Wait only at startup. Later the run continues with the surviving servers."""

@@ -1,0 +1,73 @@
+"""Miles' session server, changed to repeat a turn that the servers have failed. It can be run as a module.
+
+Miles swallows an agent's exception and trains on the earlier turns. So a session with a turn that never got its reply is
+reported as empty here, which makes Miles abort the sample.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import re
+import time
+from typing import Any
+
+import httpx
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from megatron_rollout.patches import patch
+from trainer_hooks.frameworks.miles.version import is_package
+
+#: Seconds for which a turn is repeated while no server is left (503), and after other errors of a router or a server.
+_NO_SERVER_S, _ERROR_S = 3600.0, 60.0
+upstream: Any = importlib.import_module(f"miles.rollout.session.{'session_server' if is_package() else 'server'}")
+_run_session_server = upstream.run_session_server
+
+
+class RetryingSessionServer(upstream.SessionServer):
+    def __init__(self, *given: object) -> None:
+        super().__init__(*given)
+        self._failed_turns: dict[str, set[object]] = {}
+        self.app.add_middleware(self._emptying_failed_sessions)
+
+    async def do_proxy(self, request: Any, path: str, **named: Any) -> Any:
+        """Forward a turn until it is answered, its session has ended, or the time is up."""
+        session = request.path_params["session_id"] if is_package() else named["headers"]["X-SMG-Routing-Key"]
+        result = await super().do_proxy(request, path, **named)
+        if result["status_code"] < 500:
+            return result
+        failed = self._failed_turns.setdefault(session, set())
+        failed.add(turn := object())
+        began = time.monotonic()
+        while (status := result["status_code"]) >= 500:
+            if session not in self._failed_turns or time.monotonic() - began > (
+                _NO_SERVER_S if status == 503 else _ERROR_S
+            ):
+                return result
+            await asyncio.sleep(1.0)
+            result = await super().do_proxy(request, path, **named)
+        failed.remove(turn)
+        return result
+
+    def _emptying_failed_sessions(self, app: ASGIApp) -> ASGIApp:
+        async def handle(scope: Scope, receive: Receive, send: Send) -> None:
+            found = re.fullmatch("/sessions/([^/]+)(/samples|)", scope.get("path", ""))
+            if found and scope["method"] == "DELETE":
+                self._failed_turns.pop(found[1], None)
+            elif found and self._failed_turns.get(found[1]):
+                async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app)) as client:
+                    empty = (await client.post("http://localhost/sessions")).json()["session_id"]
+                scope = {**scope, "path": f"/sessions/{empty}{found[2]}"}
+            await app(scope, receive, send)
+
+        return handle
+
+
+def run_session_server(*options: object) -> None:
+    """Take the place of Miles' function of this name."""
+    patch(upstream, "SessionServer", RetryingSessionServer, reason="A server's death must not end an agent's episode.")
+    _run_session_server(*options)
+
+
+if __name__ == "__main__":
+    run_session_server(upstream.parse_config_argv(upstream.SessionServerConfig, None))

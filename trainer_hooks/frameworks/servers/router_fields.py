@@ -1,0 +1,73 @@
+"""Find out which request fields a router drops, by a call that passes through it to a Megatron server."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+
+import httpx
+
+from megatron_rollout.types import FIELDS_PROBE
+from trainer_hooks.frameworks.server_protocols import ServedModel
+
+logger = logging.getLogger(__name__)
+
+#: Seconds for the router to list a server that has registered.
+_LISTED_S = 30.0
+_GENERATE, _CHAT = "/generate", "/v1/chat/completions"
+_SHARED = dict(return_routed_experts=True, routed_experts_start_len=1, return_prompt_token_ids=True, lora_path="a")
+_SCORING = dict(return_logprob=True, logprob_start_len=1, top_logprobs_num=1, token_ids_logprob=[1])
+_SAMPLING = dict(sampling_seed=1, max_new_tokens=1, logit_bias={"1": 1}, custom_params={"return_top_p_token_ids": True})
+_TOKENS = dict(input_ids=[1], max_completion_tokens=1, return_meta_info=True, return_token_ids=True)
+#: By route, the fields of SGLang's API that rollout functions use, with valid values.
+_PROBES = {
+    _GENERATE: _SHARED
+    | _SCORING
+    | dict(text=FIELDS_PROBE, token_ids_logprob_positions=[[1]], sampling_params=_SAMPLING),
+    _CHAT: _SHARED | _TOKENS | dict(model=FIELDS_PROBE, messages=[{"role": "user", "content": "a"}]),
+}
+
+
+def check_router(args: Namespace, model: ServedModel) -> None:
+    """Raise RuntimeError if the model's router drops a field that this run needs. For custom functions, only warn."""
+    url = f"http://{model.router_ip}:{model.router_port}"
+    try:
+        dropped = {route: _dropped_fields(url + route, body) for route, body in _PROBES.items()}
+    except TimeoutError:
+        logger.warning("The router at %s passed no probe on to a server, so it may drop request fields", url)
+        return
+    if lost := [
+        f"{field} on {route}, which {flag} needs" for flag, route, field in _needs(args) if field in dropped[route]
+    ]:
+        raise RuntimeError(
+            f"the router drops {'; '.join(lost)}. Add --use-miles-router, or use the router of Miles' image"
+        )
+    paths = [args.rollout_function_path, args.custom_generate_function_path]
+    if any(dropped.values()) and (
+        own := [path for path in paths if path and not path.startswith(("slime.", "miles."))]
+    ):
+        fields = "; ".join(f"{', '.join(names)} on {route}" for route, names in dropped.items() if names)
+        logger.warning("The router drops %s. If %s sends any of these, use another router", fields, " or ".join(own))
+
+
+def _dropped_fields(url: str, body: dict[str, object]) -> list[str]:
+    deadline = time.monotonic() + _LISTED_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(httpx.HTTPError, ValueError, KeyError):
+            first, *arrived = httpx.post(url, json=body, timeout=_LISTED_S, trust_env=False).json()["message"].split()
+            if first == FIELDS_PROBE:
+                return sorted({*body, *(_SAMPLING if "sampling_params" in body else ())} - set(arrived))
+        time.sleep(0.5)
+    raise TimeoutError
+
+
+def _needs(args: Namespace) -> Iterator[tuple[str, str, str]]:
+    """Yield (option, route, field) for the fields that no flag of the servers replaces. Only Miles has such options."""
+    options = vars(args)
+    if options.get("use_session_server"):
+        yield from (("--use-session-server", _CHAT, field) for field in ("input_ids", "return_meta_info"))
+    if options.get("opd_topk_per_position") and args.opd_top_k_strategy in ("only-teacher", "union", "xor"):
+        yield "--opd-topk-per-position", _GENERATE, "token_ids_logprob_positions"
