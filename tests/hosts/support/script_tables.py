@@ -15,6 +15,18 @@ from megatron_rollout.serve.slowdowns import Server, slowdowns
 
 #: Approximate device memory in bytes, as CUDA reports it.
 GPUS = {"H100 80 GB": 79 * 2**30, "H200 141 GB": 139 * 2**30}
+#: The scripts, or their folders, whose rollout and reward functions `tests/hosts/test_examples.py` runs.
+RUN = {
+    "slime": """coding_agent_rl/ fully_async/ geo3k_vlm_multi_turn/ multi_agent/ on_policy_distillation/run-qwen3-8B-opd.sh
+        retool/retool_qwen3_4b_rl.sh search-r1/ strands_sglang/ tau-bench/""",
+    "Miles": """experimental/multi_agent/ experimental/openenv/ experimental/search-r1/ experimental/tau-bench/
+        experimental/verifiers/ geo3k_vlm/multi_turn/ on_policy_distillation/run-qwen3-8B-opd.sh retool_v2/""",
+}
+CHECKED = """\
+"Functions ran" means that `tests/hosts/test_examples.py` runs the example's rollout and reward functions on a CPU server
+behind the real router, with a scripted model and stand-ins for external services. Of `coding_agent_rl` and `verifiers`, only
+the clients of the server run. Miles' functions are those of v0.1.0. The other scripts only parse.
+"""
 
 
 @dataclass(frozen=True)
@@ -115,6 +127,7 @@ and **{sum(not one.inexact for one in accepted if one.memory)}** accept [`--true
 `tests/hosts/support/scripts.py` generates this page for commit `{commit[:12]}`. It passes each script's options through the
 launcher and the framework's parser, with a `config.json` reconstructed from those options. Nothing is trained.
 
+{CHECKED}
 ## Accepted
 
 Memory is calculated, not measured. A server fits if the script's `--sglang-mem-fraction-static` holds the weights and the
@@ -128,7 +141,8 @@ If a script does not fit, raise `--rollout-num-gpus-per-engine` or `--sglang-mem
 """
     header = ["Script", "Model type", "GPUs per server", "Weights per GPU", *(f"Fits {gpu}" for gpu in GPUS)]
     rows = [[one.script, one.model_type, *_memory_columns(one.memory), _exact_column(one)] for one in accepted]
-    text += _table([*header, "`--true-on-policy`"], rows)
+    rows = [[*row, checked(row[0], framework)] for row in rows]
+    text += _table([*header, "`--true-on-policy`", "Checked"], rows)
     on_largest = {one.script: one.memory.on(max(GPUS.values())) for one in accepted if one.memory}
     if slower := [(script, *memory.slowdowns) for script, memory in on_largest.items() if memory.slowdowns[0]]:
         text += f"""
@@ -150,6 +164,11 @@ The options of these scripts could not be parsed here, so try them with the laun
 
 {"".join(unread)}"""
     return text
+
+
+def checked(script, framework):
+    has_run = script.startswith(tuple(f"examples/{path}" for path in RUN[framework].split()))
+    return "functions ran" if has_run else "only parses"
 
 
 def _reason(problems):

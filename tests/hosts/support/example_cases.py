@@ -1,0 +1,487 @@
+"""The example functions of slime and Miles, unchanged. Each case returns what `test_examples.py` compares.
+
+Search, sandboxes and simulated users are stand-ins that run no code, and note their calls in the stack's script.
+"""
+
+import asyncio
+import base64
+import contextlib
+import importlib
+import io
+import itertools
+import json
+import sys
+import types
+from pathlib import Path
+from types import SimpleNamespace
+
+import httpx
+from PIL import Image
+
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, PACKAGED
+from trainer_hooks.chaos.testbed.no_gpu import framework_module as module
+
+IS_SLIME = FRAMEWORK == "slime"
+CHECKOUT = Path(module("utils").__path__[0]).parents[1]
+CHAT = "<|im_start|>user\n{}<|im_end|>\n<|im_start|>assistant\n"
+IMAGE_PROMPT = CHAT.format("<|vision_start|><|image_pad|><|vision_end|>Find x.")
+RIGHT = r"\boxed{42}"
+STREAMING = "slime.rollout.sglang_streaming_rollout.generate_streaming"
+LIST_TOOL = {"type": "function", "function": {"name": "ls", "parameters": {"type": "object", "properties": {}}}}
+Sample, rollout = module("utils.types").Sample, module("rollout.sglang_rollout")
+
+
+def example(patches, slime, miles=None):
+    """Put an example's folder on the path, as its script does."""
+    patches.syspath_prepend(CHECKOUT / "examples" / (slime if IS_SLIME else miles or f"experimental/{slime}"))
+
+
+def stand_in(patches, name, **members):
+    patches.setitem(sys.modules, name, types.ModuleType(name))
+    vars(sys.modules[name]).update(members)
+
+
+def call(name, **arguments):
+    return f'<tool_call>\n{{"name": "{name}", "arguments": {json.dumps(arguments)}}}\n</tool_call>'
+
+
+def picture():
+    return Image.effect_noise((40, 40), 60).convert("RGB")
+
+
+async def episode(stack, args, turns=(), prompt=CHAT.format("6 * 7?"), label="42", sample=None, **fields):  # noqa: B008
+    stack.script.turns = list(turns)
+    sample = sample or Sample(index=0, group_index=0, prompt=prompt, label=label, **fields)
+    if IS_SLIME:
+        return await rollout.generate_and_rm(args, sample, dict(rollout.GenerateState(args).sampling_params))
+    common = module("rollout.inference_rollout.inference_rollout_common")
+    return await common.generate_and_rm(state := common.GenerateState(args), sample, state.sampling_params)
+
+
+def outcomes(found):
+    """Return (status, reward) of each sample, after checking the lengths of its columns."""
+    if isinstance(found, list):
+        return [outcome for one in found for outcome in outcomes(one)]
+    for name in ("loss_mask", "rollout_log_probs", "teacher_log_probs", "opd_reverse_kl"):
+        assert (column := getattr(found, name, None)) is None or len(column) == found.response_length, name
+    assert (experts := found.rollout_routed_experts) is None or len(experts) == len(found.tokens) - 1
+    reward = found.reward.get("score") if isinstance(found.reward, dict) else found.reward
+    return [(getattr(found.status, "name", found.status).upper(), reward)]
+
+
+async def plain_posts(stack, patches, path=None):
+    found = [await episode(stack, stack.args(custom_generate_function_path=path), ["So " + RIGHT]) for _ in range(2)]
+    assert [sample.response.removesuffix("<|im_end|>") for sample in found] == ["So " + RIGHT] * 2
+    return outcomes(found)
+
+
+async def streaming(stack, patches):
+    from trainer_hooks.frameworks.slime.request_migration import retry_streams
+
+    owner = module("rollout.sglang_streaming_rollout")
+    patches.setattr(owner, "generate_streaming", owner.generate_streaming)
+    retry_streams()
+    return await plain_posts(stack, patches, STREAMING)
+
+
+async def sampling_options(stack, patches):
+    found = []
+    paths = ["miles.rollout.sglang_rollout.generate", "miles.rollout.generate_hub.single_turn.generate"]
+    for path in [None, STREAMING] if IS_SLIME else paths:
+        for options in dict(rollout_top_p=0.9, rollout_top_k=20), dict(use_rollout_routing_replay=True):
+            found.append(await episode(stack, stack.args(custom_generate_function_path=path, **options), [RIGHT]))
+        assert found[-1].rollout_routed_experts is not None
+        args = stack.args("vlm", custom_generate_function_path=path)
+        found.append(await episode(stack, args, [RIGHT], IMAGE_PROMPT, multimodal_inputs={"images": [picture()]}))
+        found.append(await episode(stack, stack.args(custom_generate_function_path=path, rollout_stop=["{4"]), [RIGHT]))
+    return outcomes(found)
+
+
+async def generating(stack, requests=1):
+    """Wait until the server has got so many requests, and has a token for the last one."""
+    async with httpx.AsyncClient(base_url=stack.server) as http:
+        while True:
+            has_arrived = len(stack.script.bodies) >= requests
+            running = (await http.post("/partial_responses", json={})).json()
+            if has_arrived and any(entry["output_ids"] for entry in running.values()):
+                return
+            await asyncio.sleep(0.01)
+
+
+def abort_all(stack):
+    httpx.post(f"{stack.server}/abort_request", json={"abort_all": True}).raise_for_status()
+
+
+async def abort_and_continue(stack, patches):
+    options = dict(
+        partial_rollout=True, use_rollout_routing_replay=True, rollout_top_p=0.9, rollout_max_response_len=3000
+    )
+    task = asyncio.create_task(episode(stack, args := stack.args(**options), ["a" * 2500]))
+    await generating(stack)
+    await rollout.abort(args, 0)
+    first = outcomes(sample := await task)
+    assert 0 < sample.response_length < 2500
+    return first + outcomes(await episode(stack, stack.args(**options), [RIGHT], sample=sample))
+
+
+async def search_r1(stack, patches):
+    example(patches, "search-r1")
+    own = importlib.import_module("generate_with_search")
+
+    async def search(query):
+        stack.script.calls.append(query)
+        return "Doc 1(Title: Life) It is 42."
+
+    patches.setattr(own, "search", search)
+    args = stack.args(
+        custom_generate_function_path=f"{own.__name__}.generate", custom_rm_path=f"{own.__name__}.reward_func"
+    )
+    turns = ["<think>a</think><search>life</search>", "<think>b</think><answer>42</answer>"]
+    prompt, label = CHAT.format("Like <answer> x </answer>"), {"ground_truth": {"target": ["42"]}}
+    return outcomes(await episode(stack, args, turns, prompt, label))
+
+
+async def retool(stack, patches):
+    async def execute_tool(name, arguments):
+        stack.script.calls.append(arguments["code"])
+        return "42"
+
+    example(patches, "retool", "retool_v2")
+    patches.setattr(importlib.import_module("tool_sandbox").tool_registry, "execute_tool", execute_tool)
+    options = dict(
+        custom_generate_function_path="generate_with_retool.generate", custom_rm_path="generate_with_retool.reward_func"
+    )
+    if not IS_SLIME:
+        options = dict(
+            custom_generate_function_path="miles.rollout.generate_hub.multi_turn.generate",
+            custom_rm_path="tool_sandbox.reward_func",
+            generate_tool_specs_path="tool_sandbox.tool_specs",
+            generate_execute_tool_function_path="tool_sandbox.execute_tool",
+            generate_tool_call_parser="qwen25",
+            generate_max_turns=4,
+        )
+    return outcomes(
+        await episode(stack, stack.args(**options), [call("code_interpreter", code="6*7"), f"Answer: {RIGHT}"])
+    )
+
+
+async def multi_agent(stack, patches):
+    package = "examples.multi_agent" if IS_SLIME else "examples.experimental.multi_agent"
+    args = stack.args(custom_generate_function_path=f"{package}.rollout_with_multi_agents.generate_with_multi_agents")
+    return outcomes(await episode(stack, args, [f"a</think>Judgment: 1 {RIGHT}"]))
+
+
+async def tau_bench(stack, patches):
+    class Env:
+        wiki, tools_info = "Help.", [{"type": "function", "function": LIST_TOOL["function"] | {"description": "List."}}]
+
+        def reset(self, **_):
+            return SimpleNamespace(observation="List the orders.", info=SimpleNamespace(model_dump=dict))
+
+        def step(self, action):
+            stack.script.calls.append(action.name)
+            done = action.name == "respond"
+            return SimpleNamespace(
+                observation="One.", reward=float(done), done=done, info=SimpleNamespace(model_dump=dict)
+            )
+
+    def config(**given):
+        return SimpleNamespace(**dict(temperature=0, agent_strategy="tool-calling") | given)
+
+    for name in "tau_bench", "tau_bench.agents":
+        stand_in(patches, name)
+    stand_in(patches, "tau_bench.envs", get_env=lambda **_: Env())
+    stand_in(patches, "tau_bench.types", Action=SimpleNamespace, RunConfig=config)
+    stand_in(patches, "tau_bench.agents.base", Agent=object)
+    agent = type("Agent", (SimpleNamespace,), {})
+    stand_in(patches, "tau_bench.agents.tool_calling_agent", RESPOND_ACTION_NAME="respond", ToolCallingAgent=agent)
+    protocol = importlib.import_module("sglang.srt.entrypoints.openai.protocol")
+    stand_in(
+        patches, "sglang.srt.managers.io_struct", Function=protocol.Function, Tool=protocol.Tool
+    )  # It needs a GPU.
+    patches.setenv("GEMINI_API_KEY", "unused")
+    example(patches, "tau-bench")
+    args = stack.args(custom_generate_function_path="generate_with_tau.generate")
+    return outcomes(await episode(stack, args, [call("ls", id=1), "Done."], "0"))
+
+
+async def geo3k_multi_turn(stack, patches):
+    package = "examples.geo3k_vlm_multi_turn" if IS_SLIME else "examples.geo3k_vlm.multi_turn"
+    if IS_SLIME:  # On any server, its second turn raises ValueError, because it passes logprobs for the tool's tokens.
+        own = importlib.import_module(f"{package}.rollout")
+        append = own._append_to_sample
+
+        def without_tool_logprobs(*given, **named):
+            return append(*given[:3], given[3] if named["loss_mask_val"] else None, **named)
+
+        patches.setattr(own, "_append_to_sample", without_tool_logprobs)
+    options = dict(max_turns=3, rollout_interaction_env_path=f"{package}.env_geo3k", apply_chat_template=True)
+    args = stack.args("vlm", custom_generate_function_path=f"{package}.rollout.generate", **options)
+    turns = [call("calc_score", answer="41"), RIGHT]
+    sample = await episode(stack, args, turns, IMAGE_PROMPT, multimodal_inputs={"images": [picture()]})
+    stack.script.calls += ["calc_score"] * sample.response.count("calc_score result")
+    return outcomes(sample)
+
+
+async def strands(stack, patches):
+    def run(code, language):
+        stack.script.calls.append(code)
+        return "42"
+
+    patches.setenv("OTEL_SDK_DISABLED", "true")
+    patches.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    own = importlib.import_module("examples.strands_sglang.generate_with_strands")
+    patches.setattr(own, "SubprocessInterpreter", lambda **_: SimpleNamespace(run=run))
+    args = stack.args(
+        custom_generate_function_path=f"{own.__name__}.generate", custom_rm_path=f"{own.__name__}.reward_func"
+    )
+    sample = await episode(stack, args, [call("execute_python_code", code="6*7"), RIGHT], "6 * 7?")
+    assert None not in sample.rollout_log_probs
+    return outcomes(sample)
+
+
+async def distillation(stack, patches):
+    """The teacher is the student, so its logprobs are the rollout's."""
+    own, found = module("rollout.on_policy_distillation"), []
+    common = dict(custom_rm_path=f"{own.__name__}.reward_func", rm_url=f"{stack.server}/generate", use_opd=True)
+    variants = [{}]
+    if not IS_SLIME:
+        common["custom_generate_function_path"] = "miles.rollout.sglang_rollout.generate"
+        variants += [dict(opd_log_prob_top_k=4, opd_top_k_strategy=one) for one in sorted(own.TOP_K_STRATEGIES)]
+        variants += [dict(opd_log_prob_top_k=4, opd_topk_per_position=True)]
+    for options in variants:
+        args = stack.args(rollout_max_response_len=8, **common, **options)
+        own.post_process_rewards(args, [sample := await episode(stack, args, ["a" * 9])])
+        gaps = (
+            sample.opd_reverse_kl
+            if options
+            else sample.teacher_log_probs - sample.teacher_log_probs.new_tensor(sample.rollout_log_probs)
+        )
+        found.append((outcomes(sample)[0][0], round(float(max(map(abs, gaps))), 3)))
+    return found
+
+
+async def agent_adapters(stack, patches):
+    """The adapters that coding_agent_rl puts in front of the router. They do not retry, and neither does this client."""
+    from aiohttp.test_utils import TestClient, TestServer
+
+    state, found = rollout.GenerateState(stack.args(rollout_top_p=0.9)), []
+    for kind, route in ("Anthropic", "/v1/messages"), ("OpenAI", "/v1/chat/completions"):
+        make = getattr(module(f"agent.adapters.{kind.lower()}"), f"{kind}Adapter")
+        adapter = make(tokenizer=state.tokenizer, sglang_url=stack.url, tool_parser="qwen25", reasoning_parser="qwen3")
+        adapter.open_session("s", sampling_defaults=state.sampling_params, max_context_tokens=4000)
+        stack.script.turns, messages = [call("ls"), "Done."], [{"role": "user", "content": "List."}]
+        tool = LIST_TOOL if kind == "OpenAI" else {"name": "ls", "input_schema": LIST_TOOL["function"]["parameters"]}
+        body = dict(model="m", max_tokens=32000, temperature=1, messages=messages, tools=[tool])
+        async with TestClient(
+            TestServer(adapter.app), headers={"Authorization": "Bearer s"}, raise_for_status=True
+        ) as client:
+            reply = await (await client.post(route, json=body)).json()
+            if kind == "Anthropic":
+                stack.script.calls.append((use := reply["content"][-1])["name"])
+                result = {"type": "tool_result", "tool_use_id": use["id"], "content": "a"}
+                messages += [{"role": "assistant", "content": reply["content"]}, {"role": "user", "content": [result]}]
+            else:
+                [use] = (message := reply["choices"][0]["message"])["tool_calls"]
+                stack.script.calls.append(use["function"]["name"])
+                messages += [message, {"role": "tool", "tool_call_id": use["id"], "content": "a"}]
+            assert "Done." in await (await client.post(route, json=body)).text()
+        found += await adapter.finish_session("s", base_sample=Sample(index=0, prompt=""), reward=1.0)
+    return outcomes(found)
+
+
+async def rollout_buffer(stack, patches):
+    """The generator continues a chat after an abort."""
+    import openai
+
+    own = importlib.import_module("slime_plugins.rollout_buffer.generator.base_generator")
+    patches.setattr(own, "sleep", lambda seconds: None)
+    client = openai.OpenAI(base_url=f"{stack.url}/v1", api_key="none")
+    stack.script.turns, params = ["a" * 2500, "42"], dict(max_tokens=3000, temperature=0.8, top_p=0.9)
+    task = asyncio.create_task(
+        asyncio.to_thread(own.query_single_turn, client, [{"role": "user", "content": "Hi"}], params)
+    )
+    await generating(stack)
+    abort_all(stack)
+    messages, reason = await task
+    return [(reason, messages[-1]["content"][-3:])]
+
+
+_NUMBERS = itertools.count()
+
+
+def groups(count):
+    numbers = itertools.islice(_NUMBERS, count)
+    return [
+        [Sample(index=2 * n + i, group_index=n, prompt=CHAT.format(n), label="42") for i in range(2)] for n in numbers
+    ]
+
+
+async def whole_rollout(stack, patches):
+    """Oversample, abort the rest, and evaluate."""
+    kept = [f"\n{number}<" for number in range(1, 3)]
+    patches.setattr(sys.modules[__name__], "_NUMBERS", itertools.count(1))
+    args = stack.args(over_sampling_batch_size=4, partial_rollout=True, rollout_max_response_len=3000)
+    decode = rollout.GenerateState(args).tokenizer.decode
+    stack.script.turns = [lambda body: RIGHT if any(one in decode(body["input_ids"]) for one in kept) else "a" * 2500]
+    output, aborted = await rollout.generate_rollout_async(args, 0, groups)
+    (path := stack.directory / "eval.jsonl").write_text(json.dumps({"input": "6 * 7?", "label": "42"}) + "\n")
+    stack.script.turns, sampling = [RIGHT], dict(temperature=0.6, top_p=0.7, top_k=-1, max_response_len=50)
+    keys = dict(input_key="input", label_key="label", n_samples_per_eval_prompt=2)
+    config = module("utils.eval_config").EvalDatasetConfig("e", str(path), **keys, **sampling)
+    evaluated = (await rollout.eval_rollout_single_dataset(args, 0, config))["e"]["samples"]
+    return outcomes([output.samples, aborted, evaluated])
+
+
+async def fully_async(stack, patches):
+    own, http = module("rollout.fully_async_rollout"), module("utils.http_utils")
+    patches.setattr(http, "_http_client", None)  # The worker's loop takes over the client.
+    http.init_http_client(args := stack.args(sglang_server_concurrency=2))
+    stack.script.turns, buffer = [RIGHT], SimpleNamespace(get_samples=groups, add_samples=len)
+    found = await asyncio.to_thread(own.generate_rollout_fully_async, args, 0, buffer)
+    own._stop_global_worker()
+    return outcomes(getattr(found, "samples", found))
+
+
+async def prefill_logprobs(stack, patches):
+    args = stack.args(recompute_logprobs_via_prefill=True)
+    samples = [await episode(stack, args, [RIGHT]) for _ in range(2)]
+    before = [list(sample.rollout_log_probs) for sample in samples]
+    recompute = module("rollout.generate_utils.prefill_logprobs").recompute_samples_rollout_logprobs_via_prefill
+    await recompute(
+        args, samples, url=f"{stack.url}/generate", sampling_params=rollout.GenerateState(args).sampling_params
+    )
+    pairs = [
+        pair for old, new in zip(before, samples, strict=True) for pair in zip(old, new.rollout_log_probs, strict=True)
+    ]
+    assert max(abs(old - new) for old, new in pairs) < 1e-4
+    return outcomes(samples)
+
+
+async def random_async(stack, patches):
+    example(patches, "", "infra_features/random_async")
+    own = importlib.import_module("random_async_rollout")
+    sizes = dict(VOCAB_SIZE=256, PROMPT_TOKEN_RANGE=(20, 30), MAX_TOKENS_RANGE=(5, 9), MAX_CONTEXT_TOKENS=120)
+    for name, size in sizes.items():
+        patches.setattr(own, name, size)
+    sample = await own._generate_one_random_sample(stack.args(use_rollout_routing_replay=True), Sample(index=0))
+    assert len(stack.script.bodies) > 1 and sample.rollout_routed_experts is not None
+    return [status for status, _ in outcomes(sample)]  # Its reward is random.
+
+
+async def verifiers_transport(stack, patches):
+    example(patches, "verifiers")
+    transport = importlib.import_module("verifiers_rollout").MilesSGLangTransport(stack.args())
+    stack.script.turns, sampling = ["42"], dict(max_tokens=9, temperature=1.0, seed=1, logprobs=1, stop_token_ids=[262])
+    body = dict(token_ids=[1, 2], sampling_params=sampling, priority=1, cache_salt="1")
+    return [(await transport.post("http://127.0.0.1/", body=body)).json()["choices"][0]["finish_reason"]]
+
+
+CALLS = []
+
+
+async def tool_agent(base_url, prompt, request_kwargs, **_):
+    import openai
+
+    messages = [{"role": "user", "content": prompt}]
+    async with openai.AsyncOpenAI(base_url=f"{base_url}/v1", api_key="none", max_retries=0) as client:
+        while messages[-1]["role"] != "assistant":
+            options = dict(model="m", messages=messages, tools=[LIST_TOOL], extra_body=request_kwargs)
+            message = (await client.chat.completions.create(**options)).choices[0].message
+            messages.append(message.model_dump(exclude_none=True))
+            for one in message.tool_calls or []:
+                CALLS.append(one.function.name)
+                messages.append({"role": "tool", "tool_call_id": one.id, "content": "a"})
+
+
+def session_args(stack, patches, agent=f"{__name__}.tool_agent", **options):
+    """Start a session server in front of the stack's router, and return the options of a run with it."""
+    from trainer_hooks.frameworks.miles.sessions import RetryingSessionServer
+
+    own = dict(use_session_server=True, custom_agent_function_path=agent, session_server_ip="127.0.0.1")
+    own["custom_generate_function_path"] = "miles.rollout.generate_hub.agentic_tool_call.generate"
+    if PACKAGED:
+        own |= dict(generate_multi_samples=False, tito_allowed_append_roles=["tool"])
+    else:
+        template, variables = module("utils.chat_template_utils").resolve_fixed_chat_template("qwen3")
+        own |= dict(tito_model="qwen3", chat_template_path=template, apply_chat_template_kwargs=variables)
+    args = stack.args(**own | options)
+    args.session_server_port = stack.serve(RetryingSessionServer(args, stack.url).app)
+    args.session_server_ports = [args.session_server_port]
+    patches.setattr(sys.modules[__name__], "CALLS", stack.script.calls)
+    stack.script.reasons = not PACKAGED
+    return args
+
+
+async def session_server(stack, patches, **options):
+    return outcomes(await episode(stack, session_args(stack, patches, **options), [call("ls"), RIGHT], "List."))
+
+
+async def session_server_v2(stack, patches):
+    return await session_server(stack, patches, use_session_server="v2")
+
+
+async def session_replay(stack, patches):
+    return await session_server(stack, patches, use_rollout_routing_replay=True, pause_generation_mode="in_place")
+
+
+async def session_abort(stack, patches):
+    args = session_args(stack, patches, rollout_max_response_len=3000)
+    task = asyncio.create_task(episode(stack, args, [call("ls"), "a" * 2500], "List."))
+    await generating(stack, requests=2)
+    abort_all(stack)
+    return outcomes(await task)
+
+
+async def openenv(stack, patches):
+    """Eight episodes of three turns at once."""
+
+    class Env(contextlib.nullcontext):
+        def __init__(self, **_):
+            self.enter_result = self
+
+        async def reset(self, *given, **named):
+            return SimpleNamespace(instruction="Go.", output="a", reward=1.0, info={"harness": "tests/test.sh"})
+
+        async def step(self, action):
+            stack.script.calls += ["ls"] * ("ls" in getattr(action, "command", "").split())
+            return await self.reset()
+
+    stand_in(patches, "tbench2_env", Tbench2Action=SimpleNamespace, Tbench2Env=Env)
+    example(patches, "openenv")
+    args = session_args(stack, patches, "openenv_agent_function.run", custom_rm_path="openenv_generate.reward_func")
+    turns = [lambda body: "```bash\nls\n```" if len(body["messages"]) < 5 else "TASK_COMPLETE"]
+    return outcomes(await asyncio.gather(*(episode(stack, args, turns, "List.") for _ in range(8))))
+
+
+async def external_eval(stack, patches):
+    patches.setenv("MILES_EXTERNAL_EVAL_URL", stack.server)
+    own = importlib.import_module("examples.infra_features.fully_async.external_eval_fn")
+    evaluation, found = own.ExternalSglangEvalFn(SimpleNamespace(args=stack.args())), []
+    for version in "9", "4":  # The second is a new run's.
+        await evaluation._pin(str(stack.directory / "vlm"), version)
+        found.append(httpx.get(f"{stack.server}/get_weight_version").json()["weight_version"])
+    return found
+
+
+async def hud_client(stack, patches):
+    """HUD's client and stitching, with a screenshot after a tool's result. Return the share of trained tokens."""
+    client = importlib.import_module("examples.experimental.hud.sglang_compat").sglang_client(f"{stack.url}/v1")
+    picture().save(file := io.BytesIO(), "PNG")
+    shot = {
+        "type": "image_url",
+        "image_url": {"url": f"data:image/png;base64,{base64.b64encode(file.getvalue()).decode()}"},
+    }
+    stack.script.turns, messages, turns = [call("ls"), "Done."], [{"role": "user", "content": "Play."}], []
+    for _ in range(2):
+        options = dict(model="m", messages=messages, tools=[LIST_TOOL], max_tokens=99, logprobs=True)
+        choice = (await client.chat.completions.create(**options, extra_body={"return_token_ids": True})).choices[0]
+        ids = dict(prompt_token_ids=choice.prompt_token_ids, output_token_ids=choice.token_ids)
+        turns.append(SimpleNamespace(**ids, output_logprobs=[one.logprob for one in choice.logprobs.content]))
+        messages.append(choice.message.model_dump(exclude_none=True))
+        for one in choice.message.tool_calls or []:
+            stack.script.calls.append(one.function.name)
+            messages.append({"role": "tool", "tool_call_id": one.id, "content": "a"})
+        messages.append({"role": "user", "content": [shot]})
+    _, mask, *_ = importlib.import_module("examples.experimental.hud.rollout")._stitch(turns)
+    return [sum(mask) / sum(len(turn.output_logprobs) for turn in turns)]

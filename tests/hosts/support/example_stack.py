@@ -1,0 +1,235 @@
+"""A real server behind the real routers, on which the frameworks' example functions run.
+
+The routers' two workers are taps in front of that server. A tap adds a `regex` to each generation, so that the random model
+writes scripted turns. It dies as a killed server does: its connections are reset, and its port refuses new ones.
+"""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import re
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import aiohttp
+import httpx
+import transformers
+import uvicorn
+from aiohttp import web
+from framework_runs import PYTHON
+
+from megatron_rollout.types import FIELDS_PROBE
+from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
+from trainer_hooks.frameworks.servers.router import HttpRouter, extend_retries
+
+#: Seconds after which a dead worker leaves sglang-router. The supervisor takes up to 2 s.
+NOTICED_S = 1.0
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as one:
+        return one.getsockname()[1]
+
+
+def wait_for(condition, limit_s=60):
+    deadline = time.monotonic() + limit_s
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+class Script:
+    """What the model writes, and when a worker dies.
+
+    Attributes:
+        turns: The texts, or functions of the request's body. Each is used until it is delivered, and the last one repeats.
+        death: "between" kills the worker that has delivered turn number `at`, and "within" the one that generates the next.
+        calls: The tool calls that the examples' stand-ins have seen.
+    """
+
+    def __init__(self, death=None, at=1):
+        self.turns, self.calls, self.bodies = [], [], []
+        self.death, self.at, self.delivered = death, at, 0
+        self.experts = self.reasons = False
+
+    def applied_to(self, body, is_chat):
+        self.bodies.append(body)
+        body = json.loads(json.dumps(body))
+        params = body if is_chat else body.setdefault("sampling_params", {})
+        if self.turns and params.get("max_new_tokens") != 0:
+            text = self.turns[0](body) if callable(self.turns[0]) else self.turns[0]
+            params["regex"] = re.sub(r"([\\.^$*+?{}\[\]|()])", r"\\\1", text).replace("\n", r"\n")
+        if is_chat and self.reasons:  # The bias for "<" and "h" starts a thought, and the budget ends it.
+            body |= dict(logit_bias={27: 50, 71: 100}, thinking_token_budget=3)
+        elif is_chat:
+            body["separate_reasoning"] = False
+        return body if self.experts else body | {"return_routed_experts": False}
+
+    def note_delivery(self):
+        self.delivered += 1
+        del self.turns[: len(self.turns) > 1]
+
+    def kills(self, moment):
+        if (self.death, self.delivered) != (moment, self.at):
+            return False
+        self.death = None
+        return True
+
+
+class Tap:
+    """One worker. It runs in the stack's background loop."""
+
+    def __init__(self, stack):
+        self.stack, self.port, self.alive = stack, free_port(), False
+        self.url = f"http://127.0.0.1:{self.port}"
+
+    async def start(self):
+        self.server = web.Server(self.forward, handler_cancellation=True, access_log=None, logger=mock.Mock())
+        self.listener = await asyncio.get_running_loop().create_server(self.server, "127.0.0.1", self.port)
+        self.alive = True
+
+    def die(self):
+        self.alive = False
+        self.listener.close()
+        for connection in self.server.connections:
+            if connection.transport is not None:
+                connection.transport.abort()
+        self.stack.on_death(self.url)
+
+    async def forward(self, request):
+        script, data = self.stack.script, await request.content.read()
+        generates = request.path in ("/generate", "/v1/chat/completions") and FIELDS_PROBE.encode() not in data
+        if generates:
+            data = json.dumps(script.applied_to(json.loads(data), request.path != "/generate")).encode()
+        options = dict(data=data, headers={"content-type": "application/json"}) if data else {}
+        async with aiohttp.request(request.method, self.stack.server + request.path_qs, **options) as reply:
+            response = web.StreamResponse(status=reply.status, headers={"content-type": reply.content_type})
+            is_stream = reply.content_type == "text/event-stream"
+            first = await (reply.content.readuntil(b"\n\n") if is_stream else reply.read())
+            if is_stream:
+                await response.prepare(request)
+                await response.write(first)
+            if generates and script.kills("within"):
+                await asyncio.sleep(0.1)
+                self.die()
+                return response
+            await response.prepare(request)
+            async for chunk in reply.content.iter_any():
+                await response.write(chunk)
+            await response.write_eof(b"" if is_stream else first)
+        if generates:
+            script.note_delivery()
+            if script.kills("between"):
+                self.die()
+        return response
+
+
+class Stack:
+    """The server, its taps and the routers. `port` is the router through which the examples go."""
+
+    def __init__(self, directory, exits):
+        self.directory, self.exits, self.script = directory, exits, Script()
+        server = self._start(PYTHON, Path(__file__).with_name("example_server.py"), directory)
+        parser = argparse.ArgumentParser()
+        with mock.patch.object(sys, "argv", ["train.py", "--rollout-batch-size", "2"]):
+            getattr(framework_module("utils.arguments"), f"get_{FRAMEWORK}_extra_args_provider")()(parser)
+            self.defaults = vars(parser.parse_args())
+        self.server = server.stdout.readline().strip()
+        assert self.server, "the server did not start"
+        transformers.Qwen3VLVideoProcessor().save_pretrained(directory / "vlm")  # The project lacks torchvision.
+        self.loop = asyncio.new_event_loop()
+        threading.Thread(target=self.loop.run_forever, daemon=True).start()
+        exits.callback(self.loop.call_soon_threadsafe, self.loop.stop)
+        self.taps, self.ports, self.removal = [Tap(self), Tap(self)], {"sglang": free_port()}, None
+        self.port = self.ports["sglang"]
+        self._start_sglang_router()
+
+    def _start(self, *command):
+        process = subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, text=True)
+        self.exits.callback(process.wait)
+        self.exits.callback(process.terminate)
+        return process
+
+    def _start_sglang_router(self):
+        """Start it with the launcher's retries, and as slime does without any means to notice a death."""
+        extend_retries(args := SimpleNamespace(router_retry_max_retries=5, router_retry_max_backoff_ms=30_000))
+        flags = f"""--host 127.0.0.1 --port {self.port} --prometheus-host 127.0.0.1 --prometheus-port {free_port()}
+            --retry-max-retries {args.router_retry_max_retries} --retry-max-backoff-ms {args.router_retry_max_backoff_ms}
+            --disable-circuit-breaker --health-check-interval-secs 3600
+            --worker-startup-check-interval 1 --log-level error"""
+        process = self._start(PYTHON, "-m", "sglang_router", "launch", *flags.split())
+        self.exits.callback(process.kill)
+        threading.Thread(target=process.stdout.read, daemon=True).start()
+        roles = {tap.url: "regular" for tap in self.taps}
+        self.control = HttpRouter(SimpleNamespace(), f"http://127.0.0.1:{self.port}", None, roles, lambda work: work())
+
+    def serve(self, app):
+        """Run one of Miles' apps in a thread, and return its port."""
+        server = uvicorn.Server(uvicorn.Config(app, host="127.0.0.1", port=(port := free_port()), log_level="critical"))
+        threading.Thread(target=server.run, daemon=True).start()
+        self.exits.callback(setattr, server, "should_exit", True)
+        wait_for(lambda: server.started)
+        return port
+
+    def begin(self, router, script):
+        """Bring both workers back, and send the next requests through this router."""
+        if self.removal:
+            self.removal.join()
+        for tap in self.taps:
+            if not tap.alive:
+                asyncio.run_coroutine_threadsafe(tap.start(), self.loop).result(60)
+        self.script, urls = script, {tap.url for tap in self.taps}
+        if router == "miles":
+            from trainer_hooks.frameworks.miles.router import RetryingRouter
+
+            self.ports["miles"] = self.serve(RetryingRouter(self.args()).app)
+            for tap in self.taps:
+                httpx.post(
+                    f"http://127.0.0.1:{self.ports['miles']}/add_worker", params={"url": tap.url}
+                ).raise_for_status()
+        else:
+            wait_for(lambda: self._listed([]) is not None)
+            self._listed(urls - self._listed([]))
+            wait_for(lambda: self._listed([]) == urls)
+        self.port = self.ports[router]
+
+    def _listed(self, add):
+        with contextlib.suppress(httpx.TransportError):
+            return self.control.change(sorted(add), [])
+
+    def on_death(self, url):
+        """Nobody tells Miles' router, as in a run without trainer cells."""
+
+        def remove():
+            self.control.change([], [url])
+            wait_for(lambda: url not in self._listed([]))
+
+        if self.port == self.ports["sglang"]:
+            self.removal = threading.Timer(NOTICED_S, remove)
+            self.removal.start()
+
+    @property
+    def url(self):
+        return f"http://127.0.0.1:{self.port}"
+
+    def args(self, model="text", **options):
+        """Return the framework's default options, with those for this stack."""
+        framework_module("utils.misc").SingletonMeta._instances.clear()
+        own = dict(
+            hf_checkpoint=str(self.directory / model), sglang_router_ip="127.0.0.1", sglang_router_port=self.port
+        )
+        own |= dict(rollout_num_gpus=1, rollout_num_gpus_per_engine=1, sglang_server_concurrency=16, sglang_dp_size=1)
+        own |= dict(rollout_max_response_len=200, rollout_max_context_len=8000, num_layers=2, moe_router_topk=2)
+        own |= dict(
+            sglang_speculative_algorithm=None, sglang_router_policy=None, n_samples_per_prompt=2, rm_type="math"
+        )
+        args = argparse.Namespace(**self.defaults | own | options)
+        self.script.experts = args.use_rollout_routing_replay
+        return args
