@@ -11,7 +11,7 @@ import torch
 from trainer_hooks.trainer.advice import warn_about_options
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args
-from trainer_hooks.trainer.rollout import convert_samples_to_train_data, freeze, optimizer_steps
+from trainer_hooks.trainer.rollout import as_step, convert_samples_to_train_data, freeze, optimizer_steps
 from trainer_hooks.trainer.setup import train_spec
 from trainer_hooks.trainer.step import objectives
 from trainer_hooks.trainer.step.advantages import freeze_columns
@@ -87,3 +87,24 @@ def test_a_planted_mismatch_shows_under_every_loss_option(correction, estimator,
             metrics = objectives.policy_objective(batch, None)[1]
         assert metrics["train_rollout_logprob_abs_diff"].item() == pytest.approx(planted)
         assert metrics["train_rollout_kl"].item() == pytest.approx(math.expm1(planted) - planted, abs=1e-6)
+
+
+def weight_norms(rank, world, checkpoint, decays):
+    from megatron_ranks import use_layout
+
+    from trainer_hooks.trainer.step.training_rank import TrainerRank
+
+    use_layout()
+    norms = []
+    for decay in decays:
+        trainer = TrainerRank(train_spec(options(f"--hf-checkpoint {checkpoint} --lr 0.01 --weight-decay {decay}")))
+        batch = as_step({"tokens": [[3, 4, 5]], "response_lengths": [2], "loss_masks": [[1, 1]]}, per_token=True)
+        trainer.forward_backward(batch, objective="supervised")
+        trainer.step()
+        norms.append(math.hypot(*(weight.norm().item() for weight in trainer.model.parameters())))
+    return norms
+
+
+def test_a_larger_weight_decay_gives_smaller_weights(one_rank, checkpoints):
+    ((none, some, more),) = one_rank.run(weight_norms, str(checkpoints["qwen3"]), (0, 0.1, 1))
+    assert none > some > more
