@@ -239,5 +239,8 @@ def _chance(count: int, extent: float, other_count: int, other_extent: float) ->
         return 1.0
     total = count + other_count
     here, there = (math.log(part / (extent + other_extent)) for part in (extent, other_extent))
-    terms = (math.log(math.comb(total, k)) + k * here + (total - k) * there for k in range(count, total + 1))
-    return sum(map(math.exp, terms))
+    # Exact binomial coefficients would take seconds after weeks of failed tries.
+    ways = {
+        k: math.lgamma(total + 1) - math.lgamma(k + 1) - math.lgamma(total - k + 1) for k in range(count, total + 1)
+    }
+    return sum(math.exp(ways[k] + k * here + (total - k) * there) for k in ways)

@@ -20,6 +20,7 @@ from simulation.world import simulate
 from trainer_hooks import ledger
 from trainer_hooks.cells.membership import Membership
 from trainer_hooks.cells.supervision import calls, health
+from trainer_hooks.cells.supervision.relocation import Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.train_group import TrainGroup
 from trainer_hooks.frameworks import run
@@ -28,7 +29,7 @@ from trainer_hooks.frameworks.servers import routing
 from trainer_hooks.log import EventLog
 
 #: These have found rare faults. A change of the plans gives them other schedules.
-FOUND = (141, 903, 1002, 10590, 13359, 16460, 19165)
+FOUND = (191, 448, 678, 1353, 2253, 2581, 5561)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -102,9 +103,9 @@ def death_behind(error):
 REVERTED = {
     "blame only cells that hang": ((health, "_CROSS_CELL", "unknown"), {"hang"}, "healthy cell . is killed: hang"),
     "exclude only on evidence": (
-        (ledger, "_chance", lambda *_: 0.0),
-        {"outage", "kill"},
-        "sound GPUs are excluded",
+        (ledger, "_CHANCE", 1.0),
+        {"cell_crashes"},
+        "named as faulty although the spare fails as often",
     ),
     "outlast a full disk": ((run, "EventLog", lambda path, **_: EventLog(path)), {"log_full", "kill"}, "No space left"),
     "repeat a change that the router has lost": (
@@ -113,7 +114,7 @@ REVERTED = {
         "a request failed|not back at full size",
     ),
     "remember exclusions": (
-        (ledger.Ledger, "avoids", lambda *_: False),
+        (run, "Relocation", lambda log, _: Relocation(log)),
         {"cuda_error", "driver_killed"},
         "a restart uses excluded GPUs",
     ),
