@@ -41,10 +41,14 @@ def lock(directory: Path) -> IO[bytes]:
 def write_atomically(path: Path, text: str) -> None:
     """Replace the file at `path` so that a crash leaves either its old or its new contents."""
     partial = path.with_name(f"{path.stem}.partial")
-    with open(partial, "w") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
+    try:
+        with open(partial, "w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError:
+        partial.unlink(missing_ok=True)  # It would hold the last blocks of a full disk.
+        raise
     os.replace(partial, path)
 
 

@@ -153,7 +153,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
         report.samples(rollout_id, samples, data)
     with report.phase("train"):
         steps = [runtime.train_step(rollout_id, i, step) for i, step in enumerate(optimizer_steps(args, data))]
-        report.add_steps(steps)
+        report.add_steps(steps, mismatch_moves=args.use_rollout_logprobs)
     with report.phase("refit"):
         refit(runtime, report)
     runtime.tokens_per_s = report.end(tokens=tokens, version=runtime.group.version)

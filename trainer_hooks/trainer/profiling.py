@@ -10,10 +10,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from megatron_rollout.directories import write_atomically
 from megatron_rollout.driver.cell import RolloutCell
 from megatron_rollout.ray_utils import get
 from megatron_rollout.tracing import Span, take_spans
 from trainer_hooks.cells.supervision.health import first_line
+from trainer_hooks.failures import optional_file
 
 if TYPE_CHECKING:
     from trainer_hooks.trainer.step.driver import ModelGroup
@@ -50,7 +52,9 @@ class Profile:
         if self._wanted and rollout_id == self._start:
             self._collect(groups, rollouts)  # Discard the earlier spans.
         elif self._wanted and rollout_id == self._end:
-            self.path.write_text(json.dumps(chrome_trace(self._collect(groups, rollouts))))
+            trace = json.dumps(chrome_trace(self._collect(groups, rollouts)))
+            with optional_file(self.path):
+                write_atomically(self.path, trace)
 
     def _collect(
         self, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]

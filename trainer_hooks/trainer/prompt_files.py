@@ -65,7 +65,7 @@ def split_slice(path: str | Path) -> tuple[str, slice]:
 def files_of(path: str | Path) -> list[str]:
     """List the files that a file name, a folder or a glob stands for, sorted. A folder's subfolders do not count."""
     name = split_slice(path)[0]
-    if Path(name).is_dir():
+    if name and Path(name).is_dir():
         found = [str(file) for file in Path(name).iterdir() if _IN_FOLDER.fullmatch(file.name)]
     else:
         found = [name] if Path(name).exists() else glob.glob(name, recursive=True)

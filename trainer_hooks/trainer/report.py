@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from trainer_hooks.trainer.data import Sample
 
 _CRITIC_METRICS = ("train/critic-value_loss", "rollout/explained_variance")
+_MISMATCH_METRICS = ("train_rollout_logprob_abs_diff", "train_rollout_kl")
 _PHASES = ("generate", "convert", "freeze", "train", "refit")
 
 
@@ -86,10 +87,14 @@ class Report:
         """Add metrics to the current rollout's row."""
         self._row.update(metrics)
 
-    def add_steps(self, steps: Sequence[Mapping[str, float]]) -> None:
-        """Add the mean of each metric over the rollout's optimizer steps, under `train/`."""
+    def add_steps(self, steps: Sequence[Mapping[str, float]], *, mismatch_moves: bool = False) -> None:
+        """Add the mean of each metric over the rollout's optimizer steps, under `train/`.
+
+        With `mismatch_moves`, the logprob mismatch includes the updates of earlier steps, so only the first counts.
+        """
         for name in steps[0]:
-            self._row[f"train/{name}"] = sum(step[name] for step in steps) / len(steps)
+            own = steps[:1] if mismatch_moves and name in _MISMATCH_METRICS else steps
+            self._row[f"train/{name}"] = sum(step[name] for step in own) / len(own)
         count, first, second = (self._row.pop(f"train/ess_moment_{power}", 0.0) for power in range(3))
         if second:
             self._row["train/ess"] = first**2 / (count * second)

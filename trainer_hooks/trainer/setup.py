@@ -157,6 +157,9 @@ def use_task(args: argparse.Namespace, parent: Path | None = None) -> None:
         given.add("num_trainer_cells")
     for name in options.keys() - given:
         setattr(args, name, options[name])
+    if "num_rollout" not in given:  # The run covers the rollouts that other options name.
+        named = [parse_fault(text).rollout + 1 for text in args.inject_fault]
+        args.num_rollout = max(args.num_rollout, args.profile_step_end if args.profile else 0, *named)
     if problems := list(model_problems(args)):
         raise ValueError("\n".join(problems))
 

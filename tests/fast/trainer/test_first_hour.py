@@ -90,6 +90,8 @@ def cases(table):
         f"{OWN} --hf-checkpoint ./modle": "modle",
         f"{OWN} --hf-checkpoint ./model/config.json": "config.json",
         f"{OWN} --hf-checkpoint shards": "config.json",
+        f"{OWN} --prompt-data ''": "no such file",
+        f"{OWN} --eval-prompt-data @[0:9]": "no such file",
         f"{OWN} --prompt-data q.jsonl": "q.jsonl: no such file",
         f"{OWN} --prompt-data 'shards/*.csv'": "no such file",
         f"{OWN} --prompt-data openai/gsm8k": "no such file",
@@ -149,6 +151,8 @@ def test_one_warning(start, options, part):
     [
         "",
         "--advantage-estimator ppo --gamma 0.9",
+        "--enable-fault-injection --inject-fault before_vote:SIGKILL:trainer:0@50",
+        "--profile --profile-step-start 60 --profile-step-end 61",
         "--kl-loss-coef 0.1 --max-rollouts-ahead 2 --use-tis --global-batch-size 1000 --rollout-top-p 0.9 --eval-interval 5",
         "--save checkpoints --colocate --num-rollout-cells 2",
         f"{OWN} --prompt-data shards",

@@ -8,6 +8,8 @@ import sys
 import pytest
 
 from trainer_hooks.failures import save_traceback
+from trainer_hooks.trainer.options import parse_args
+from trainer_hooks.trainer.profiling import Profile
 from trainer_hooks.trainer.report import Report
 
 
@@ -23,6 +25,13 @@ def test_metrics_catch_up_when_there_is_room_again(tmp_path):
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         assert len(Report(str(tmp_path), 5).evaluations) == [1, 2, 2, 3, 5][rollout_id]
     assert [json.loads(line)["rollout_id"] for line in report.path.read_text().splitlines()] == [0, 1, 2, 3, 4]
+
+
+def test_a_timeline_that_does_not_fit_is_left_out(tmp_path, caplog):
+    profile = Profile(parse_args(["--profile", "--output-dir", str(tmp_path)]))
+    (tmp_path / "timeline.partial").symlink_to("/dev/full")
+    profile.reached(3, {}, {})
+    assert "timeline.json cannot be written" in caplog.text and not any(tmp_path.iterdir())
 
 
 def test_an_error_refers_only_to_a_log_that_was_written(tmp_path):

@@ -11,6 +11,7 @@ import torch
 from trainer_hooks.trainer.advice import warn_about_options
 from trainer_hooks.trainer.data import Sample
 from trainer_hooks.trainer.options import parse_args
+from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import as_step, convert_samples_to_train_data, freeze, optimizer_steps
 from trainer_hooks.trainer.setup import train_spec
 from trainer_hooks.trainer.step import objectives
@@ -87,6 +88,15 @@ def test_a_planted_mismatch_shows_under_every_loss_option(correction, estimator,
             metrics = objectives.policy_objective(batch, None)[1]
         assert metrics["train_rollout_logprob_abs_diff"].item() == pytest.approx(planted)
         assert metrics["train_rollout_kl"].item() == pytest.approx(math.expm1(planted) - planted, abs=1e-6)
+
+
+@pytest.mark.parametrize(("moves", "mismatch"), [(True, 0.0), (False, 0.5)])
+def test_the_policys_own_movement_is_no_mismatch(tmp_path, moves, mismatch):
+    report = Report(str(tmp_path), 1)
+    report.begin(0, live_cells=(1, 1))
+    report.add_steps([{"train_rollout_kl": x, "loss": x} for x in (0.0, 1.0)], mismatch_moves=moves)
+    report.end(tokens=0, version=1)
+    assert (report.rows[0]["train/train_rollout_kl"], report.rows[0]["train/loss"]) == (mismatch, 0.5)
 
 
 def weight_norms(rank, world, checkpoint, decays):
