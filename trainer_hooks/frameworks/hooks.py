@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from types import ModuleType
@@ -16,6 +17,7 @@ import torch
 from megatron.core import parallel_state as mpu
 from torch.nn import Module
 
+from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.grad_norm import use_ordered_grad_norm
 from trainer_hooks.frameworks.checkpoints.record import CheckpointRecord
@@ -30,6 +32,10 @@ def install(rank: FrameworkRank, model: ModuleType) -> None:
     """Patch the framework's `model` module in this rank's process, before the model is built."""
     use_ordered_grad_norm()
     keep_router_biases_in_float32()
+    bind_groups_to_own_gpu()
+    updates = sys.modules.get(f"{model.__name__.partition('.')[0]}.utils.distributed_utils")
+    if updates and hasattr(updates, "_new_process_group_helper"):  # The group for weight updates is created there.
+        bind_groups_to_own_gpu(updates)
     rank.padding = Padding()
     rank.record = CheckpointRecord()
     rank.record.install(model)

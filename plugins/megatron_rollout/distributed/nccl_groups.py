@@ -7,6 +7,7 @@ first operation, and the backend of torch 2.15 and later in every new group. But
 from __future__ import annotations
 
 import functools
+from types import ModuleType
 from typing import Any
 
 from torch.distributed import distributed_c10d
@@ -16,8 +17,11 @@ from megatron_rollout.patches import patch
 
 
 @functools.cache
-def bind_groups_to_own_gpu() -> None:
-    """Put each later NCCL group of this process on the current GPU of the thread that creates it."""
+def bind_groups_to_own_gpu(c10d: ModuleType = distributed_c10d) -> None:
+    """Put each later NCCL group on the current GPU of the thread that creates it.
+
+    `c10d` is torch's module, or one that has imported torch's function by name.
+    """
 
     def create_group(size: int, rank: int, ranks: list[int], backend: str, *rest: Any, **options: Any) -> Any:
         is_nccl = on_gpu() and distributed_c10d.BackendConfig(backend).device_backend_map.get("cuda") == "nccl"
@@ -40,9 +44,8 @@ def bind_groups_to_own_gpu() -> None:
         return group, store
 
     create = patch(
-        distributed_c10d,
+        c10d,
         "_new_process_group_helper",
         create_group,
-        params=("group_size", "group_rank", "global_ranks_in_group", "backend", "device_id"),
         reason="An NCCL group and its barriers use the rank's own GPU, and not the GPU whose index is the rank.",
     )

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from ray.actor import ActorHandle
 
-from megatron_rollout.device import on_gpu
+from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.distributed.cross_world import end_waits, in_thread, outlives_peers
 from megatron_rollout.patches import patch
 
@@ -161,6 +161,7 @@ class EngineGuard:
         **kwargs: object,
     ) -> Any:
         deadline = time.monotonic() + self._timeout_s
+        release_cached_memory()  # NCCL allocates outside torch's cache.
         with outlives_peers():
             group = in_thread(lambda: connect(args, name, engines, **kwargs))
             while self.error is None and not wait([group], 1.0).done:

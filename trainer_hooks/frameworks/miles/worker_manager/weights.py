@@ -20,7 +20,7 @@ from miles.backends.megatron_utils.update_weight.update_weight_from_distributed 
 from miles.ray.rollout.inference_controller import UpdatableEngines
 from miles.utils import async_utils
 
-from megatron_rollout.device import on_gpu
+from megatron_rollout.device import on_gpu, release_cached_memory
 from megatron_rollout.distributed.cross_world import in_thread, outlives_peers, survive_peer_failures
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import wants_megatron
@@ -104,6 +104,7 @@ class Servers:
 
     def join(self, **group: object) -> Any:
         """Create the broadcast group. Return None if a server died before joining it."""
+        release_cached_memory()  # NCCL allocates outside torch's cache.
         try:
             with outlives_peers():
                 return self._join(**group, timeout=timedelta(seconds=_TIMEOUT_S))
