@@ -1,18 +1,20 @@
 #!/usr/bin/env bash
-# make_env.sh miles DIR [CHECKOUT] | make_env.sh slime DIR CHECKOUT [MEGATRON_CHECKOUT]
+# make_env.sh miles DIR [CHECKOUT] | make_env.sh slime DIR CHECKOUT [MEGATRON_CHECKOUT | MEGATRON_VERSION]
 # Makes DIR, a Python environment in which the host's own trainer runs without GPUs. CHECKOUT: of slime, commit 624b824a, or
 # of Miles, v0.1.0 or commit 688cf82b; without one, Miles is the package miles-rl.
 # All want numpy 1 (so no newer pyarrow), and the megatron-core, megatron.training and sglang that the package miles-rl
 # brings. transformers is the release that they pin, and all else is as the project pins it.
 # MEGATRON_CHECKOUT: a clone of NVIDIA/Megatron-LM. The commit that slime's image pins then takes the place of Miles' Megatron,
 # with slime's patches.
+# MEGATRON_VERSION: a release of megatron-core, such as 0.20.1, whose own wheel then takes that place.
 # Transformer Engine goes into DIR/transformer-engine, where `pytest --transformer-engine` finds it.
 set -euo pipefail
 [[ "${1-} $#" =~ ^(miles [23]|slime [34])$ ]] || { sed -n 2p "$0" >&2; exit 2; }
 here=$(cd "$(dirname "$0")" && pwd)
 python=$(realpath -m "$2")/bin/python
 checkout=${3:+$(realpath -e "$3")}
-megatron=${4:+$(realpath -e "$4")}
+release= megatron=
+if [[ ${4-} =~ ^[0-9]+(\.[0-9]+)+$ ]]; then release=$4; else megatron=${4:+$(realpath -e "$4")}; fi
 outside=$(mktemp -d) # uv holds whatever it installs from inside a project to that project's versions
 trap 'rm -r "$outside"' EXIT
 install() { python3 -m uv --directory "$outside" pip install -q --python "$python" "$@"; }
@@ -32,6 +34,7 @@ fi
 python3 -m uv venv -q --allow-existing --python 3.12 "${python%/bin/python}"
 install -c pins.txt -r "$here/requirements.txt" ${checkout:+-r host.txt}
 install --no-deps miles-rl==0.0.2
+if [[ $1 == slime ]]; then install -c pins.txt strands-sglang==0.4.2; fi # for slime's example of an agent
 engine=${python%/bin/python}/transformer-engine
 rm -rf "$engine"
 install --no-deps --target "$engine" transformer-engine==2.16.1
@@ -49,4 +52,9 @@ if [[ $megatron ]]; then
   done
   rm -r "$packages/megatron"
   mv "$outside/megatron" "$packages"
+fi
+if [[ $release ]]; then
+  rm -r "$packages/megatron"
+  install --no-deps --reinstall "megatron-core==$release"
+  "$python" "$here/support/newer_megatron.py" "$packages/megatron"
 fi

@@ -35,6 +35,9 @@ def add_launcher_arguments(parser: argparse.ArgumentParser) -> argparse.Argument
     for action in parser._actions:
         if getattr(action, "needs", "") == "--use-fault-tolerance":  # Here, trainer cells always replace what dies.
             action.needs = ""  # type: ignore[attr-defined]
+        # Megatron requires all GPUs to divide the batch of its own evaluation, which no framework runs. Cells need not.
+        if action.dest == "eval_global_batch_size" and any(text.startswith("--num-trainer-cells") for text in sys.argv):
+            action.default = 0
     add = option_group(parser, "Megatron rollouts")
     add("--rollout-python", str, "Python of the servers, which may need another megatron-core (default: the trainer's)")
     add = option_group(parser, "Advanced: Megatron rollouts")

@@ -60,6 +60,11 @@ if TYPE_CHECKING:
     from megatron.core.optimizer import MegatronOptimizer
     from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 
+#: The sums in Megatron's tracker of MTP metrics, with the loss first. Newer releases also count accepted tokens.
+_MTP_SUMS = ["values"]
+if hasattr(MTPLossLoggingHelper, "save_metrics_to_tracker"):
+    _MTP_SUMS = ["loss_values", "correct_values", "total_values"]
+
 
 @renamed_method(old="passed", new="skipped_result")
 @renamed_method(old="pass_over", new="skip_step")
@@ -476,9 +481,9 @@ class FrameworkRank(CellRank):
         finally:
             self.in_step = False
         if self.args.enable_mtp_training and mpu.is_pipeline_last_stage(ignore_virtual=True):
-            losses = MTPLossLoggingHelper.tracker.get("values", self._no_mtp_losses())
-            self.add_metrics([losses])
-            losses *= self.part / self.num_cells  # The framework divides them by this cell's micro-batches.
+            sums = self._mtp_sums()
+            self.add_metrics(sums)
+            sums[0] *= self.part / self.num_cells  # The framework divides them by this cell's micro-batches.
         fault_point("after_step")
         self.applied = step  # Set last, so that a rank that fails during the step is healed.
         return answer
@@ -488,10 +493,14 @@ class FrameworkRank(CellRank):
         for iterator in iterators:
             iterator.offset += num_microbatches
         if self.args.enable_mtp_training:  # The frameworks log the MTP loss even if this process has taken no step.
-            MTPLossLoggingHelper.tracker.setdefault("values", self._no_mtp_losses())
+            self._mtp_sums()
 
-    def _no_mtp_losses(self) -> torch.Tensor:
-        return torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
+    def _mtp_sums(self) -> list[torch.Tensor]:
+        """Return the sums in Megatron's tracker. If it has recorded nothing, fill it with zeros."""
+        if not (tracker := MTPLossLoggingHelper.tracker):
+            for name in _MTP_SUMS:
+                tracker[name] = torch.zeros(self.args.mtp_num_layers, device=torch.cuda.current_device())
+        return [tracker[name] for name in _MTP_SUMS]
 
 
 class OverCells:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import pickletools
 import zipfile
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import numpy as np
 from drawn_options import RESTART, ROLLOUTS, Trial
+from torch.distributed.checkpoint import FileSystemReader
 from trial_runs import Job, State
 
 from trainer_hooks.audit import audit
@@ -80,9 +82,18 @@ class Comparison:
         return "clipfrac" not in name or trial["dtype"] == "float32"  # It counts tokens on either side of a limit.
 
 
+def _common_state(checkpoint: Path) -> bytes:
+    """Return the saved options and scheduler. megatron-core 0.20 keeps them among the shards."""
+    if (checkpoint / "common.pt").exists():
+        return (checkpoint / "common.pt").read_bytes()
+    places = FileSystemReader(checkpoint).read_metadata().storage_data
+    (place,) = (place for index, place in places.items() if index.fqn.startswith("common_state"))
+    return (checkpoint / place.relative_path).read_bytes()[place.offset : place.offset + place.length]
+
+
 def classes_of_the_plugin(checkpoint: Path) -> Iterator[str]:
     """Yield the plugin's classes that loading a checkpoint's options would import."""
-    with zipfile.ZipFile(checkpoint / "common.pt") as archive:
+    with zipfile.ZipFile(io.BytesIO(_common_state(checkpoint))) as archive:
         pickled = archive.read(next(name for name in archive.namelist() if name.endswith("data.pkl")))
     named = [argument for operation, argument, _ in pickletools.genops(pickled) if operation.name == "GLOBAL"]
     assert "argparse Namespace" in named

@@ -16,11 +16,12 @@ _MOE = (
     "--moe-grouped-gemm --moe-router-score-function sigmoid --moe-router-pre-softmax --moe-router-enable-expert-bias "
     "--moe-router-bias-update-rate 0.001"
 )
+_MTP = "--mtp-num-layers 1 --enable-mtp-training --position-embedding-type rope"
 _REFERENCE = "--use-kl-loss --kl-loss-coef 0.5 --kl-loss-type low_var_kl"
 _PRECISION_AWARE = "--use-precision-aware-optimizer"
 #: By kind of choice, the options of each choice.
 OPTIONS = {
-    "model": {"dense": "", "moe": _MOE, "mtp": "--mtp-num-layers 1 --enable-mtp-training"},
+    "model": {"dense": "", "moe": _MOE, "mtp": _MTP},
     "dtype": {"bfloat16": "", "float32": ""},
     "estimator": {
         "grpo": "",

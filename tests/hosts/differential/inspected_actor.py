@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 from megatron.core import parallel_state as mpu
-from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.dist_checkpointing import strategies
 from worlds import TrainActor
 
 from trainer_hooks.chaos.testbed.no_gpu import FRAMEWORK, framework_module
@@ -44,7 +44,8 @@ class InspectedActor(TrainActor):
         framework_module(trackers).log = self._log
 
     def init(self, args, *arguments, **options):
-        filesystem_async._results_queue = _FileQueue(Path(f"{args.metrics_file}.{os.getpid()}"))
+        if writer := getattr(strategies, "filesystem_async", None):  # megatron-core 0.20 saves with torch's writer.
+            writer._results_queue = _FileQueue(Path(f"{args.metrics_file}.{os.getpid()}"))
         start = super().init(args, *arguments, **options)
         if FRAMEWORK == "miles":  # After an offload, it would create its process groups with NCCL.
             creators = framework_module("utils.reloadable_process_group").old_new_group_dict

@@ -139,7 +139,8 @@ def cells_of(
         without: A hook to disable (see `_without`).
         wait: Whether training waits for dead cells to be replaced.
     """
-    host = Harness(directory, *more, "--actor-num-gpus-per-node", str(cells * size))
+    sizes = "--actor-num-gpus-per-node", str(cells * size), "--num-trainer-cells", str(cells)
+    host = Harness(directory, *more, *sizes, add=add_launcher_arguments)
     args = host.args
     parser = add_launcher_arguments(argparse.ArgumentParser())
     injected = [word for fault in faults for word in ("--inject-fault", fault)]
