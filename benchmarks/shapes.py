@@ -187,6 +187,8 @@ def write_checkpoint(name: str, directory: Path) -> Path:
             drawn = torch.empty(shape, dtype=torch.bfloat16, device=device)
             if drawn.ndim > 1:
                 drawn.normal_(0.0, 0.02, generator=torch.Generator(device).manual_seed(index))
+            elif key.endswith("norm.weight"):
+                drawn.uniform_(0.7, 1.3, generator=torch.Generator(device).manual_seed(index))
             else:
                 drawn.fill_(0.0 if key.endswith("bias") else 1.0)
             if "quantization_config" in SHAPES[name] and key.endswith("_proj.weight"):

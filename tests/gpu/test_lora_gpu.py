@@ -13,7 +13,7 @@ def test_expert_kernel_applies_adapters(tokens):
 
 
 @pytest.mark.parametrize(
-    ("model", "std"), [("small-cpu", 0.04), ("latent", sized(0.04, 0.08))], ids=["small-cpu", "latent"]
+    ("model", "std"), [("small-cpu", 0.05), ("latent", sized(0.05, 0.1))], ids=["small-cpu", "latent"]
 )
 def test_graphs_use_the_current_adapter(make_rank, model, std):
     rank = make_rank(model, max_requests=8, num_cuda_graphs=2)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from typing import Any
+from zlib import crc32
 
 import torch
 import torch.nn.functional as F
@@ -234,7 +235,7 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
 
 @torch.no_grad()
 def randomize(model: torch.nn.Module, *, seed: int, std: float = 0.02) -> None:
-    """Fill matrices with normal random values, norm weights with 1 and biases with 0."""
+    """Fill matrices with normal random values, norm weights with values around 1 and biases with 0."""
     generator = torch.Generator(device()).manual_seed(seed)
     for name, parameter in model.named_parameters():
         if isinstance(parameter, Fp8Weight):
@@ -245,5 +246,7 @@ def randomize(model: torch.nn.Module, *, seed: int, std: float = 0.02) -> None:
                 parameter.gates.normal_(0.0, std, generator=generator)
         elif parameter.ndim > 1:
             parameter.normal_(0.0, std, generator=generator)
-        else:
-            parameter.fill_(0.0 if name.endswith("bias") else 1.0)
+        elif name.endswith("bias"):
+            parameter.zero_()
+        else:  # Tensor-parallel ranks have different seeds, but must have the same norms.
+            parameter.uniform_(0.7, 1.3, generator=torch.Generator(device()).manual_seed(crc32(name.encode())))

@@ -142,6 +142,7 @@ def make_model(
     options |= OPTIONS.get(family, {}) | overrides
     config = transformers.AutoConfig.for_model(family.partition("-")[0], **options)
     model = transformers.AutoModelForCausalLM.from_config(config).eval().float()
+    norms = torch.Generator().manual_seed(seed)
     with torch.no_grad():
         for name, tensor in (*model.named_parameters(), *model.named_buffers()):
             if name.endswith(("proj.bias", "correction_bias", "dt_bias")):
@@ -150,6 +151,8 @@ def make_model(
                 tensor.add_(torch.randn_like(tensor), alpha=0.2)
             elif ".indexer.k_norm." in name:
                 tensor.add_(torch.randn_like(tensor), alpha=0.3)
+            elif name.endswith("norm.weight"):  # With weights of 1, one norm could take the place of another.
+                tensor.add_(torch.empty_like(tensor).uniform_(-0.3, 0.3, generator=norms))
     model.save_pretrained(directory)
     return directory
 
