@@ -2,8 +2,8 @@
 
 Run it with the Python of the training job. It exits with 1 if it finds an error.
 
-With --gpu, it instead starts a server for --hf-checkpoint and compares its logprobs with those of the plain forward pass.
-Add the server flags of your run, with or without their prefix --sglang-.
+With --gpu, it instead starts a server for --hf-checkpoint, compares its logprobs with those of the plain forward pass, and
+draws its tokens again. Add the server flags of your run, with or without their prefix --sglang-, and --enable-lora for LoRA.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def server_flags(args: argparse.Namespace, given: Sequence[str]) -> list[str]:
     unwanted = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for flag in ("host", "port", "api-key", "admin-api-key", "load-format", "gated-launch-port", "rollout-backend"):
         unwanted.add_argument(f"--{flag}")
-    unwanted.add_argument("--await-weights", action="store_true")
+    unwanted.add_argument("--await-weights", "--enable-score-centering", action="store_true")
     _, rest = unwanted.parse_known_args([re.sub("^--sglang-", "--", word) for word in given])
     sleep = ["--enable-memory-saver", "--discard-weights-on-sleep"] * args.colocate
     return ["--model-path", args.hf_checkpoint, "--tp-size", str(args.rollout_num_gpus_per_engine), *sleep, *rest]

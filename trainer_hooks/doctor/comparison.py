@@ -1,7 +1,7 @@
 """Compares a server's logprobs with those of the plain forward pass, in each of the engine's ways to generate.
 
-The reference is the server's own scoring of prompts. That is the forward pass of training, on the weights that the server
-holds, so it needs no second copy of them and works in every parallel layout.
+The reference is the forward pass of training, which the server runs on the weights that it holds. So it needs no second
+copy of them, and works in every parallel layout.
 
 The tolerance is measured on the same tokens. The norms' weights are moved by as much as rounding would move them, and the
 tokens are scored again. Every later rounding then falls differently, as it does in other kernels, and so does every close
@@ -24,6 +24,7 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import HFReader
 from megatron_rollout.model.weights import hf_shapes
 from megatron_rollout.types import RolloutSpec
+from trainer_hooks.doctor import draws
 from trainer_hooks.doctor.server import NotChecked, Response, Server
 
 #: The engine may differ from the reference by so many times the effect of rounding, both on average and at most.
@@ -63,7 +64,7 @@ def judge(engine: Sequence[float], reference: Sequence[float], round_again: Call
 
 
 class Comparison:
-    """The checks of one running server.
+    """The checks of one running server. With `lora`, they include an adapter.
 
     Attributes:
         checks: By name, in the order in which they must run.
@@ -71,7 +72,7 @@ class Comparison:
         tokens_per_s: The speed of each batch size that has run.
     """
 
-    def __init__(self, server: Server, spec: RolloutSpec, architecture: Architecture) -> None:
+    def __init__(self, server: Server, spec: RolloutSpec, architecture: Architecture, *, lora: bool = False) -> None:
         self._server = server
         self._spec = spec
         self._architecture = architecture
@@ -93,11 +94,15 @@ class Comparison:
         self.checks: dict[str, Callable[[], Outcome]] = {
             **({"drafts": self._drafts} if engine.draft_tokens else {}),
             **{f"batch of {size}": functools.partial(self._decode, size) for size in sizes},
+            "draws": self._draws,
+            "long context": functools.partial(self._long_context, min(most, 37)),
             "chunked prefill": self._chunked_prefill,
             **({"prefix hit": self._prefix_hit} if engine.prefix_caching else {}),
             "preemption": functools.partial(self._interrupted, "retract", lambda: None),
             "weight update": self._weight_update,
             "sleep": functools.partial(self._interrupted, "in_place", self._sleep),
+            **({"adapter": self._adapter} if lora else {}),
+            "GPUs": self._gpus,
         }
 
     def _prompts(self, count: int, longest: int = 0) -> list[list[int]]:
@@ -118,8 +123,13 @@ class Comparison:
         noise = (torch.empty(one.shape).uniform_(-share, share, generator=self._generator) for one in norms.values())
         return {name: (w + (w.float() + offset) * next(noise)).bfloat16() for name, w in norms.items()}
 
-    def _compare(self, responses: list[Response], norms: Mapping[str, torch.Tensor] | None = None) -> Outcome:
-        """Judge responses that were generated with these `norms`, and leave the server with the checkpoint's."""
+    def _compare(
+        self,
+        responses: list[Response],
+        norms: Mapping[str, torch.Tensor] | None = None,
+        adapt: Callable[[], None] = lambda: None,
+    ) -> Outcome:
+        """Judge responses that were generated with these `norms` and after `adapt`. Leave the server with neither."""
         scored = []
         for one in self._random.sample(responses[:-1], min(_SCORED, len(responses)) - 1) + responses[-1:]:
             end = [*one.ids, self._image_token].index(self._image_token)  # In a prompt, it would need an image.
@@ -128,6 +138,7 @@ class Comparison:
 
         def score(share: float = torch.finfo(self.precision).eps / 2) -> list[float]:
             self._server.update(self._moved(used, share))
+            adapt()  # An update unloads the adapter.
             return self._server.score(scored)
 
         try:
@@ -153,6 +164,21 @@ class Comparison:
                 return self._compare(responses)
         raise NotChecked("too few drafts were accepted")
 
+    def _draws(self) -> Outcome:
+        settings, gumbel = 2 * draws.SETTINGS, self._spec.engine.sampling_noise == "gumbel"
+        prompts = self._prompts(len(settings), self._tokens)
+        responses = self._server.generate(prompts, self._tokens, settings=settings, top_logprobs_num=draws.REPORTED)
+        right = [draws.redraw(one, settings[seed], seed, gumbel=gumbel) for seed, one in enumerate(responses)]
+        wrong = np.not_equal(right, [one.ids for one in responses])
+        text = f"{wrong.sum()} of {wrong.size} tokens differ from the draws of their seeds"
+        return bool(wrong.mean() <= draws.TOLERANCE), text
+
+    def _long_context(self, batch: int) -> Outcome:
+        """Attention splits a long request among its workers, in one way if it is alone and in another beside others."""
+        long = self._prompts(1, self._longest - self._tokens)
+        batches = long, long + self._prompts(batch - 1, self._tokens)
+        return self._compare([self._server.generate(prompts, self._tokens)[0] for prompts in batches])
+
     def _chunked_prefill(self) -> Outcome:
         chunk = self._spec.engine.max_tokens or 0
         length = min(chunk * 3 // 2, self._longest - self._tokens)
@@ -176,6 +202,26 @@ class Comparison:
         changed = self._moved(self._norms, 0.25)
         self._server.update(changed)
         return self._compare(self._server.generate(prompts, self._tokens), changed)
+
+    def _adapter(self) -> Outcome:
+        """Load an adapter that changes each projection outside the experts by about a quarter."""
+        matrices = {}
+        for name, shape in hf_shapes(self._architecture).items():
+            if name.endswith("_proj.weight") and "experts" not in name:
+                for which, size, sum_of in (("A", (8, shape[1]), shape[1]), ("B", (shape[0], 8), 8)):
+                    values = torch.randn(size, generator=self._generator) / (4 * sum_of) ** 0.5
+                    matrices[f"{name.removesuffix('weight')}lora_{which}.weight"] = values.bfloat16()
+        fields = dict(lora_name="doctor", config_dict=dict(r=8, lora_alpha=8))
+        load = functools.partial(self._server.update, matrices, "/load_lora_adapter_from_tensors", **fields)
+        load()
+        return self._compare(self._server.generate(self._prompts(8), self._tokens, lora_path="doctor"), adapt=load)
+
+    def _gpus(self) -> Outcome:
+        """A context on another GPU takes memory from whatever runs there, and shows that some work went astray."""
+        ranks = self._server.call("/gpu_contexts", {})["ranks"]
+        passed = all(used == [own] for own, used in ranks) and len({own for own, _ in ranks}) == len(ranks)
+        places = (f"rank {rank} is on GPU {own} and has used {used}" for rank, (own, used) in enumerate(ranks))
+        return passed, "; ".join(places)
 
     def _interrupted(self, mode: str, action: Callable[[], None]) -> Outcome:
         """Pause running requests in this mode, for the time of `action`."""

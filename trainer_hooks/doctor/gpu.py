@@ -38,7 +38,7 @@ def examine(
     print(f"Starting a server with {shlex.join(flags)}; its log is {log}", file=sys.stderr)
     try:
         with start(flags, log) as server:
-            comparison = Comparison(server, spec, architecture)
+            comparison = Comparison(server, spec, architecture, lora="--enable-lora" in flags)
             precision = str(comparison.precision).removeprefix("torch.")
             yield Finding(OK, name, f"the limits are three times the effect of rounding to {precision}")
             for name, check in comparison.checks.items():

@@ -34,17 +34,23 @@ def _failure(action: Callable[..., object], *arguments: object) -> str:
 def _environment() -> dict[str, Any]:
     import torch
 
-    from megatron_rollout.device import nccl_backend, nccl_version
+    from megatron_rollout.device import nccl_version
 
     return {
         "plugin": megatron_rollout.__version__,
         "torch": torch.__version__,
         "cuda": torch.version.cuda,
         "nccl": nccl_version(),
-        "nccl_backend": nccl_backend(),
         "gpus": torch.cuda.device_count(),  # This also counts GPUs whose driver is too old.
         "cuda_works": torch.cuda.is_available(),
     }
+
+
+def _backend() -> dict[str, str]:
+    """Call this after all imports. SGLang's may choose the backend, which torch fixes on the first question."""
+    from megatron_rollout.device import nccl_backend
+
+    return {"nccl_backend": nccl_backend()}
 
 
 def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
@@ -54,7 +60,7 @@ def server(model: str = "", gpus: str = "1") -> dict[str, Any]:
     facts["engine"] = _failure(_import_engine)
     if model:
         facts["model"] = _failure(_read_model, model, int(gpus))
-    return facts
+    return facts | _backend()
 
 
 def _unmet(requirements: Iterable[str]) -> dict[str, str]:
@@ -117,7 +123,7 @@ def framework(name: str) -> dict[str, Any]:
         facts["cells"] = _failure(_patch_for_cells, adapters, args)
         facts["true_on_policy"] = _failure(_patch_for_exactness, name)
     facts["dashboard"] = _failure(importlib.import_module, "trainer_hooks.control")
-    return facts
+    return facts | _backend()
 
 
 def _patch_for_rollouts(adapters: Framework, args: argparse.Namespace) -> None:

@@ -35,13 +35,17 @@ class NotChecked(Exception):
 
 
 class Response(NamedTuple):
-    """A generated response, with the number of its prompt's tokens from the prefix cache, and of its accepted drafts."""
+    """A generated response, with the number of its prompt's tokens from the prefix cache, and of its accepted drafts.
+
+    `tops` has the likeliest tokens of each position as (logprob, id, text), if they were asked for.
+    """
 
     prompt: list[int]
     ids: list[int]
     logprobs: list[float]
     cached: int
     accepted: int
+    tops: Sequence[Any] = ()
 
 
 @contextlib.contextmanager
@@ -80,14 +84,23 @@ class Server:
         return answer.json()
 
     def generate(
-        self, prompts: list[list[int]], tokens: int, halfway: Callable[[], None] | None = None
+        self,
+        prompts: list[list[int]],
+        tokens: int,
+        halfway: Callable[[], None] | None = None,
+        *,
+        settings: Sequence[Mapping[str, float]] = ({"top_p": 1}, {"top_p": 0.95}),
+        **fields: object,
     ) -> list[Response]:
-        """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them."""
+        """Sample `tokens` for each prompt, in one batch. `halfway` is called once a response has a quarter of them.
+
+        A prompt's seed is its number, and the prompts take the sampling `settings` in turn. `fields` join the request.
+        """
         shared = dict(max_new_tokens=tokens, ignore_eos=True, stream_interval=max(1, tokens // 4))
         # Otherwise logprobs may be those of the nucleus.
         plain = dict(custom_params=dict(return_top_p_token_ids=False))
-        params = [shared | plain | dict(sampling_seed=i, top_p=(1, 0.95)[i % 2]) for i in range(len(prompts))]
-        body = dict(input_ids=prompts, sampling_params=params, return_logprob=True)
+        params = [shared | plain | dict(settings[i % len(settings)], sampling_seed=i) for i in range(len(prompts))]
+        body = dict(input_ids=prompts, sampling_params=params, return_logprob=True, **fields)
         body |= dict(return_routed_experts=False, return_indexer_topk=False)
         replies = self.call("/generate", body) if halfway is None else self._streamed(body, halfway)
         responses = []
@@ -98,8 +111,8 @@ class Server:
                     f"a response has {len(reply['output_ids'])} of {tokens} tokens: {meta['finish_reason']}"
                 )
             logprobs = [entry[0] for entry in meta["output_token_logprobs"]]
-            accepted = meta.get("spec_accepted_drafts", 0)
-            responses.append(Response(prompt, reply["output_ids"], logprobs, meta["cached_tokens"], accepted))
+            accepted, tops = meta.get("spec_accepted_drafts", 0), meta.get("output_top_logprobs", ())
+            responses.append(Response(prompt, reply["output_ids"], logprobs, meta["cached_tokens"], accepted, tops))
         return responses
 
     def _streamed(self, body: Mapping[str, object], halfway: Callable[[], None]) -> list[Any]:
@@ -119,10 +132,10 @@ class Server:
         bodies = (dict(input_ids=one.prompt + one.ids, start=len(one.prompt)) for one in responses)
         return [logprob for body in bodies for logprob in self.call("/reference_logprobs", body)["logprobs"]]
 
-    def update(self, tensors: Mapping[str, Tensor]) -> None:
-        """Replace some weights, by their Hugging Face names."""
+    def update(self, tensors: Mapping[str, Tensor], route: str = "/update_weights_from_tensor", **more: object) -> None:
+        """Replace some weights, by their Hugging Face names. `more` has further fields of the request."""
         payload = base64.b64encode(pickle.dumps(list(tensors.items()))).decode()
-        self.call("/update_weights_from_tensor", dict(serialized_named_tensors=[payload]))
+        self.call(route, dict(serialized_named_tensors=[payload], **more))
 
 
 def _check_status(route: str, answer: httpx.Response) -> None:

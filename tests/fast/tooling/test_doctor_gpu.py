@@ -2,19 +2,15 @@
 
 import argparse
 import functools
-import os
 import re
-import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import numpy as np
-import on_simulated_gpu
 import pytest
+from ci_faults import CI_FAULTS, with_fault
 from tiny_models import make_model
 
-import megatron_rollout
 from trainer_hooks.doctor import cli
 from trainer_hooks.doctor.comparison import judge
 from trainer_hooks.doctor.server import NotChecked
@@ -24,7 +20,7 @@ SMALL = "--context-length 256 --max-running-requests 4 --chunked-prefill-size 64
 FAULTS = {
     "the offloaded cache is not copied back": (
         ("engine/cache/kv_cache.py", "        self._copy_back()\n", ""),
-        "--colocate",
+        "--colocate --base-gpu-id 3 --enable-lora",
         "sleep",
         "No check fails with --rollout-kv-mode recompute.",
     ),
@@ -57,14 +53,7 @@ FAULTS = {
 
 def doctor(checkpoint, flags, tmp_path, fault=None):
     """Return the exit status, the level of each check and the verdict."""
-    environment = os.environ | on_simulated_gpu.environment() | {"TMPDIR": str(tmp_path)}
-    if fault:
-        file, old, new = fault
-        copy = shutil.copytree(Path(megatron_rollout.__file__).parent, tmp_path / "planted/megatron_rollout")
-        text = (copy / file).read_text()
-        assert old in text
-        (copy / file).write_text(text.replace(old, new))
-        environment["PYTHONPATH"] = os.pathsep.join([str(copy.parent), environment["PYTHONPATH"]])
+    environment = with_fault(fault, tmp_path)
     command = [sys.executable, "-m", "trainer_hooks", "doctor", "--gpu", "--hf-checkpoint", str(checkpoint)]
     done = subprocess.run(
         [*command, *SMALL.split(), *flags.split()], env=environment, stdout=subprocess.PIPE, text=True, timeout=900
@@ -86,12 +75,45 @@ def test_a_planted_fault_is_rejected_and_the_flag_that_avoids_it_is_found(tmp_pa
         assert {name for name, level in levels.items() if level != "ok"} == {failing}
 
 
+#: Runs the checks once, without looking for a flag that helps.
+ONCE = """
+import sys, pathlib
+from trainer_hooks.doctor import gpu
+log, *flags = sys.argv[1:]
+print([one.subject for one in gpu.examine(flags, *gpu._settings(flags), pathlib.Path(log), {}) if one.level != "ok"])
+"""
+STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_info(0)[0]"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "flags", "failing"),
+    [
+        pytest.param(CI_FAULTS["one random number"].change, "", "draws", id="counter"),
+        pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "draws", id="nucleus"),
+        pytest.param(
+            CI_FAULTS["a merge without rescaling"].change, "--context-length 2048", "long context", id="merge"
+        ),
+        pytest.param(CI_FAULTS["graphs without the adapter"].change, "--enable-lora", "adapter", id="lora"),
+        pytest.param(CI_FAULTS["the queries' norm for keys"].change, "", "batch of 1", id="key-norm"),
+        pytest.param(STRAY, "--tp-size 2 --base-gpu-id 4", "GPUs", id="stray"),
+    ],
+)
+def test_each_check_notices_its_fault(tmp_path, fault, flags, failing):
+    checkpoint = make_model("qwen3", tmp_path / "model", max_position_embeddings=2048)
+    command = [sys.executable, "-c", ONCE, tmp_path / "log", "--model-path", checkpoint, *SMALL.split(), *flags.split()]
+    found = subprocess.check_output(command, env=with_fault(fault, tmp_path), text=True, timeout=280)
+    print(found)
+    assert repr(failing) in found
+    assert failing not in ("draws", "adapter", "GPUs") or found.strip() == repr([failing])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "flags"),
     [
         ("qwen3_5_moe_text", "--colocate --rollout-drafts --enable-return-top-p-token-ids"),
-        ("qwen3_moe", "--rollout-num-gpus-per-engine 2"),
+        ("qwen3_moe", "--rollout-num-gpus-per-engine 2 --base-gpu-id 4 --sglang-enable-lora"),
         ("fp8", "--sglang-kv-cache-dtype fp8_e4m3"),
     ],
 )
@@ -103,7 +125,7 @@ def test_a_sound_server_passes(tmp_path, family, flags):
     else:
         checkpoint = make_model(family, tmp_path / "model")
     status, levels, verdict = doctor(checkpoint, flags, tmp_path)
-    assert (status, len(levels), set(levels.values())) == (0, 8 + ("drafts" in flags), {"ok"})
+    assert (status, len(levels), set(levels.values())) == (0, 11 + ("drafts" in flags) + ("lora" in flags), {"ok"})
     assert re.fullmatch(r"PASSED. Tokens per second by batch size: 1: \d+, 4: \d+.", verdict)
 
 

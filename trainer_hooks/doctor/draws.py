@@ -1,0 +1,34 @@
+"""Draws a server's tokens again on the CPU, from their seeds. A right logprob does not show that the draw was right.
+
+With top-k, the likeliest tokens that the server reports hold all that a draw depends on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+
+from megatron_rollout.engine.sampler.sampler import apply_top_k_top_p, gumbel_noise, uniform
+from trainer_hooks.doctor.server import Response
+
+_TOP_K = 16
+#: So many tokens must be reported, because several may tie with the last one that top-k keeps.
+REPORTED = 3 * _TOP_K
+SETTINGS = [dict(temperature=t, top_k=_TOP_K, top_p=p) for t, p in ((0.5, 0.9), (0.7, 1), (1.5, 1), (2.5, 0.7))]
+#: The share of tokens that may differ, because a sum in another order can fall on the other side of a limit.
+TOLERANCE = 0.02
+
+
+def redraw(response: Response, settings: Mapping[str, float], seed: int, *, gumbel: bool) -> list[int]:
+    """Return the token that each position of the response should have."""
+    ids, order = torch.tensor([[entry[1] for entry in top] for top in response.tops]).sort()
+    logprobs = torch.tensor([[entry[0] for entry in top] for top in response.tops]).gather(1, order)
+    top_k, top_p, seeds = (torch.full([len(ids)], x) for x in (settings["top_k"], settings["top_p"], seed))
+    allowed = apply_top_k_top_p(logprobs, top_k, top_p)
+    positions = len(response.prompt) + torch.arange(len(ids))
+    if gumbel:
+        chosen = (allowed + gumbel_noise(seeds, positions, int(ids.max()) + 1).gather(1, ids)).argmax(-1)
+    else:
+        chosen = (allowed.softmax(-1).cumsum(-1) > uniform(seeds, positions)[:, None]).int().argmax(-1)
+    return ids.gather(1, chosen[:, None])[:, 0].tolist()
