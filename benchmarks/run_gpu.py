@@ -1,10 +1,11 @@
 """Run the GPU tests and benchmarks one after the other, the most important first.
 
-    python benchmarks/run_gpu.py [--sglang-python COMMAND] [--output runs/gpu] [--budget SECONDS] [--only NAME ...]
-                                 [--again NAME ...] [--quick]
+    python benchmarks/run_gpu.py [--sglang-python COMMAND] [--newest-python COMMAND] [--output runs/gpu]
+                                 [--budget SECONDS] [--only NAME ...] [--again NAME ...] [--quick]
 
 STEPS is the list of everything that needs a GPU. Its steps up to `training-speed` are planned to take 25 minutes on one
-H200 with 16 cores. The comparisons with SGLang run only with --sglang-python.
+H200 with 16 cores. The comparisons with SGLang run only with --sglang-python, and the tests of torch's new NCCL backend
+only with --newest-python.
 
 Each step has its own time limit, log and output folder, and a failure does not stop the others. A second run skips
 successful steps and resumes the generation grid. A step starts over if the commit, machine or command has changed.
@@ -49,7 +50,7 @@ class Step:
 
     Attributes:
         command: The arguments of `python`, or a command that starts with `env`. {out} expands to the step's output
-            folder, and {sglang} to --sglang-python.
+            folder, {sglang} to --sglang-python, and {newest} to --newest-python.
         limit_s: The time limit of this step.
         quick: The command to use with --quick, or "" to skip the step then.
     """
@@ -79,8 +80,9 @@ STEPS = (
         _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
         420,
     ),
+    Step("devices", _tests("devices"), 120),
     # The target is the verdict PASSED within a few minutes.
-    Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --mem-fraction-static 0.7", 420, ""),
+    Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
     Step(
         "drafts",
@@ -111,6 +113,8 @@ STEPS = (
     Step("small-products", "benchmarks/bench_small_products.py", 90, ""),
     Step("batch-invariance", "benchmarks/bench_batch_invariance.py", 90, ""),
     Step("training-speed", "benchmarks/bench_training.py --profile", 300, "benchmarks/bench_training.py --quick"),
+    Step("newest-torch", "env {newest} " + _tests("devices parallel_generation refits refit_failures"), 600, ""),
+    Step("node", _tests("node"), 420),
     Step("sparse-attention", _tests("sparse_attention_gpu", "-n 3"), 300),
     Step("true-on-policy", _tests("same_bits", "-n 5"), 600),
     # The targets of `rollout_ratio` and `training_ratio`, also with 256 requests and 8k tokens, are 0.85.
@@ -305,6 +309,7 @@ def main() -> int:
     parser.add_argument(
         "--sglang-python", metavar="COMMAND", help="a Python that has SGLang, such as 'env PYTHONPATH=DIR python'"
     )
+    parser.add_argument("--newest-python", metavar="COMMAND", help="a Python with a plain install of the plugin")
     parser.add_argument("--budget", type=float, default=float("inf"), help="total time limit in seconds")
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
@@ -318,15 +323,17 @@ def main() -> int:
     here = {"commit": commit(), "machine": _machine()}
     end = time.monotonic() + args.budget
     asked: dict[str, dict[str, Any]] = {}
+    pythons = {"sglang": args.sglang_python, "newest": args.newest_python}
     for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command
         if step.name not in args.only or not command:
             continue
-        if "{sglang}" in command and not args.sglang_python:
-            print(f"{step.name}: it needs --sglang-python", flush=True)
+        if missing := [name for name, python in pythons.items() if f"{{{name}}}" in command and not python]:
+            print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
             asked[step.name] = {"status": "not run"}
             continue
-        command = command.replace("{sglang}", args.sglang_python or "")
+        for name, python in pythons.items():
+            command = command.replace(f"{{{name}}}", python or "")
         what = {"command": command, **here}
         files = output / step.name
         before = kept.get(step.name, {})

@@ -1,5 +1,6 @@
 """slime's `train.py` trains on the CPU against servers that run their CUDA path on the simulated GPU."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 ROLLOUTS = 3
 SERVERS_PYTHON = f"""#!/bin/sh
 [ "$2" = sglang_router ] && exec {PLAIN_PYTHON} "$@"
-export PYTHONPATH={ROOT}/plugins:{ROOT}
+export PYTHONPATH={ROOT}/plugins:{ROOT} SIMULATED_CUDA_REPORT="$(dirname "$0")/gpus"
 exec {ROOT}/tests/simulated_gpu/run {PLAIN_PYTHON} "$@"
 """
 
@@ -22,17 +23,22 @@ exec {ROOT}/tests/simulated_gpu/run {PLAIN_PYTHON} "$@"
 @pytest.mark.only("slime")
 @pytest.mark.timeout(LIMIT_S + 60)
 def test_three_rollouts_with_cuda_graphs_and_weight_updates(tmp_path):
+    """The trainer has the node's first four GPUs, and two servers of TP 2 have the others."""
+    (tmp_path / "gpus").mkdir()
     python = tmp_path / "python"
     python.write_text(SERVERS_PYTHON)
     python.chmod(0o755)
     log = tmp_path / "log"
     options = f"""--num-rollout {ROLLOUTS} --rollout-python {python} --output-dir {tmp_path}/run --num-trainer-cells 1
+        --trainer-cell-size 4 --node-gpus 8 --rollout-num-gpus 4 --rollout-num-gpus-per-engine 2
         --lr 1e-2 --sglang-chunked-prefill-size 128 --no-warm-spares --heartbeat-misses 120
         --save-debug-rollout-data {tmp_path}/generated/{{rollout_id}}.pt
         --save-debug-train-data {tmp_path}/trained/{{rollout_id}}.pt"""
     with running(make_job(tmp_path / "job", rollouts=0), log, *options.split()) as run:
         assert run.wait(LIMIT_S) == 0, log.read_text()[-4000:]
     assert audit(read_events(tmp_path / "run" / "events.jsonl")).problems == []
+    reports = [list(map(json.loads, path.read_text().splitlines())) for path in (tmp_path / "gpus").iterdir()]
+    assert sorted([line["gpu"] for line in report] for report in reports) == [[4], [5], [6], [7]], reports
     seen = set()
     for rollout in range(ROLLOUTS):
         generated = torch.load(tmp_path / "generated" / f"{rollout}.pt", weights_only=False)["samples"]

@@ -36,6 +36,7 @@ def main() -> None:
     parser.add_argument("--num-rollout", type=int, required=True)
     parser.add_argument("--num-trainer-cells", type=int, default=0)
     parser.add_argument("--trainer-cell-size", type=int, default=1)
+    parser.add_argument("--node-gpus", type=int, help="with --rollout-python, if --rollout-num-gpus exceeds two")
     parser.add_argument("--rollout-python")
     parser.add_argument("--servers", action="store_true")
     parser.add_argument("--no-launcher", action="store_true", help="run the script directly")
@@ -62,6 +63,7 @@ def main() -> None:
         else:
             more += ["--rollout-backend", "megatron", "--rollout-python", args.rollout_python]
         generate, total = (gpus, gpus) if "--colocate" in more else (ROLLOUT_CELLS, gpus + ROLLOUT_CELLS)
+        total = args.node_gpus or total
         live = [*live_options(job, generate), "--num-gpus-per-node", str(total)]
         given = options(job, *live, *more, gpus=gpus, generates=True)
         program = [script] if args.no_launcher else [f"trainer_hooks.{FRAMEWORK}", script]
