@@ -219,6 +219,13 @@ class EngineConfig:
         only=("server", "launcher"),
         exact=False,
     )
+    max_hold_seconds: float = option(
+        300.0,
+        positive,
+        "--rollout-max-hold-seconds",
+        "Most seconds for which a request waits so that conversations stay cached.",
+        exact=True,
+    )
 
     def __post_init__(self) -> None:
         raise_if(self._wrong_values())

@@ -93,6 +93,7 @@ NAMES = moved_names(
     engine.attention -> model.layers.attention: PairedAttention RMSNorm ValueProjection layer_spec make_invariant
     engine.attention -> model.layers.attention: padded_lengths varlen_attention
     engine.attention.reference -> compat.frozen.attention_backends: install
+    engine.conversations -> compat.frozen.conversations: Continuation Conversations
     engine.forward_fused -> engine.forward_exact: InvariantForward
     engine.images -> compat.frozen.scoring: prompt_images
     engine.prompt_logprobs -> compat.frozen.scoring: score_prompt

@@ -1,9 +1,8 @@
-"""Recognizes the turns of a conversation by their tokens, and learns how long conversations stay away.
+"""Recognizes the turns of a conversation by their tokens, and decides whether it pays to keep their contexts cached.
 
-An agent holds no KV blocks while its tool runs. If new requests evict its context, its next turn evicts another's, and
-the server does little but prefill. So the blocks of an ended turn have a lease: new requests must fit beside them.
-
-Time is counted in steps, so all ranks decide alike.
+An agent holds no KV blocks while its tool runs. If other conversations evict its context, its next turn evicts another's,
+and the server does little but prefill. So the blocks of an ended turn get a lease, and a conversation that has lost its
+context must fit beside them. That shrinks the batch, so it is done only while it saves more time than it costs.
 """
 
 from __future__ import annotations
@@ -13,150 +12,165 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from megatron_rollout.device import on_gpu
+
 #: A chat template may rewrite the response, and so many tokens at the end of the prompt before it.
 _REWRITTEN_TOKENS = 8
 #: The most prompts whose ended turns are remembered, and the most turns of each.
 _PROMPTS, _TURNS_PER_PROMPT = 4096, 32
-#: The turns that an average covers, and those whose gaps set the lease.
+#: The turns that an average covers, and those whose gaps are kept.
 _AVERAGED, _HISTORY = 32, 512
-#: A lease outlasts this share of the gaps between two turns.
-_COVERED_GAPS = 0.95
-#: The fixed cost of a step, in prefilled tokens. This is about a GPU's ratio of arithmetic to memory bandwidth.
-_STEP_COST = 256
-#: Conversations grow, so admission leaves this much room on top of their blocks.
+#: The shares of the gaps between two turns that are no longer than a usual one, and than a lease.
+_USUAL_GAPS, _COVERED_GAPS = 0.75, 0.95
+#: The fixed cost of a step, in prefilled tokens. This is about the device's ratio of arithmetic to memory bandwidth.
+_GPU_STEP_COST, _CPU_STEP_COST = 256, 8
+#: Holding begins when lost contexts cost so many times as much as it would, because it also delays the longest episodes.
+_MARGIN = 4
+#: Conversations grow, so admission leaves this much room on top of what they have.
 _HEADROOM = 0.2
-#: A context counts as cached if this share of the previous prompt is.
-_CACHED_SHARE = 0.9
 
 
-@dataclass(frozen=True, slots=True)
-class _EndedTurn:
-    step: int
-    seniority: int
-    #: The tokens that the next turn is sure to begin with, and a hash of those after the last full block.
-    kept: int
-    tail: int
-    #: The full blocks that it computed, and the hash of the last one.
-    blocks: int
-    last: int
-
-
-@dataclass(frozen=True, slots=True)
-class Continuation:
-    """What a request shares with the previous turn of its conversation.
+@dataclass(slots=True, eq=False)
+class EndedTurn:
+    """A turn that a later request may continue.
 
     Attributes:
-        seniority: The place in the queue that the first turn had.
-        prompt_blocks: The blocks that it shares with the previous prompt.
-        blocks: The same with the response, unless that was rewritten.
-        last: The hash of the previous turn's last block.
+        step: When it ended.
+        flushes: How often the prefix cache had been emptied when it began.
+        kept, tail: The tokens that the next turn is sure to begin with, and a hash of those after the last full block.
+        blocks: The full blocks that it computed. If the next turn rewrites its response, they are only the kept ones.
+        last: The hash of the last block that it computed.
+        next_key: The hash of the last block of the next turn's prompt, by which a retry of that is recognized.
+        next_arrival: The step and the second at which the next turn first arrived.
     """
 
-    seniority: int
-    prompt_blocks: int
+    step: int
+    flushes: int
+    kept: int
+    tail: int
     blocks: int
     last: int
+    next_key: int = -1
+    next_arrival: tuple[int, float] = 0, 0.0
 
 
-class Conversations:
-    """The turns that have ended on one engine, and what their successors have shown so far."""
+class Turns:
+    """The turns that have ended on one engine. The caller counts in `flushes` how often it empties the prefix cache."""
 
     def __init__(self, block_size: int) -> None:
+        self.flushes = 0
         self._block_size = block_size
-        #: The turns that have no successor yet, by the hash of their last kept block, and their steps in order.
-        self._ended: OrderedDict[int, deque[_EndedTurn]] = OrderedDict()
-        self._ended_steps: list[int] = []
+        #: The turns that have no successor yet, by the hash of their last kept block.
+        self._ended: OrderedDict[int, deque[EndedTurn]] = OrderedDict()
+        #: The turns whose successors have not ended yet, by their `next_key`.
+        self._continued: OrderedDict[int, EndedTurn] = OrderedDict()
         self._gaps: deque[int] = deque(maxlen=_HISTORY)
         self._sorted_gaps: list[int] = []
-        #: The share of the recent turns that continued a conversation, and of those whose history was rewritten.
-        self._returning = 0.0
+        #: The share of the recent turns whose response was rewritten.
         self._rewritten = 0.0
-        self._turns_since_loss = _PROMPTS
 
-    def end(self, prompt: Sequence[int], hashes: Sequence[int], *, step: int, seniority: int, continued: bool) -> None:
-        """Note a turn that has ended. `hashes` are those of the computed blocks of its prompt and response."""
-        self._returning += (continued - self._returning) / _AVERAGED
-        self._turns_since_loss += 1
+    def end(
+        self, prompt: Sequence[int], hashes: Sequence[int], previous: EndedTurn | None, step: int, stale: bool
+    ) -> None:
+        """Note that a turn has ended with the blocks `hashes`. It is `stale` if the cache was emptied while it ran."""
+        if previous:
+            self._continued.pop(previous.next_key, None)
         kept = len(prompt) - _REWRITTEN_TOKENS
         if (blocks := kept // self._block_size) < 1:
             return
         turns = self._ended.setdefault(hashes[blocks - 1], deque(maxlen=_TURNS_PER_PROMPT))
-        turns.append(_EndedTurn(step, seniority, kept, self._tail(prompt, kept), len(hashes), hashes[-1]))
+        turns.append(EndedTurn(step, self.flushes - stale, kept, self._tail(prompt, kept), len(hashes), hashes[-1]))
         self._ended.move_to_end(hashes[blocks - 1])
-        if len(self._ended) > _PROMPTS:
-            self._ended.popitem(last=False)
-        self._ended_steps.append(step)
-        del self._ended_steps[:-_PROMPTS]
+        for table in (self._ended, self._continued):
+            while len(table) > _PROMPTS:
+                table.popitem(last=False)
 
     def _tail(self, prompt: Sequence[int], length: int) -> int:
         """Hash the tokens after the last full block. Python's hash of integers is the same in all processes."""
         return hash(tuple(prompt[length - length % self._block_size : length]))
 
-    def recognize(self, prompt: Sequence[int], hashes: Sequence[int], step: int) -> Continuation | None:
-        """Return how a new request continues an ended turn, or None. Another sample of the same prompt does not."""
-        for key in filter(self._ended.__contains__, reversed(hashes)):
-            turns = self._ended[key]
-            for turn in reversed(turns):
+    def recognize(self, prompt: Sequence[int], hashes: Sequence[int], arrival: tuple[int, float]) -> EndedTurn | None:
+        """Return the turn that a new request continues, or None. Another sample of the same prompt continues none.
+
+        The retry of a request gets the same turn, even if it goes on from a partial response.
+        """
+        for key in reversed(hashes):
+            if key in self._continued:
+                return self._continued[key]
+            for turn in reversed(self._ended.get(key, ())):
                 if len(prompt) >= turn.kept + 2 * _REWRITTEN_TOKENS and self._tail(prompt, turn.kept) == turn.tail:
-                    turns.remove(turn)
-                    if not turns:
+                    self._ended[key].remove(turn)
+                    if not self._ended[key]:
                         del self._ended[key]
-                    return self._continue(turn, hashes, step)
+                    self._continue(turn, hashes, arrival)
+                    return turn
         return None
 
-    def _continue(self, turn: _EndedTurn, hashes: Sequence[int], step: int) -> Continuation:
-        index = bisect.bisect_left(self._ended_steps, turn.step)
-        if turn.step in self._ended_steps[index : index + 1]:
-            del self._ended_steps[index]
+    def _continue(self, turn: EndedTurn, hashes: Sequence[int], arrival: tuple[int, float]) -> None:
+        turn.next_key = hashes[-1]
+        turn.next_arrival = arrival
+        self._continued[turn.next_key] = turn
         if len(self._gaps) == _HISTORY:
             self._sorted_gaps.remove(self._gaps[0])
-        self._gaps.append(step - turn.step)
-        bisect.insort(self._sorted_gaps, step - turn.step)
-        rewritten = turn.last not in hashes[turn.blocks - 1 : turn.blocks]
+        self._gaps.append(arrival[0] - turn.step)
+        bisect.insort(self._sorted_gaps, self._gaps[-1])
+        if rewritten := turn.last not in hashes[turn.blocks - 1 : turn.blocks]:
+            turn.blocks = turn.kept // self._block_size
         self._rewritten += (rewritten - self._rewritten) / _AVERAGED
-        prompt_blocks = turn.kept // self._block_size
-        return Continuation(turn.seniority, prompt_blocks, prompt_blocks if rewritten else turn.blocks, turn.last)
 
-    def is_warm(self, continuation: Continuation, cached_blocks: int) -> bool:
-        """Return whether a continuation still has its context, and note it if not."""
-        if cached_blocks >= _CACHED_SHARE * continuation.prompt_blocks:
-            return True
-        self._turns_since_loss = 0
-        return False
+    def reusable_tokens(self, turn: EndedTurn | None) -> int:
+        """Return what a cache without a limit would have for the turn after this one. No rule could prevent a flush."""
+        return turn.blocks * self._block_size if turn and turn.flushes == self.flushes else 0
 
-    @property
-    def return_lately(self) -> bool:
-        """Whether any of the recent turns has continued a conversation."""
-        return self._returning > 1 / _PROMPTS
+    def gap(self, share: float) -> int:
+        """Return the steps within which this share of the conversations come back."""
+        gaps = self._sorted_gaps
+        return gaps[int(share * len(gaps))] + 1 if gaps else 0
 
     @property
     def are_rewritten(self) -> bool:
         """Whether most conversations go on from the end of their previous prompt, and not of its response."""
         return self._rewritten > 0.5
 
-    @property
-    def compete(self) -> bool:
-        """Whether a conversation has lost its context lately. Until then, nothing needs to be held back."""
-        return self.return_lately and self._turns_since_loss < _PROMPTS
+
+class HoldRule:
+    """Weighs the prefill that holding saves against the smaller batch. `max_ends` is that of `PagedContext`.
+
+    A conversation that stays cached takes one of the n places in the batch, for its answer and its tool call. That costs
+    1 / n of each of these steps, and saves the prefill of one context.
+
+    Attributes:
+        pays: Whether conversations that have lost their contexts should be held.
+        most_running: The largest batch in which conversations keep their last windows or recurrent states.
+    """
+
+    def __init__(self, turns: Turns, max_ends: int) -> None:
+        self.pays = False
+        self.most_running = self._most_cached = (
+            max_ends / 2 / (1 + _HEADROOM)
+        )  # A prompt and a response each leave one.
+        self.step_cost = _GPU_STEP_COST if on_gpu() else _CPU_STEP_COST
+        self._turns = turns
+        #: Averages over the recent turns. The first is the share that could reuse a context, and the last two are n times
+        #: the tokens that were reusable, and that were lost.
+        self._returning = self._answer = self._reusable = self._lost = 0.0
+
+    def weigh(self, answer: int, reusable: int, cached: int, rows: int, used: int) -> None:
+        """Decide anew after a turn of `answer` tokens, in a batch of `rows` whose blocks have `used` tokens."""
+        self._returning += (bool(reusable) - self._returning) / _AVERAGED
+        self._answer += (answer - self._answer) / _AVERAGED
+        cycle = self._answer + self._turns.gap(_USUAL_GAPS)
+        self.most_running = self._most_cached * self._answer / cycle
+        n = min(rows, self.most_running)
+        self._reusable += (n * bool(reusable) * used / rows - self._reusable) / _AVERAGED  # Shared blocks count once.
+        self._lost += (n * max(0, reusable - cached) - self._lost) / _AVERAGED
+        saved = self._reusable if self.pays else self._lost / _MARGIN  # While it holds, little is lost.
+        self.pays = saved > self.step_cost * cycle
 
     def lease(self, running_tokens: int) -> int:
-        """Return for how many steps the blocks of an ended turn are kept, while the batch has `running_tokens`.
-
-        Idle blocks shrink the batch that shares the fixed cost of a step. The lease ends before that has cost more than
-        prefilling them again would, so it is short if tools are so slow that little runs.
-        """
-        gaps = self._sorted_gaps
-        learned = gaps[int(_COVERED_GAPS * len(gaps))] + 1 if gaps else 0
-        return min(learned, int(self._returning * running_tokens / _STEP_COST))
+        """Return for how many steps the blocks of an ended turn are kept, which is never longer than it pays."""
+        return min(self._turns.gap(_COVERED_GAPS), int(self._returning * running_tokens / self.step_cost))
 
     def blocks_to_keep(self, used: int, leased: int) -> int:
-        """Return how many blocks a cold request must leave, when requests hold `used` and ended turns lease `leased`."""
+        """Return how many blocks a held turn must leave, when requests have `used` and ended turns lease `leased`."""
         return leased + int(_HEADROOM * self._returning * (used + leased))
-
-    def ends_to_keep(self, running: int, since: int) -> int:
-        """Return how many last windows or recurrent states the running turns, and those that ended `since`, need.
-
-        Each turn leaves two, at the ends of its prompt and of its response.
-        """
-        away = len(self._ended_steps) - bisect.bisect_left(self._ended_steps, since)
-        return int(2 * (running + away) * self._returning * (1 + _HEADROOM))

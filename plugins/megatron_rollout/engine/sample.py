@@ -9,15 +9,17 @@ from zlib import crc32
 
 import numpy as np
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.engine.images import position_offset
 from megatron_rollout.seeds import skip_draws
 from megatron_rollout.types import DraftCounts, GenerationOutput, GenerationRequest, TokenDelta
 
 if TYPE_CHECKING:
-    from megatron_rollout.engine.conversations import Continuation
+    from megatron_rollout.engine.conversations import EndedTurn
     from megatron_rollout.engine.sampler.draws import Draws
 
 
+@old_members("conversations:_SampleMembers", "seniority")
 class Sample:
     """A request that may generate `budget` more tokens.
 
@@ -33,7 +35,7 @@ class Sample:
         arrival: The number of requests that the engine got before it.
         due: The step of its arrival, plus a delay that grows with its budget.
         place: The sort key of the waiting queue.
-        continuation: What it shares with the previous turn of its conversation, if this engine served that.
+        continuation: The previous turn of its conversation, if this engine served that.
         known_blocks: The leading blocks that this engine has computed before, for that turn or before a preemption.
         cache_version: The oldest weight version of the KV blocks that it has had.
         hashes: The prefix cache's hashes of the first blocks of `tokens`.
@@ -73,7 +75,7 @@ class Sample:
         self.done = self.stale = False
         self.id = self.arrival = self.due = -1
         self.place = 0, 0
-        self.continuation: Continuation | None = None
+        self.continuation: EndedTurn | None = None
         self.known_blocks = 0
         self.cache_version: int | None = None
         self.hashes: list[int] = []
@@ -104,11 +106,6 @@ class Sample:
     def reusable_tokens(self) -> int:
         """How many leading tokens may come from the prefix cache. The others are computed for their logits."""
         return min(len(self.tokens), self.params.prompt_scoring.start if self.needs_scores else len(self.tokens)) - 1
-
-    @property
-    def seniority(self) -> int:
-        """When the first turn of its conversation was due."""
-        return self.continuation.seniority if self.continuation else self.due
 
     def append(self, token: int, logprob: float, version: int) -> None:
         """Add a token that the weights of `version` produced."""

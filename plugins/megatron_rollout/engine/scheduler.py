@@ -4,15 +4,17 @@ megatron-core moves requests from the queue into the batch, and splits long prom
 admission watermark, preemption of the request that is cheapest to redo, removal of a request at any time, and prefix
 caching of generated tokens. It hands each step to the caller instead of running it.
 
-The next turn of a conversation goes first while its context is cached (it is warm). All other requests are cold. They
-start in the order in which their conversations began, and only if they fit beside the contexts that will come back.
+While conversations compete for the cache, a turn whose context has been evicted is held: it leaves the queue until it
+fits beside the contexts that will come back. When it is overdue, it returns to its place and evicts the least recently
+used of them, so that conversations take turns. No other request is held or reordered.
 """
 
 from __future__ import annotations
 
 import bisect
+import heapq
 import itertools
-from collections import OrderedDict
+import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 
@@ -27,7 +29,7 @@ from megatron.core.inference.text_generation_controllers.text_generation_control
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.context import PagedContext
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
-from megatron_rollout.engine.conversations import Conversations
+from megatron_rollout.engine.conversations import HoldRule, Turns
 from megatron_rollout.engine.images import cache_tokens
 from megatron_rollout.engine.megatron_checks import check_admission, check_allocator, check_names
 from megatron_rollout.engine.sample import Sample
@@ -40,8 +42,10 @@ check_names()
 _RESERVED_SHARE, _HORIZON = 0.25, 4096
 #: The most steps by which a short request may jump the queue.
 _HEAD_START = 256
+#: A context counts as cached if this share of the previous prompt is.
+_CACHED_SHARE = 0.9
 #: The parts of the waiting queue, from its head.
-_OVERDUE, _WARM, _COLD = range(3)
+_READY, _HELD = range(2)
 
 
 class _NoEventLoop:
@@ -64,9 +68,10 @@ class Scheduler(DynamicInferenceEngine):
         model: The model of this rank.
         context: The record of KV blocks.
         on_preempt: Called with a sample that has just lost its blocks, before they can be overwritten.
-        max_hold_steps: The most steps for which a request gives way to conversations. With 0, they get no priority.
+        max_hold_steps, max_hold_seconds: For how long a turn may be held. With 0 steps, none is.
 
     Attributes:
+        now: The time in seconds. The caller advances it, alike on all ranks.
         samples: The waiting and running samples, by their ids in megatron-core.
         preemptions: How many samples were preempted for lack of memory.
         free_blocks: The KV blocks that no request holds, as a plain number that other threads may read.
@@ -82,21 +87,27 @@ class Scheduler(DynamicInferenceEngine):
         on_preempt: Callable[[Sample], None],
         *,
         max_hold_steps: int = 0,
+        max_hold_seconds: float = math.inf,
     ) -> None:
         super().__init__(TextGenerationController(GPTInferenceWrapper(model, context), tokenizer=None), context)
         self._loop = _NoEventLoop()
         self.samples: dict[int, Sample] = {}
+        self.now = 0.0
         self.preemptions = 0
         self._count_free_blocks()
         self._on_preempt = on_preempt
         self._ids = itertools.count()
         self._had_images = False
         self.prefill_counts = PrefillCounts()
-        self._conversations = Conversations(context.block_size_tokens)
+        self._turns = Turns(context.block_size_tokens)
+        self._rule = HoldRule(self._turns, context.max_ends)
         self._max_hold_steps = max_hold_steps
-        #: The step at which each waiting request is overdue, earliest first.
-        self._deadlines: OrderedDict[int, int] = OrderedDict()
-        #: What stopped admission in this step: a warm sample that has lost its context, or the leases.
+        self._max_hold_seconds = max_hold_seconds
+        #: A heap of the first arrival and the id of each sample that has been held.
+        self._held: list[tuple[tuple[int, float], int]] = []
+        #: The rows of the latest step, and the tokens in their blocks.
+        self._load = 1, 0
+        #: What stopped admission in this step: a sample that has lost its context while it waited, or the leases.
         self._evicted: Sample | None = None
         self._holding = False
         check_allocator(context)
@@ -104,17 +115,19 @@ class Scheduler(DynamicInferenceEngine):
 
     def add(self, sample: Sample) -> None:
         """Queue a new sample. A short one passes long ones that came just before it, so health checks do not starve."""
-        sample.due = self.context.step_count + min(sample.remaining, _HEAD_START)
+        arrival = self.context.step_count
         self._had_images |= bool(sample.request.images)
         if self.context.enable_prefix_caching:
             self._hash_blocks(sample)
             prompt = sample.request.prompt_ids
             hashes = sample.hashes[: sample.reusable_tokens // self.context.block_size_tokens]
-            sample.continuation = self._conversations.recognize(prompt, hashes, self.context.step_count)
+            sample.continuation = self._turns.recognize(prompt, hashes, (arrival, self.now))
         if sample.continuation:
+            arrival = sample.continuation.next_arrival[0] if self._holds_back else arrival  # A retry keeps its place.
             sample.known_blocks = sample.continuation.blocks
             if self.context.windows is not None:
-                self.context.windows.prefers_branches = self._conversations.are_rewritten
+                self.context.windows.prefers_branches = self._turns.are_rewritten
+        sample.due = arrival + min(sample.remaining, _HEAD_START)
         self._enqueue(sample)
 
     def end_turn(self, sample: Sample) -> None:
@@ -124,11 +137,10 @@ class Scheduler(DynamicInferenceEngine):
             return
         prompt = sample.request.prompt_ids
         hashes = sample.hashes[: (len(sample.tokens) - 1) // context.block_size_tokens]
-        continued = sample.continuation is not None
-        self._conversations.end(
-            prompt, hashes, step=context.step_count, seniority=sample.seniority, continued=continued
-        )
-        if context.snapshots is not None and self._conversations.are_rewritten:
+        self._turns.end(prompt, hashes, sample.continuation, context.step_count, sample.stale)
+        reusable = self._turns.reusable_tokens(sample.continuation)
+        self._rule.weigh(sample.generated, reusable, sample.cached_tokens, *self._load)
+        if context.snapshots is not None and self._turns.are_rewritten:
             context.snapshots.retire(hashes[len(prompt) // context.block_size_tokens :])
 
     def _enqueue(self, sample: Sample) -> None:
@@ -146,11 +158,12 @@ class Scheduler(DynamicInferenceEngine):
         )
         self._add_request(request)
         self.waiting_request_ids.pop()
-        self._deadlines[sample.id] = self.context.step_count + self._max_hold_steps
-        self._insert(sample, _WARM if self._goes_first(sample) else _COLD)
+        self._insert(sample, _HELD if self._must_wait(sample) else _READY)
 
     def _insert(self, sample: Sample, part: int) -> None:
-        sample.place = part, sample.seniority if part == _COLD and self._max_hold_steps else sample.due
+        sample.place = part, sample.due
+        if part == _HELD and sample.continuation:
+            heapq.heappush(self._held, (sample.continuation.next_arrival, sample.id))
         chunked = self.context.chunked_prefill_request_id != -1
         bisect.insort(self.waiting_request_ids, sample.id, lo=chunked, key=lambda one: self.samples[one].place)
 
@@ -160,23 +173,25 @@ class Scheduler(DynamicInferenceEngine):
 
     @property
     def _holds_back(self) -> bool:
-        return bool(self._max_hold_steps) and self._conversations.compete
+        return bool(self._max_hold_steps) and self._rule.pays
 
-    def _goes_first(self, sample: Sample) -> bool:
-        """Return whether a sample is a warm or preempted turn of a conversation, or as small as a health check."""
-        if sample.continuation and self._max_hold_steps:
-            cached = self.context.cached_blocks(self.get_request(sample.id))
-            return self._conversations.is_warm(sample.continuation, cached) or sample.started
-        return self._holds_back and len(sample.tokens) + sample.remaining <= self.context.block_size_tokens
+    def _must_wait(self, sample: Sample) -> bool:
+        """Return whether a sample is a turn that has lost its context, and may still be held."""
+        turn = sample.continuation
+        if not (turn and self._holds_back) or sample.started or self._is_overdue(*turn.next_arrival):
+            return False
+        cached = self.context.cached_blocks(self.get_request(sample.id)) * self.context.block_size_tokens
+        kept = turn.kept - turn.kept % self.context.block_size_tokens
+        return cached < _CACHED_SHARE * min(kept, self._turns.reusable_tokens(turn))
 
-    def _promote_overdue(self) -> None:
-        while self._max_hold_steps and self._conversations.return_lately and self._deadlines:
-            request_id, deadline = next(iter(self._deadlines.items()))
-            if request_id not in self.context.slots:
-                if deadline > self.context.step_count:
-                    return
-                self._move(self.samples[request_id], _OVERDUE)
-            del self._deadlines[request_id]
+    def _is_overdue(self, step: int, second: float) -> bool:
+        return self.context.step_count - step >= self._max_hold_steps or self.now - second >= self._max_hold_seconds
+
+    def _release_overdue(self) -> None:
+        while self._held and self._is_overdue(*self._held[0][0]):
+            _, request_id = heapq.heappop(self._held)
+            if request_id in self.samples and request_id not in self.context.slots:
+                self._move(self.samples[request_id], _READY)
 
     def _hash_blocks(self, sample: Sample) -> None:
         extend_hashes(sample.hashes, cache_tokens(sample.tokens, sample.request.images), self.context.block_size_tokens)
@@ -190,13 +205,15 @@ class Scheduler(DynamicInferenceEngine):
             self.preempt([min(self.resident, key=self._redo_cost)])
             self.preemptions += 1
         context.prepare_requests()
-        self._promote_overdue()
+        self._release_overdue()
         self._holding = False
         self.schedule_waiting_requests()
         context.step_count += 1
         self._count_free_blocks()
         if not context.total_request_count:
             return None
+        used = context.kv_block_allocator.pool_size - self.free_blocks
+        self._load = context.total_request_count, used * context.block_size_tokens
         batch = context.take_batch()
         samples = [self.samples[request_id] for request_id in context.running]
         repeated = sum(map(self._note_prefill, samples[batch.decoding :]))
@@ -218,7 +235,7 @@ class Scheduler(DynamicInferenceEngine):
         if not sample.started:
             sample.cached_tokens = cached
         if sample.continuation and self.context.snapshots is not None:
-            *earlier, newest = sample.hashes[sample.continuation.prompt_blocks - 1 : (len(sample.tokens) - 1) // block]
+            *earlier, newest = sample.hashes[sample.continuation.kept // block - 1 : (len(sample.tokens) - 1) // block]
             self.context.snapshots.retire([key for key in (sample.continuation.last, *earlier) if key != newest])
         return max(0, sample.known_blocks * block - cached)
 
@@ -233,7 +250,7 @@ class Scheduler(DynamicInferenceEngine):
             self._evicted = None
             self.schedule_chunked_prefill()
             if self._evicted:
-                self._move(self._evicted, _COLD)
+                self._move(self._evicted, _HELD)
             if (len(self.waiting_request_ids) == before and not self._evicted) or self.context.snapshots is not None:
                 break
 
@@ -251,12 +268,12 @@ class Scheduler(DynamicInferenceEngine):
             if context.total_request_count == context.max_requests:  # Matching the prefix would take long.
                 return False
             sample = self.samples[req.request_id]
-            if sample.place[0] == _WARM and sample.continuation and not self._goes_first(sample):
+            if sample.place[0] == _READY and self._must_wait(sample):
                 self._evicted = sample
                 return False
             growth = np.append(self._tokens_left(), req.sampling_params.num_tokens_to_generate).clip(max=_HORIZON).sum()
             needed = context.blocks_to_admit(req) + int(_RESERVED_SHARE * growth / context.block_size_tokens)
-            if sample.place[0] == _COLD and self._holds_back and not sample.started:
+            if sample.place[0] == _HELD and self._holds_back:
                 self._holding = not self._fits_beside_leases(needed)
             if self._holding or not context.kv_block_allocator.is_memory_available(needed):
                 return False
@@ -265,11 +282,10 @@ class Scheduler(DynamicInferenceEngine):
     def _fits_beside_leases(self, blocks: int) -> bool:
         context = self.context
         allocator = context.kv_block_allocator
-        since = context.step_count + 1 - self._conversations.lease(context.running_tokens)
+        since = context.step_count + 1 - self._rule.lease(context.running_tokens)
         free = allocator.get_allocatable_count()
-        kept = self._conversations.blocks_to_keep(allocator.pool_size - free, allocator.released_since(since))
-        ends = self._conversations.ends_to_keep(context.total_request_count + 1, since)
-        return blocks + kept <= free and ends <= context.max_ends
+        kept = self._rule.blocks_to_keep(allocator.pool_size - free, allocator.released_since(since))
+        return blocks + kept <= free and context.total_request_count + 1 <= self._rule.most_running
 
     @property
     def resident(self) -> list[Sample]:
@@ -298,7 +314,6 @@ class Scheduler(DynamicInferenceEngine):
             if self.samples.pop(sample.id, None) is None:
                 continue
             del self.requests[sample.id], context.reusable_tokens[sample.id]
-            self._deadlines.pop(sample.id, None)
             if sample.id in context.slots:
                 resident.append(sample.id)
             if sample.id not in context.slots or sample.id == context.chunked_prefill_request_id:
@@ -319,6 +334,7 @@ class Scheduler(DynamicInferenceEngine):
     def drop_prefix_cache(self) -> None:
         """Empty the prefix cache. Running samples depend on old blocks, so their later blocks are not cached either."""
         self.context.kv_block_allocator.forget()
+        self._turns.flushes += 1
         if self.context.snapshots is not None:
             self.context.snapshots.forget()
         for sample in self.resident:

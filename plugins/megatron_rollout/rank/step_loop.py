@@ -157,7 +157,9 @@ class StepLoop(threading.Thread):
                     self._note_idle()
                 if self.is_leader:  # An idle leader blocks until a command arrives.
                     self._taken.extend(take_all(self._commands, 0.0 if self._has_step() else HEARTBEAT_S))
-                if not self._alone:
+                if self._alone:
+                    self._set_clock(time.monotonic_ns())
+                else:
                     self._share()
                 had_commands = bool(self._taken)
                 while self._taken:
@@ -183,11 +185,12 @@ class StepLoop(threading.Thread):
                 self._taken.extend(_Command(name, arguments) for name, arguments in shared[0])
 
     def _follow_leader(self) -> int:
-        """Return how many commands the leader has dequeued. Raise RuntimeError if this rank is in another state."""
+        """Take the leader's time, and return how many commands it has dequeued. Raise RuntimeError in another state."""
         state = {"readiness to step": int(self._has_step()), **self.rank.engine.lockstep_state}
-        message = torch.tensor([len(self._taken), *state.values()])
+        message = torch.tensor([len(self._taken), time.monotonic_ns(), *state.values()])
         dist.broadcast(message, group=self.group, group_src=0)
-        count, *leaders = message.tolist()
+        count, now_ns, *leaders = message.tolist()
+        self._set_clock(now_ns)
         for (name, own), leader in zip(state.items(), leaders, strict=True):
             if own != leader:
                 raise RuntimeError(
@@ -195,6 +198,10 @@ class StepLoop(threading.Thread):
                     "rank 0; check that all nodes have the same GPUs, libraries and tokenizer"
                 )
         return count
+
+    def _set_clock(self, now_ns: int) -> None:
+        if self.rank.engine.built:
+            self.rank.engine.scheduler.now = now_ns / 1e9
 
     def _has_step(self) -> bool:
         engine = self.rank.engine

@@ -3,17 +3,19 @@
 import itertools
 import random
 import sys
+import time
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
 from engine_scenarios import gpu_like_engine
-from megatron_ranks import drain
+from megatron_ranks import build_rank, drain
 from tiny_models import make_model
 
 from megatron_rollout.engine.cache.prefix_cache import extend_hashes
-from megatron_rollout.engine.conversations import Conversations
+from megatron_rollout.engine.conversations import HoldRule, Turns
 from megatron_rollout.rank.prefill_log import PrefillLog
 from megatron_rollout.types import GenerationRequest, PrefillCounts, SamplingParams
 
@@ -31,34 +33,66 @@ def _hashes(tokens):
 
 
 @pytest.mark.parametrize("length", range(3 * BLOCK, 4 * BLOCK))
-def test_only_a_later_turn_continues_a_conversation(length):
-    rng, conversations = random.Random(length), Conversations(BLOCK)
-    prompt, response, tool = _text(rng, length), _text(rng, 40), _text(rng, 20)
+def test_only_a_later_turn_or_its_retry_continues_a_conversation(length):
+    rng, turns = random.Random(length), Turns(BLOCK)
+    prompt, response, tool = _text(rng, length), _text(rng, 40), _text(rng, 40)
 
-    def resume(tokens):
-        return conversations.recognize(tokens, _hashes(tokens), 9)
+    def resume(tokens, step=9):
+        return turns.recognize(tokens, _hashes(tokens), (step, step / 2))
 
-    for seniority in (1, 2):
-        conversations.end(prompt, _hashes(prompt + response), step=5, seniority=seniority, continued=False)
+    for step in (1, 2):
+        turns.end(prompt, _hashes(prompt + response), None, step, False)
     assert resume(prompt) is None, "another sample of the prompt"
     assert resume(prompt[:-12] + _text(rng, 100)) is None, "another question after the same system prompt"
-    whole, rewritten = resume(prompt + response + tool), resume(prompt[:-8] + _text(rng, 10) + tool)
-    assert (whole.seniority, whole.blocks) == (2, (length + 40) // BLOCK)
-    assert (rewritten.seniority, rewritten.blocks) == (1, (length - 8) // BLOCK)
-    assert resume(prompt + response + tool) is None, "each turn has one successor"
+    second = prompt + response + tool
+    whole, rewritten = resume(second), resume(prompt[:-8] + _text(rng, 10) + tool)
+    assert (whole.step, whole.blocks) == (2, (length + 40) // BLOCK)
+    assert (rewritten.step, rewritten.blocks) == (1, (length - 8) // BLOCK)
+    assert resume(prompt + response + _text(rng, 40)) is None, "each turn has one successor"
+    assert resume(second, 20) is resume(second + _text(rng, 30), 30) is whole and whole.next_arrival == (9, 4.5)
+    turns.end(second, _hashes(second), whole, 40, False)
+    assert resume(second) is None, "a turn that has ended is not retried"
+
+
+def _rule(*, context=20_000, cached=0, answer=200, gap=100, rows=40, max_ends=10**6, rule=None):
+    """Return a GPU's rule after many alike turns. Earlier gaps and rare long ones do not count."""
+    rule = rule or HoldRule(Turns(BLOCK), max_ends)
+    rule.step_cost = 256
+    turns, rng = rule._turns, random.Random(0)
+    for number in range(700):
+        prompt = _text(rng, 30)
+        turns.end(prompt, _hashes(prompt), None, 0, False)
+        turns.recognize(2 * prompt, _hashes(2 * prompt), (10**6 if number < 100 or number % 50 == 0 else gap, 0.0))
+        rule.weigh(answer, context, cached, rows, rows * context)
+    return rule
 
 
 @pytest.mark.parametrize("gap", [0, 40, 3000])
 def test_the_lease_follows_the_gaps_unless_prefilling_again_is_cheaper(gap):
-    rng, conversations, step = random.Random(0), Conversations(BLOCK), 0
-    for number in range(1200):
-        prompt = _text(rng, 30)
-        conversations.end(prompt, _hashes(prompt), step=step, seniority=0, continued=True)
-        step += 10**6 if number < 600 or number % 50 == 0 else gap  # Earlier gaps and rare long ones do not count.
-        conversations.recognize(prompt + prompt, _hashes(prompt + prompt), step)
-    assert conversations.lease(10**7) == gap + 1
-    assert conversations.lease(25_000) == min(gap + 1, 97)
-    assert conversations.lease(0) == 0
+    rule = _rule(gap=gap)
+    assert [rule.lease(tokens) for tokens in (10**7, 25_000, 0)] == [gap + 1, min(gap + 1, 97), 0]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [dict(cached=19_000), dict(context=2000), dict(answer=2000), dict(gap=2000), dict(rows=4), dict(max_ends=20)],
+    ids=str,
+)
+def test_holding_begins_only_if_the_lost_prefill_exceeds_the_cost_of_the_smaller_batch(change):
+    assert _rule().pays and not _rule(**change).pays
+
+
+def test_holding_goes_on_while_it_saves_prefill():
+    assert _rule(cached=20_000, rule=_rule()).pays
+    assert not _rule(cached=20_000, answer=4000, rule=_rule()).pays
+
+
+def test_the_released_class_still_works():
+    from megatron_rollout.engine.conversations import Conversations
+
+    conversations, prompt = Conversations(BLOCK), _text(random.Random(0), 50)
+    conversations.end(prompt, _hashes(prompt), step=0, seniority=7, continued=False)
+    assert conversations.recognize(2 * prompt, _hashes(2 * prompt), 1).seniority == 7
 
 
 def test_the_log_reports_only_intervals_with_held_requests_or_much_repeated_prefill(caplog):
@@ -126,6 +160,8 @@ def _with_and_without(rank, world, checkpoint, size, rewrite, options):
     found = []
     for setting in ({}, {"max_hold_steps": 0}):
         engine = _engine(checkpoint, size, **options, **setting)
+        if size:  # Contexts as short as these would not be worth so small a batch.
+            engine.scheduler._rule.step_cost = 1
         found.append(_run_agents(AsTheLeader(engine) if world > 1 else engine, 24 * world, rewrite=rewrite))
     return found
 
@@ -184,6 +220,32 @@ def test_single_turns_keep_their_schedule(one_rank, checkpoints):
     assert len(with_rule) > 100 and with_rule == without
 
 
+def _with_updates(rank, world, checkpoint, clients):
+    schedules = []
+    for steps in (1000, 0):
+        engine = _engine(checkpoint, blocks=300 if clients == "agents" else 60, max_hold_steps=steps)
+        engine.scheduler._rule.step_cost = 0.01  # Any lost context would be worth holding for.
+        if clients == "agents":
+            _run_agents(engine, 4, each_step=lambda step, engine=engine: step % 20 or engine.drop_prefix_cache())
+        else:
+            rng = random.Random(0)
+            prompts = [prompt for prompt in (_text(rng, 100) for _ in range(5)) for _ in range(4)]
+            for _ in range(3):
+                for name, prompt in enumerate(prompts):
+                    engine.add(_request(name, prompt, rng.randint(16, 30)))
+                ended = [output for _ in range(50) for output in engine.step().finished]
+                prompts = [output.prompt_ids + output.output_ids for output in ended + engine.abort()]
+                engine.retract()
+        schedules.append((engine.schedule, engine.scheduler._rule.pays))
+    return schedules
+
+
+@pytest.mark.parametrize("clients", ["responses in parts", "agents"])
+def test_a_cache_that_an_update_has_emptied_is_no_evidence_of_competition(one_rank, checkpoints, clients):
+    [((with_rule, pays), (without, _))] = one_rank.run(_with_updates, str(checkpoints["qwen3"]), clients)
+    assert len(with_rule) > 100 and with_rule == without and not pays
+
+
 def _deterministic_schedules(rank, world, checkpoint):
     engines = [_engine(checkpoint, deterministic=True, max_hold_steps=steps) for steps in (20, 0)]
     for engine in engines:
@@ -197,43 +259,99 @@ def test_deterministic_agents_keep_their_schedule(one_rank, checkpoints):
     assert len(with_rule) > 50 and with_rule == without
 
 
-def _waits(rank, world, checkpoint, most):
-    """Return the steps for which a late request and a health check wait, and whether any step with work was empty."""
-    engine, idle = _engine(checkpoint, max_hold_steps=most, async_scheduling=False), []
-    late = {"late": _request("late", (5,) * 200, 2000), "check": _request("check", (5,), 10)}
-    first_steps = {}
+def _waits(rank, world, checkpoint, options):
+    """Return the longest wait of a turn and of a single request in steps, which take a second each."""
+    engine, rng = _engine(checkpoint, async_scheduling=False, **options), random.Random(3)
+    add, sent, waits = engine.add, {}, {"turn": 0, "single": 0}
+    engine.add = lambda request: (add(request), sent.update({request.request_id: engine.scheduler.now}))
+    launched = 0
 
     def each_step(step):
-        if step == 150:
-            for request in late.values():
-                engine.add(request)
-        idle.append(bool(engine.scheduler.waiting_request_ids) and len(engine.schedule) == each_step.launched)
-        each_step.launched = len(engine.schedule)
-        for name in late.keys() & engine.schedule[-1][0]:
-            first_steps.setdefault(name, step - 150)
-            engine.abort([name])
+        nonlocal launched
+        assert len(engine.schedule) > launched or not engine.scheduler.waiting_request_ids, "an idle engine holds"
+        launched = len(engine.schedule)
+        for name in sent.keys() & engine.schedule[-1][0]:
+            kind = "turn" if name.isdigit() else "single"
+            waits[kind] = max(waits[kind], step - sent.pop(name))
+            engine.abort([name] * (kind == "single"))
+        if step > 100 and engine.prefill_counts.held_requests and step % 20 == 0:
+            engine.add(_request(f"judge {step}", _text(rng, 200), 2000))
+        engine.scheduler.now = step + 1
 
-    each_step.launched = 0
     _run_agents(engine, each_step=each_step)
-    return first_steps, any(idle)
+    return waits, engine.scheduler.samples
 
 
-def test_no_request_is_held_for_long_or_by_an_idle_engine(one_rank, checkpoints):
-    [(unbounded, idled)] = one_rank.run(_waits, str(checkpoints["qwen3"]), 10**6)
-    assert not idled and unbounded["check"] <= 20 and unbounded["late"] > 150
-    [(bounded, idled)] = one_rank.run(_waits, str(checkpoints["qwen3"]), 40)
-    # Overdue requests wait only for those before them, whose turns take up to 20 steps.
-    assert not idled and bounded["late"] <= 40 + 2 * 20
+def test_single_requests_do_not_wait_behind_held_conversations(one_rank, checkpoints):
+    [(waits, left)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {"max_hold_seconds": 1e6})
+    assert waits["turn"] > 150 and 0 < waits["single"] <= 30 and not left
+
+
+@pytest.mark.parametrize("bound", ["max_hold_seconds", pytest.param("max_hold_steps", marks=pytest.mark.e2e)])
+def test_no_turn_is_held_beyond_the_bound(one_rank, checkpoints, bound):
+    [(waits, _)] = one_rank.run(_waits, str(checkpoints["qwen3"]), {bound: 60})
+    # Overdue turns wait only for those before them, which take up to 20 steps.
+    assert 60 <= waits["turn"] <= 60 + 2 * 20
+
+
+def _with_evicted_turns(checkpoint, count, **options):
+    """Return a busy engine that holds all evicted turns, and `count` such turns."""
+    rng, engine = random.Random(2), _engine(checkpoint, blocks=40, **options)
+    for name in range(count):
+        engine.add(_request(name, _text(rng, 2 * BLOCK), 1))
+    turns = [_request(name, one.prompt_ids + _text(rng, 2 * BLOCK), 50) for name, one in drain(engine).items()]
+    engine.add(_request("evicts", _text(rng, 39 * BLOCK + 1), 1))
+    drain(engine)
+    engine.add(_request("long", (5,), 500))
+    engine.step()
+    engine.scheduler._rule.pays, engine.scheduler._rule.most_running = True, 1
+    return engine, turns
+
+
+def _retries(rank, world, checkpoint):
+    engine, (first, second) = _with_evicted_turns(checkpoint, 2, max_hold_seconds=10)
+    states = []
+    for engine.scheduler.now, sent in ((0, first), (3, second), (6, replace(first, request_id="retry")), (10, None)):
+        if sent:
+            engine.abort(["0"] * (sent.request_id == "retry"))
+            engine.add(sent)
+        engine.step()
+        states.append(
+            [engine.scheduler.samples[one].request.request_id for one in engine.scheduler.waiting_request_ids]
+        )
+    return states
+
+
+def test_a_retried_turn_keeps_its_place_and_its_deadline(one_rank, checkpoints):
+    assert one_rank.run(_retries, str(checkpoints["qwen3"])) == [[["0"], ["0", "1"], ["retry", "1"], ["1"]]]
+
+
+def _clocks(rank, world, checkpoint):
+    from megatron_rollout.rank import step_loop
+
+    rollout = build_rank(checkpoint, tp=world)
+    rollout.do_exit = sys.exit
+    loop = step_loop.StepLoop(rollout, torch.distributed.HashStore())
+    clock = SimpleNamespace(**vars(time) | {"monotonic_ns": lambda: (rank + 7) * 10**9})
+    with mock.patch.object(step_loop, "time", clock):
+        loop.start()
+        if rank == 0:
+            loop.call("exit")
+        loop.join(60)
+    return rollout.engine.scheduler.now
+
+
+def test_all_ranks_decide_by_the_leaders_clock(one_rank, two_ranks, checkpoints):
+    assert one_rank.run(_clocks, str(checkpoints["qwen3"])) == [7.0]
+    assert two_ranks.run(_clocks, str(checkpoints["qwen3"])) == [7.0, 7.0]
 
 
 def _calls_per_held_step(rank, world, checkpoint):
-    rng, engine = random.Random(2), _engine(checkpoint)
-    _run_agents(engine, turns=6)
-    engine.add(_request("long", _text(rng, 260 * BLOCK + 1), 100))
-    counts, names = [], itertools.count()
-    for more in (10, 500):
-        for _ in range(more):
-            engine.add(_request(next(names), _text(rng, 100), 100))
+    engine, turns = _with_evicted_turns(checkpoint, 110)
+    counts = []
+    for more in (turns[:10], turns[10:]):
+        for request in more:
+            engine.add(request)
         for _ in range(BLOCK - 1):  # Both measurements are at the same place in a block.
             engine.step()
         calls = itertools.count()
@@ -246,4 +364,4 @@ def _calls_per_held_step(rank, world, checkpoint):
 
 def test_a_step_does_the_same_work_however_many_requests_are_held(one_rank, checkpoints):
     [((few, calls), (many, more_calls))] = one_rank.run(_calls_per_held_step, str(checkpoints["qwen3"]))
-    assert (few, many) == (10, 510) and more_calls == calls
+    assert (few, many) == (10, 110) and more_calls == calls

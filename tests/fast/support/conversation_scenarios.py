@@ -32,6 +32,7 @@ def scripts(reference, seed, count=12, turns=4):
 def converse(engine, conversations, seed, tolerance=1e-5):
     """Drive `engine` with these `scripts`, random gaps, aborts and updates. Return how often each thing happened."""
     rng, seen = random.Random(seed), Counter()
+    engine.scheduler._rule.step_cost = 1  # Contexts that are as short as these would not be worth holding for.
     engine.drop_prefix_cache()
     free = engine.context.kv_block_allocator.pool_avail
     away = [(0, deque(script)) for script in conversations]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 from array import array
 from collections import OrderedDict
 from collections.abc import Sequence
@@ -64,12 +65,8 @@ class BlockAllocator(KVBlockAllocator):
 
     def match(self, hashes: Sequence[int]) -> list[int]:
         """Return the blocks of the longest cached prefix."""
-        blocks = []
-        for value in hashes:
-            if (block := self.kv_hash_to_block_id.get(value)) is None:
-                break
-            blocks.append(block)
-        return blocks
+        cached = self.kv_hash_to_block_id if self.enable_prefix_caching else {}
+        return list(map(cached.__getitem__, itertools.takewhile(cached.__contains__, hashes)))
 
     def register_kv_block_hashes(
         self, block_ids: list[int], block_hashes: list[int], parent_hashes: Any = None
