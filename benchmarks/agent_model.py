@@ -1,24 +1,17 @@
-"""Coding agents on the real engine, scheduler and prefix cache, around a modelled GPU with a virtual clock.
+"""The real engine, scheduler and prefix cache around two modelled H200s with a virtual clock.
 
-The server is Qwen3-4B at TP 2 on H200s, whose step costs follow results/decode-h200.json. One simulated token stands
-for SCALE real ones, and one simulated step for SCALE steps. Token counts come from the real code; seconds are modelled.
-
-The simulation takes its time per block, so blocks have 512 real tokens. Tool outputs are rounded so that each answer ends
-one simulated token after a block. The next turn then computes 32 real tokens again, as it does with blocks of 64.
+The step costs follow results/decode-h200.json. One simulated token stands for SCALE real ones, and one simulated step for
+SCALE steps. Token counts come from the real code; seconds are modelled. The simulation takes its time per block and per
+request, so blocks have 512 real tokens.
 """
 
 from __future__ import annotations
 
-import heapq
-import itertools
-import math
 import tempfile
-from collections import deque
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 
 import host_workloads as host
 import numpy as np
@@ -27,160 +20,217 @@ import torch
 from megatron_rollout.config import EngineConfig
 from megatron_rollout.engine import conversations, scheduler
 from megatron_rollout.engine import engine as engine_module
-from megatron_rollout.engine.cache.cache_size import CacheSize
-from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams
+from megatron_rollout.engine.attention_dp.placement import Placement
+from megatron_rollout.engine.cache import cache_size as sizes
+from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.hf_config import read_architecture
+from megatron_rollout.serve.memory import weight_bytes
+from megatron_rollout.types import GenerationOutput, GenerationRequest, RolloutSpec, SamplingParams
 
 SCALE = 32
 #: These are in real tokens.
-BLOCK, CACHE, CONTEXT, LONGEST, PROMPT = 512, 1_362_000, 96_000, 8192, 6176
-#: The seconds of a step's fixed part, of reading a cached token, of computing a token, and of a query-key pair.
-STEP_S = 3.0e-3
-KEY_S = 36 * 2 * 4 * 128 * 2 / 4.3e12
-TOKEN_S = 3.63e9 / 420e12
-PAIR_S = 4 * 36 * 16 * 128 / 420e12
-#: The median seconds of a tool call, and the sigma of their log-normal distribution. No call takes over `_LONGEST_TOOL_S`.
-TOOLS = {"fast": (0.011, 4.1), "slow": (2.0, 1.0)}
-_LONGEST_TOOL_S = 120.0
-_GROUP = 8
+BLOCK, CONTEXT = 512, 96_000
+_BYTES_PER_S, _FLOPS = 4.3e12, 420e12
 _STOP = 1
 
-
-class Turn(NamedTuple):
-    answer_tokens: int
-    tool_tokens: int
-    tool_s: float
+_LARGE = dict(num_hidden_layers=64, hidden_size=5120, tie_word_embeddings=False)
+host.SHAPES["qwen3-32b"] = host.SHAPES["qwen3-4b"] | _LARGE | dict(intermediate_size=25600, num_attention_heads=64)
+host.SHAPES["qwen3.5-27b"] = (
+    host.SHAPES["qwen3.5-4b"]
+    | _LARGE
+    | dict(intermediate_size=17408, num_attention_heads=24, linear_num_value_heads=48)
+)
+#: For each kind of cache, models with the parameters that a token uses, and the attention DP groups.
+MODELS = {
+    "full attention": (("qwen3-4b", 3.6e9, 1), ("qwen3-32b", 32e9, 1)),
+    "windows": (("gemma-4-26b-a4b", 3.8e9, 1),),
+    "Gated DeltaNet": (("qwen3.5-4b", 4e9, 1), ("qwen3.5-27b", 26e9, 1)),
+    "attention DP": (("30b-a3b", 3.3e9, 2),),
+}
 
 
 @dataclass(frozen=True)
-class Case:
-    """So many episodes in groups of 8, with these `tools`, or with a single long answer each for None."""
+class Hardware:
+    """A model on the two GPUs. The sizes are those of one attention DP group, in simulated tokens.
 
-    episodes: int
-    tools: str | None
+    Attributes:
+        step_s: The fixed part of a real step.
+        token_s, state_s: Computing a real token, and reading and writing a request's recurrent states.
+        key_s, window_key_s: Reading a real cached token in the layers without a window, and with one.
+        pair_s: A query-key pair of a prefill.
+    """
 
-
-def episodes(case: Case, rng: np.random.Generator) -> Iterator[tuple[tuple[int, ...], deque[Turn]]]:
-    """Yield each episode's prompt and turns. The median episode has 29 turns. All sizes are assumed."""
-
-    def tokens(median: int, sigma: float) -> int:
-        return max(1, round(min(LONGEST, rng.lognormal(math.log(median), sigma)) / SCALE))
-
-    for _ in range(case.episodes // _GROUP):
-        prompt = tuple(rng.integers(300, 99_000, (PROMPT if case.tools else 200) // SCALE).tolist())
-        for _ in range(_GROUP):
-            if case.tools is None:
-                yield prompt, deque([Turn(tokens(3500, 0.6), 0, 0.0)])
-                continue
-            median, sigma = TOOLS[case.tools]
-            gaps = rng.lognormal(math.log(median), sigma, int(np.clip(rng.lognormal(math.log(29), 0.51), 5, 99)))
-            turns = [Turn(tokens(200, 0.8), tokens(600, 1.0), min(gap, _LONGEST_TOOL_S)) for gap in gaps]
-            yield prompt, deque(_aligned(len(prompt), turns))
+    shape: str
+    size: sizes.CacheSize
+    max_requests: int
+    step_s: float
+    token_s: float
+    key_s: float
+    pair_s: float
+    window_key_s: float = 0.0
+    state_s: float = 0.0
+    groups: int = 1
+    max_tokens: int = 8192  # SCALE real steps may prefill so many tokens each, so this is not scaled.
 
 
-def _aligned(prompt_tokens: int, turns: list[Turn]) -> Iterator[Turn]:
-    """Round the tool outputs so that the answers after the first fill their blocks, without adding up the errors."""
-    block = BLOCK // SCALE
-    drawn = length = prompt_tokens + turns[0].answer_tokens
-    for turn, following in itertools.pairwise(turns):
-        drawn += turn.tool_tokens + following.answer_tokens
-        end = max(round(drawn / block), math.ceil((length + following.answer_tokens) / block)) * block + 1
-        yield turn._replace(tool_tokens=end - length - following.answer_tokens)
-        length = end
-    yield turns[-1]
+#: Qwen3-4B with a cache of 1,362,000 tokens.
+REFERENCE = Hardware(
+    "qwen3-4b",
+    sizes.CacheSize(1_362_000 // BLOCK, 0),
+    max_requests=512,
+    step_s=3.0e-3,
+    token_s=3.63e9 / _FLOPS,
+    key_s=36 * 2 * 4 * 128 * 2 / _BYTES_PER_S,
+    pair_s=4 * 36 * 16 * 128 / _FLOPS,
+)
+
+
+def _architecture(shape: str) -> Architecture:
+    with tempfile.TemporaryDirectory() as directory:
+        return read_architecture(str(host.write_config(shape, Path(directory))))
+
+
+def hardware(shape: str, active_parameters: float, groups: int, cache_share: float) -> Hardware:
+    """Size a server with the engine's own functions. Its cache is a share of what a memory fraction of 0.75 leaves."""
+    a, tp = _architecture(shape), 2 // groups
+    weights = weight_bytes(a, 2, 1)
+    cache_gb = cache_share * (105 - weights / 2**30)
+    config = EngineConfig(buffer_size_gb=cache_gb, max_sequence_length=CONTEXT)
+    config = replace(config, max_requests=sizes.default_max_requests(a, config, tp=tp))
+    real = sizes.cache_size(a, config, tp=tp)
+    size = sizes.CacheSize(real.blocks * config.block_size_tokens // BLOCK, real.snapshots)
+    max_tokens = 8192
+    if real.window_pages:  # As many requests must find pages as with real blocks, beside one step's prefill.
+        requests = (real.window_pages - 8192 // 64) // (real.window // 64 + 1)
+        max_tokens = 2048
+        pages = requests * (real.window // BLOCK + 1) + max_tokens * SCALE // BLOCK
+        size = replace(size, window_pages=pages, window=real.window // SCALE)
+    key_bytes = sizes.kv_bytes_per_sample(a, CONTEXT + 1, tp=tp) - sizes.kv_bytes_per_sample(a, CONTEXT, tp=tp)
+    layers = [a.attention(number) for number in range(a.num_layers) if not (a.delta and number in a.delta.layers)]
+    return Hardware(
+        shape,
+        size,
+        config.max_requests,
+        step_s=2e-3 + weights / _BYTES_PER_S,
+        token_s=2 * active_parameters / tp / _FLOPS,
+        key_s=key_bytes / _BYTES_PER_S,
+        pair_s=4 * a.num_heads * sum(one.head_dim for one in layers if not one.window) / tp / _FLOPS,
+        window_key_s=(sizes.kv_bytes_per_token(a, tp=tp) - key_bytes) / _BYTES_PER_S,
+        state_s=2 * sizes.state_bytes(a, tp=tp) / _BYTES_PER_S,
+        groups=groups,
+        max_tokens=max_tokens,
+    )
 
 
 class ModelledGpu(host.SimulatedGpu):
-    """Advances a clock, and ends each answer with a stop token, so that the scheduler does not know its length.
+    """Notes what a step would take, and ends each answer with a stop token, so that its length is not known before.
 
     Attributes:
         lengths: The length of the answer to each request.
+        seconds: The duration of the latest step.
     """
+
+    hardware: Hardware
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.now = 0.0
-        self.prefilled = 0
+        self.seconds = 0.0
         self.lengths: dict[str, int] = {}
         self._rng = np.random.default_rng(0)
 
     def launch(self, batch: Any, samples: list[Any], version: int) -> host.Launched:
+        costs = self.hardware
         cached = batch.cached * float(SCALE)
         counts = batch.counts * float(SCALE)
         new = counts[batch.decoding :]
-        prefill_s = (new * (TOKEN_S + PAIR_S * (cached[batch.decoding :] + new / 2))).sum()
-        decode_s = STEP_S + (cached + counts)[: len(samples)].sum() * KEY_S + len(samples) * TOKEN_S
-        self.now += prefill_s + SCALE * decode_s
-        self.prefilled += int(batch.counts[batch.decoding :].sum())
+        prefill_s = (new * (costs.token_s + costs.pair_s * (cached[batch.decoding :] + new / 2))).sum()
+        lengths = (cached + counts)[: len(samples)]
+        decode_s = costs.step_s + lengths.sum() * costs.key_s + len(samples) * (costs.token_s + costs.state_s)
+        if costs.window_key_s:
+            decode_s += np.minimum(lengths, costs.size.window * SCALE).sum() * costs.window_key_s
+        self.seconds = float(prefill_s + SCALE * decode_s)
         tokens = self._rng.integers(300, 99_000, len(samples))
         tokens[[one.generated + 1 == self.lengths[one.request.request_id] for one in samples]] = _STOP
-        draws = host.Draws(torch.from_numpy(tokens), -torch.ones(len(samples)))
+        draws = host.Draws(torch.from_numpy(tokens), torch.from_numpy(np.zeros(len(samples))))
         done = SimpleNamespace(synchronize=lambda: None)
         return host.Launched(samples, [sample.id for sample in samples], version, draws, None, done, batch)
 
 
 class ModelledServer:
-    """Makes engines around the modelled GPU. There can be one in a process, whose engine modules it changes."""
+    """One engine for each attention DP group, behind the real placement. A step takes as long as in the slowest group.
 
-    def __init__(self) -> None:
-        host.parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
-        host.parallel.init_megatron()
-        engine_module.ModelRunner = ModelledGpu
-        engine_module.cache_size = lambda *_, **__: CacheSize(CACHE // BLOCK, 0)
-        scheduler._HORIZON //= SCALE
-        scheduler._HEAD_START //= SCALE
-        conversations._REWRITTEN_TOKENS = 1
-        # SCALE real steps may prefill 8,192 tokens each, so the token budget is not scaled.
-        sizes = dict(max_requests=512, block_size_tokens=BLOCK // SCALE, max_sequence_length=CONTEXT // SCALE)
-        config = EngineConfig(dtype="float32", **sizes)
-        with tempfile.TemporaryDirectory() as directory:
-            path = host.write_config("narrow", Path(directory))
-            self._rank = host.RolloutRank(RolloutSpec(str(path), config, load_weights=False))
+    Attributes:
+        now: The virtual time in seconds.
+        steps_with_rule: The steps after which holding paid. Without any, the rule has had no effect.
+        schedule: A hash of the steps' durations and results.
+    """
 
-    def engine(self, *, rule: bool) -> engine_module.Engine:
-        """Return a new engine with the default scheduler, or with its rule for conversations turned off."""
-        rank = self._rank
-        config = replace(rank.spec.engine, max_hold_steps=rank.spec.engine.max_hold_steps // SCALE if rule else 0)
-        return engine_module.Engine(rank.model, rank.architecture, config, groups=rank.groups)
+    def __init__(self, rank: Any, hardware: Hardware, *, rule: bool) -> None:
+        engine_module.cache_size = lambda *_, **__: hardware.size
+        ModelledGpu.hardware = hardware
+        config = replace(rank.spec.engine, max_requests=hardware.max_requests, max_tokens=hardware.max_tokens)
+        config = replace(config, max_hold_steps=config.max_hold_steps // SCALE if rule else 0)
+        architecture = _architecture(hardware.shape)
+        self._engines = [
+            engine_module.Engine(rank.model, architecture, config, groups=rank.groups) for _ in range(hardware.groups)
+        ]
+        room = dict(max_requests=hardware.max_requests, blocks=hardware.size.blocks, block_size=BLOCK // SCALE)
+        self._placement = Placement(hardware.groups, affinity=hardware.groups > 1, **room)
+        self.now = 0.0
+        self.steps_with_rule = self.schedule = 0
+
+    @property
+    def prefilled(self) -> int:
+        return sum(engine.prefill_counts.tokens for engine in self._engines)
+
+    def add(self, name: str, prompt: tuple[int, ...], length: int, limit: int) -> None:
+        """Queue a request for at most `limit` tokens, whose answer stops after `length`."""
+        engine = self._engines[self._placement.place(name, prompt, len(prompt) + limit)]
+        engine.runner.lengths[name] = length
+        engine.scheduler.now = self.now
+        sampling = SamplingParams(max_new_tokens=limit, stop_token_ids=(_STOP,), ignore_eos=True)
+        engine.add(GenerationRequest(name, prompt, sampling))
+
+    def step(self) -> list[GenerationOutput]:
+        outputs = []
+        for engine in self._engines:
+            engine.scheduler.now = self.now
+            engine.runner.seconds = 0.0
+            outputs += engine.step().finished
+        self.now += max(engine.runner.seconds for engine in self._engines)
+        self.steps_with_rule += any(engine.scheduler._holds_back for engine in self._engines)
+        self.schedule = hash((self.schedule, self.now, *(int(output.request_id) for output in outputs)))
+        return self._ended(outputs)
+
+    def abort(self, names: list[str] | None) -> list[GenerationOutput]:
+        return self._ended([output for engine in self._engines for output in engine.abort(names)])
+
+    def update_weights(self, mode: str) -> list[GenerationOutput]:
+        """Pause in a mode of /pause_generation, and empty the prefix cache. Return what that aborts."""
+        outputs = self.abort(None) if mode == "abort" else []
+        for engine in self._engines:
+            if mode == "retract":
+                engine.retract()
+            engine.drop_prefix_cache()
+        return outputs
+
+    def _ended(self, outputs: list[GenerationOutput]) -> list[GenerationOutput]:
+        for output in outputs:
+            self._placement.remove(output.request_id)
+        return outputs
 
 
-@torch.inference_mode()
-def run(engine: Any, case: Case, seed: int, *, limit: int | None = None, rewrite: bool = False) -> dict[str, float]:
-    """Run all episodes, `limit` at a time. With `rewrite`, the history has other tokens in place of each answer."""
-    rng = np.random.default_rng(seed)
-    todo = deque(enumerate(episodes(case, rng)))
-    gpu = engine.runner
-    sampling = SamplingParams(max_new_tokens=LONGEST // SCALE, stop_token_ids=(_STOP,), ignore_eos=True)
-    least = sum(len(prompt) for number, (prompt, _) in todo if number % _GROUP == 0)
-    due = [(0.0, *todo.popleft()) for _ in range(min(case.episodes, limit or case.episodes))]
-    running = {}
-    final_tokens = 0
-    longest_s = 0.0
-    while due or running:
-        if not running:
-            gpu.now = max(gpu.now, due[0][0])
-        while due and due[0][0] <= gpu.now:
-            sent, number, (prompt, turns) = heapq.heappop(due)
-            running[str(number)] = sent, turns
-            gpu.lengths[str(number)] = turns[0].answer_tokens
-            engine.add(GenerationRequest(str(number), prompt, sampling))
-        for output in engine.step().finished:
-            sent, turns = running.pop(output.request_id)
-            longest_s = max(longest_s, gpu.now - sent)
-            turn = turns.popleft()
-            new = turn.tool_tokens + turn.answer_tokens * rewrite
-            prompt = output.prompt_ids + (() if rewrite else output.output_ids)
-            prompt += tuple(rng.integers(300, 99_000, new).tolist())
-            if turns and (len(prompt) + turns[0].answer_tokens) * SCALE < CONTEXT:
-                heapq.heappush(due, (gpu.now + turn.tool_s, int(output.request_id), (prompt, turns)))
-                least += new
-                continue
-            final_tokens += len(output.prompt_ids) + len(output.output_ids)
-            if todo:
-                heapq.heappush(due, (gpu.now, *todo.popleft()))
-    return {
-        "modelled_s": round(float(gpu.now), 2),
-        "longest_request_modelled_s": round(longest_s),
-        "prefilled_tokens": gpu.prefilled * SCALE,
-        "least_prefilled_tokens": least * SCALE,
-        "final_tokens": final_tokens * SCALE,
-    }
+def set_up() -> Any:
+    """Change the engine's modules for the model, once in a process. Return the rank that `ModelledServer` needs."""
+    host.parallel.init_world(torch.distributed.HashStore(), rank=0, world_size=1)
+    host.parallel.init_megatron()
+    engine_module.ModelRunner = ModelledGpu
+    scheduler._HORIZON //= SCALE
+    scheduler._HEAD_START //= SCALE
+    conversations._REWRITTEN_TOKENS = 1
+    conversations._CPU_STEP_COST = conversations._GPU_STEP_COST
+    engine_module.cache_size = lambda *_, **__: REFERENCE.size
+    config = EngineConfig(dtype="float32", block_size_tokens=BLOCK // SCALE, max_sequence_length=CONTEXT // SCALE)
+    with tempfile.TemporaryDirectory() as directory:
+        path = host.write_config("narrow", Path(directory))
+        return host.RolloutRank(RolloutSpec(str(path), config, load_weights=False))
