@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import random
 import shutil
 import zlib
@@ -72,6 +73,14 @@ def has_verdicts(args, group):
     return all(sample.status != sample.Status.ABORTED for sample in group)
 
 
+class SourceThatKeepsWarnings(framework_module("rollout.data_source").RolloutDataSourceWithBuffer):
+    """The testbed does not pass on the output of the rollout manager."""
+
+    def __init__(self, args):
+        logging.getLogger("trainer_hooks").addHandler(logging.FileHandler(Path(args.output_dir).parent / "warnings"))
+        super().__init__(args)
+
+
 def train(directory, options, python=PYTHON):
     """Run or resume the training script with K = 2, and return all its events."""
     output, log = directory / "run", directory / "log"
@@ -120,9 +129,10 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
         --custom-rm-path {__name__}.reward_that_marks_one_aborted --dynamic-sampling-filter-path {__name__}.has_verdicts
         --sglang-context-length {CONTEXT} --sglang-max-total-tokens 256 --micro-batch-size 4 --save {tmp_path}/saved
         --save-interval 1 --save-hf {tmp_path}/hf-{{rollout_id}} --override-opt_param-scheduler
-        --save-debug-rollout-data {tmp_path}/samples-{{rollout_id}}.pt"""
+        --save-debug-rollout-data {tmp_path}/samples-{{rollout_id}}.pt
+        --data-source-path {__name__}.SourceThatKeepsWarnings"""
     events = train(tmp_path, options)
-    assert "but the KV caches hold" in (tmp_path / "log").read_text()
+    assert "but the KV caches hold" in (tmp_path / "warnings").read_text()
     aborted = int((tmp_path / "run/aborted").read_text())
     assert [aborted in record["abandoned"] for record in records(events).values()].count(True) == 1
     paths = [tmp_path / "job/hf", *(tmp_path / f"hf-{rollout}" for rollout in range(3))]
@@ -142,7 +152,7 @@ def test_a_failed_reward_a_short_context_and_another_group_size_behind_the_real_
     shutil.rmtree(tmp_path / "saved/iter_0000003")
     track(str(tmp_path / "saved"), 2)
     train(tmp_path, f"{options} --n-samples-per-prompt 8")
-    assert "drawn again, because of changes to --n-samples-per-prompt." in (tmp_path / "log").read_text()
+    assert "drawn again, because of changes to --n-samples-per-prompt." in (tmp_path / "warnings").read_text()
     assert len(trained_samples(tmp_path, 3)) == 4 * 8
 
 
