@@ -39,7 +39,7 @@ from result_file import commit, machine
 
 HERE = Path(__file__).resolve().parent
 SEEDS = range(101, 109)
-RUNS = [f"{kind}/{seed}" for kind in ("grpo", "tis") for seed in SEEDS] + [f"ppo/{seed}" for seed in SEEDS[:3]]
+RUNS = [f"{kind}/{seed}" for kind in ("grpo", "tis") for seed in SEEDS] + [f"ppo/{seed}" for seed in SEEDS[3:6]]
 RUNS += ["sums/1", "time/defaults", "time/5eb94af"]
 OPTIONS = {
     "grpo": "",

@@ -48,7 +48,7 @@ PPO_RECIPE = RECIPE | dict(
     num_rollout=50,
     rollout_temperature=0.6,
     num_steps_per_rollout=8,
-    lr=4e-5,
+    lr=6.5e-5,
     critic_lr=1e-3,
 )
 
