@@ -13,8 +13,8 @@ from megatron_rollout.lazy_exports import lazy_exports
 if TYPE_CHECKING:
     from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, Timeouts
     from megatron_rollout.generation import Generation, GenerationFailed, IllegalState
-    from megatron_rollout.nemo_rl import MegatronGeneration
-    from megatron_rollout.placement import Cluster
+    from megatron_rollout.nemo_rl.generation import MegatronGeneration
+    from megatron_rollout.placement import Cluster, start_ray
     from megatron_rollout.sharding import split_train_data_by_dp
     from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams
     from megatron_rollout.version import __version__
@@ -34,6 +34,7 @@ __all__ = [
     "SamplingParams",
     "Timeouts",
     "split_train_data_by_dp",
+    "start_ray",
     "__version__",
 ]
 __getattr__ = lazy_exports(
@@ -41,8 +42,8 @@ __getattr__ = lazy_exports(
     {
         "megatron_rollout.config": ["ConfigError", "EngineConfig", "LayoutConfig", "RolloutConfig", "Timeouts"],
         "megatron_rollout.generation": ["Generation", "GenerationFailed", "IllegalState"],
-        "megatron_rollout.nemo_rl": ["MegatronGeneration"],
-        "megatron_rollout.placement": ["Cluster"],
+        "megatron_rollout.nemo_rl.generation": ["MegatronGeneration"],
+        "megatron_rollout.placement": ["Cluster", "start_ray"],
         "megatron_rollout.sharding": ["split_train_data_by_dp"],
         "megatron_rollout.types": ["GenerationOutput", "GenerationRequest", "SamplingParams"],
         "megatron_rollout.version": ["__version__"],

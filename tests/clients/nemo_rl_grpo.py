@@ -30,8 +30,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megatron_rollout import MegatronGeneration
 from megatron_rollout.config import rollout_spec
-from megatron_rollout.driver.nemo_rl_setup import config_of, rollout_config
 from megatron_rollout.nemo_rl import refit_group
+from megatron_rollout.nemo_rl.setup import config_of, rollout_config
 from megatron_rollout.placement import start_ray
 from megatron_rollout.rank.worker import RolloutWorker
 

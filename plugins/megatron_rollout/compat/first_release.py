@@ -34,8 +34,8 @@ NAMES = moved_names(
 SPLIT_MODULES = split_modules(
     _PACKAGE,
     """
-    actors -> driver.nemo_rl_setup
-    addresses -> compat.frozen.generation driver.nemo_rl_setup
+    actors -> nemo_rl.setup
+    addresses -> compat.frozen.generation nemo_rl.setup
     cell_types -> types compat.frozen.status
     construction -> config compat.frozen.construction
     engine.bookkeeping -> compat.frozen.dynamic_engine
@@ -75,8 +75,8 @@ SPLIT_MODULES = split_modules(
     lifecycle_calls -> compat.frozen.generation
     lifecycle_states -> compat.frozen.lifecycle_states
     local_cell -> compat.frozen.local_cell
-    megatron_cfg -> compat.frozen.megatron_cfg compat.frozen.generation driver.nemo_rl_setup
-    policy_config -> compat.frozen.generation driver.nemo_rl_setup
+    megatron_cfg -> compat.frozen.megatron_cfg compat.frozen.generation nemo_rl.setup
+    policy_config -> compat.frozen.generation nemo_rl.setup
     rank_process -> compat.frozen.local_rank
     ray_cluster -> placement
     refit_calls -> compat.frozen.generation nemo_rl

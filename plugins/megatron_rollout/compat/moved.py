@@ -20,7 +20,7 @@ _UNDERSCORED = """_partitioning _reasoning_tags _seeds distributed._one_shot dri
 MODULES = moved_modules(
     _PACKAGE,
     """
-    batches -> driver.batches
+    batches -> nemo_rl.batches
     cell -> driver.cell
     compat -> compat.frozen: config construction dynamic_engine generation handlers layout lifecycle lifecycle_states
     compat -> compat.frozen: local_cell megatron_cfg membership placement refit_member restarts sharding
@@ -32,6 +32,8 @@ MODULES = moved_modules(
     compat.sharding.adapters -> compat.frozen.adapters
     cross_world -> distributed.cross_world
     dispatch -> driver.dispatch
+    driver -> nemo_rl: batches images
+    driver.nemo_rl_setup -> nemo_rl.setup
     engine -> engine.cache: cache_size context kv_cache memory prefix_cache
     engine -> model: architecture checkpoint weights
     engine._block_table -> engine.cache.block_table
@@ -65,7 +67,8 @@ MODULES = moved_modules(
     http._tool_grammars -> http.chat.grammars
     http.ports -> distributed.ports
     http.wire -> http.protocol
-    nemo_rl_setup -> driver.nemo_rl_setup
+    nemo_rl_refit -> nemo_rl.refit
+    nemo_rl_setup -> nemo_rl.setup
     refit.wire -> refit.sglang_updates
     rollout_rank -> rank.rollout_rank
     step_loop -> rank.step_loop

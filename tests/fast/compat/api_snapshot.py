@@ -1,6 +1,7 @@
 """Record the public API of a release: `python api_snapshot.py CHECKOUT > api_COMMIT.json`.
 
-The script only parses the source, so it needs neither the release's dependencies nor an RL framework.
+It records the names in the packages' `__all__`. The records up to 5eb94af have every name without an underscore.
+Run it in an environment with that checkout installed. It needs no RL framework.
 `broken_calls` compares the installed code with such a record.
 """
 
@@ -68,8 +69,21 @@ def signatures(body, prefix=""):
         yield from signatures(node.body, f"{name}.")
 
 
+def declared_names(checkout):
+    """Return the `__all__` of each package that has one."""
+    return {
+        ".".join(path.parent.relative_to(package.parent).parts): ast.literal_eval(node.value)
+        for package in (checkout / "plugins/megatron_rollout", checkout / "trainer_hooks")
+        for path in sorted(package.rglob("__init__.py"))
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__"
+    }
+
+
 def snapshot(checkout):
-    api = {"modules": {}, "commands": [], "class_paths": [], "signatures": {}}
+    declared = declared_names(checkout)
+    modules = {package: " ".join(names) for package, names in declared.items()}
+    api = {"modules": modules, "commands": [], "class_paths": [], "signatures": {}}
     for package in (checkout / "plugins/megatron_rollout", checkout / "trainer_hooks"):
         for path in sorted(package.rglob("*.py")):
             module = ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
@@ -77,13 +91,19 @@ def snapshot(checkout):
                 continue
             source = path.read_text()
             tree = ast.parse(source)
-            api["modules"][module] = " ".join(defined_names(tree))
             api["class_paths"] += re.findall(r'"((?:trainer_hooks|megatron_rollout)[\w.]*\.[A-Z]\w+)"', source)
             if '\nif __name__ == "__main__":' in source:
                 api["commands"].append(module.removesuffix(".__main__"))
-            if found := dict(signatures(tree.body)):
-                api["signatures"][module] = found
+            for name, words in signatures(tree.body):
+                for exporter in exporters(declared, module, name.partition(".")[0]):
+                    api["signatures"].setdefault(exporter, {})[name] = words
     return api
+
+
+def exporters(declared, module, name):
+    """Return the packages that export what `module` defines as `name`."""
+    packages = [package for package, names in declared.items() if name in names]
+    return [package for package in packages if pkgutil.resolve_name(f"{package}:{name}").__module__ == module]
 
 
 def binds(target, words):

@@ -5,12 +5,13 @@ import importlib
 import importlib.util
 import json
 import pkgutil
+import re
 import warnings
 from pathlib import Path
 
 import interface_snapshot
 import pytest
-from api_snapshot import binds, broken_calls, defined_names
+from api_snapshot import binds, broken_calls, declared_names, defined_names, snapshot
 from packaging.version import Version
 
 from megatron_rollout.compat import first_release as rollout_tables
@@ -19,6 +20,7 @@ from trainer_hooks.compat import first_release as trainer_tables
 from trainer_hooks.compat import moved
 
 HERE = Path(__file__).parent
+ROOT = HERE.parents[2]
 RELEASES = ["b584427", "e1b3eb7", "a5018e4", "31bfec3", "5eb94af"]
 APIS = {release: json.loads((HERE / f"api_{release}.json").read_text()) for release in RELEASES}
 FIRST = APIS[RELEASES[0]]
@@ -115,10 +117,31 @@ def test_released_flags_choices_and_routes_exist(release):
         assert set(words.split()) - set(current[name].split()) == set(), name
 
 
-@pytest.mark.parametrize("package", ["megatron_rollout", "trainer_hooks"])
+def test_the_reference_lists_exactly_the_declared_names():
+    rows = re.findall(r"(?m)^\| `([\w.]+)` \| (.*) \|$", (ROOT / "docs/reference/public_names.md").read_text())
+    assert {package: re.findall(r"`(\w+)`", names) for package, names in rows} == declared_names(ROOT)
+
+
+@pytest.mark.e2e
+def test_the_next_record_has_the_declared_names_and_no_others():
+    recorded = snapshot(ROOT)["signatures"]
+    assert {"Generation.shutdown", "SamplingParams", "start_ray"} <= recorded["megatron_rollout"].keys()
+    for package, calls in recorded.items():
+        assert {name.partition(".")[0] for name in calls} <= set(declared_names(ROOT)[package])
+        assert broken_calls(package, calls) == []
+
+
+def test_nemo_rl_still_has_the_base_class_that_three_releases_imported_there():
+    from megatron_rollout import generation
+    from megatron_rollout.nemo_rl import Generation
+
+    assert Generation is generation.Generation
+
+
+@pytest.mark.parametrize("package", declared_names(ROOT))
 def test_the_declared_api_resolves_without_deprecation_warnings(package):
     module = importlib.import_module(package)
     with warnings.catch_warnings():
         warnings.filterwarnings("error", "megatron_rollout|trainer_hooks", DeprecationWarning)
         assert all(hasattr(module, name) for name in module.__all__)
-    assert Version(module.__version__) > Version("0.2.0")
+    assert Version(importlib.import_module(package.partition(".")[0]).__version__) > Version("0.2.0")

@@ -12,7 +12,7 @@ import pytest
 from address_nodes import get, refused
 
 from megatron_rollout.config import ConfigError
-from megatron_rollout.driver.nemo_rl_setup import advertised_hosts, verify_served_addresses
+from megatron_rollout.nemo_rl.setup import advertised_hosts, verify_served_addresses
 
 pytestmark = pytest.mark.timeout(400)
 

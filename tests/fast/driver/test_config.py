@@ -219,9 +219,7 @@ def test_config_does_not_reveal_the_token() -> None:
 
 
 def test_configuration_imports_neither_ray_nor_torch() -> None:
-    code = (
-        "import megatron_rollout.config, megatron_rollout.driver.nemo_rl_setup, megatron_rollout.driver.dispatch, sys; "
-    )
+    code = "import megatron_rollout.config, megatron_rollout.nemo_rl.setup, megatron_rollout.driver.dispatch, sys; "
     code += "print([name for name in ('ray', 'torch', 'megatron.core') if name in sys.modules])"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert (run.returncode, run.stdout.strip()) == (0, "[]"), run.stderr

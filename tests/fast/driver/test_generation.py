@@ -25,10 +25,10 @@ from openai import BadRequestError, OpenAI
 from router_support import healthy, metric, sglang_router
 from tiny_models import greedy, load_reference, logprobs, random_prompts
 
-from megatron_rollout.driver.batches import aborted_rows
 from megatron_rollout.driver.dispatch import StaticRouter
 from megatron_rollout.generation import CellState, GenerationFailed, IllegalState, State
 from megatron_rollout.nemo_rl import MegatronGeneration
+from megatron_rollout.nemo_rl.batches import aborted_rows
 from megatron_rollout.ray_utils import get
 from megatron_rollout.types import GenerationRequest, SamplingParams
 

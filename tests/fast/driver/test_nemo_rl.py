@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 import torch
 
-from megatron_rollout import nemo_rl_refit
 from megatron_rollout.config import ConfigError, LayoutConfig, RolloutConfig
-from megatron_rollout.driver.batches import aborted_rows, batch_of, requests_of
 from megatron_rollout.generation import State
 from megatron_rollout.nemo_rl import MegatronGeneration
+from megatron_rollout.nemo_rl import refit as nemo_rl_refit
+from megatron_rollout.nemo_rl.batches import aborted_rows, batch_of, requests_of
 from megatron_rollout.types import SamplingParams
 
 

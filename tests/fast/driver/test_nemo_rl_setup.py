@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, rollout_spec
-from megatron_rollout.driver.nemo_rl_setup import (
+from megatron_rollout.nemo_rl import MegatronGeneration
+from megatron_rollout.nemo_rl.setup import (
     effective_megatron_cfg,
     layout_of,
     local_checkpoint,
@@ -25,7 +26,6 @@ from megatron_rollout.driver.nemo_rl_setup import (
     sampling_of,
     validate_settings,
 )
-from megatron_rollout.nemo_rl import MegatronGeneration
 
 TRAIN = LayoutConfig()
 

@@ -9,11 +9,11 @@ import torch
 from PIL import Image, ImageFile
 from tiny_vlms import END, PAD, START, Reference, make_vlm, picture
 
-from megatron_rollout.driver.images import with_images
 from megatron_rollout.model.vision import processor as limits
 from megatron_rollout.model.vision.cache import ImageCache
 from megatron_rollout.model.vision.encoder import model_inputs
 from megatron_rollout.model.vision.processor import ImageProcessor
+from megatron_rollout.nemo_rl.images import with_images
 from megatron_rollout.types import GenerationRequest
 
 PROMPT = [1, START, PAD, END, 2]

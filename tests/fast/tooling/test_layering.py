@@ -25,7 +25,7 @@ LAYERS = {
         "http",
         "rank",
         "driver",
-        "generation nemo_rl nemo_rl_refit serve",
+        "generation nemo_rl serve",
     ],
     "trainer_hooks": [
         "formats log_schema log failures ledger run_health log_summary stored_samples sample_digest arguments ahead",

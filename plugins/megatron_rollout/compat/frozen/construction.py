@@ -10,7 +10,7 @@ from typing import Any
 from megatron_rollout.compat.frozen.config import REMOVED_FIELDS
 from megatron_rollout.compat.frozen.generation import rollout_options
 from megatron_rollout.config import ConfigError, EngineConfig, LayoutConfig, RolloutConfig, Timeouts, rollout_spec
-from megatron_rollout.driver.nemo_rl_setup import sampling_of
+from megatron_rollout.nemo_rl.setup import sampling_of
 from megatron_rollout.types import RolloutSpec, SamplingParams
 
 _NESTED: dict[str, type] = {

@@ -9,8 +9,8 @@ from typing import Any
 
 from megatron_rollout import nemo_rl
 from megatron_rollout.config import RolloutConfig
-from megatron_rollout.driver import nemo_rl_setup as setup
 from megatron_rollout.generation import State
+from megatron_rollout.nemo_rl import setup
 from megatron_rollout.types import GenerationOutput, GenerationRequest, TokenDelta
 
 

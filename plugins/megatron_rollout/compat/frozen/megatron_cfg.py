@@ -10,8 +10,8 @@ from megatron_rollout.compat._adapters.config import LAYOUT_ORDER
 from megatron_rollout.compat.frozen.layout import frontend_ranks as _frontend_ranks
 from megatron_rollout.compat.frozen.layout import nvlink_domain_span as _span
 from megatron_rollout.config import LayoutConfig
-from megatron_rollout.driver.nemo_rl_setup import _EXPERTS, is_colocated
-from megatron_rollout.driver.nemo_rl_setup import merged_megatron_cfg as merged_inference_megatron_cfg
+from megatron_rollout.nemo_rl.setup import _EXPERTS, is_colocated
+from megatron_rollout.nemo_rl.setup import merged_megatron_cfg as merged_inference_megatron_cfg
 
 _LAYOUT_KEYS = set(LAYOUT_ORDER.names.split()) - {"data_parallel_size"}
 

@@ -12,13 +12,13 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from megatron_rollout.config import ConfigError, RolloutConfig, raise_if
-from megatron_rollout.driver import nemo_rl_setup as setup
-from megatron_rollout.driver.batches import batch_of, requests_of
 from megatron_rollout.driver.cell import MakeActors
-from megatron_rollout.driver.images import with_images
 from megatron_rollout.generation import GenerationFailed, describe_failure
 from megatron_rollout.model.vision.processor import ImageProcessor
-from megatron_rollout.nemo_rl_refit import RefitGeneration, refit_group  # noqa: F401
+from megatron_rollout.nemo_rl import setup
+from megatron_rollout.nemo_rl.batches import batch_of, requests_of
+from megatron_rollout.nemo_rl.images import with_images
+from megatron_rollout.nemo_rl.refit import RefitGeneration
 from megatron_rollout.placement import Cluster
 from megatron_rollout.sharding import take_rows
 from megatron_rollout.types import GenerationOutput, GenerationRequest, SamplingParams, sample_seed
@@ -42,13 +42,13 @@ class MegatronGeneration(RefitGeneration):
     """Generate padded batches on rollout cells. Pass exactly one of `cluster` and `policy`.
 
     Args:
-        config: A `RolloutConfig`, or a NeMo RL policy configuration (see `driver.nemo_rl_setup`).
+        config: A `RolloutConfig`, or a NeMo RL policy configuration (see `nemo_rl.setup`).
         tokenizer: Supplies `pad_token_id` only. The cells load the checkpoint's tokenizer themselves.
         cluster: Where to place dedicated cells, or a function that creates the actors for a cell index.
         policy: For colocated generation, a function that returns the running actors of a trainer cell, or a policy
             whose `worker_group` has them in cell order.
         name_prefix: Prefix of the Ray actor names.
-        processor: The model's transformers processor. With it, batches may have images (see `driver.images`).
+        processor: The model's transformers processor. With it, batches may have images (see `nemo_rl.images`).
         skip_weight_load: Start the engines and HTTP servers at the first refit instead of loading the checkpoint.
         reserved_http_server_ports: The ports returned by `reserve_http_server_addresses`.
         weights_path: The checkpoint that the trainer resumes. It is not read, so a refit must bring its weights.
@@ -150,7 +150,7 @@ class MegatronGeneration(RefitGeneration):
         """Generate one response per row.
 
         Args:
-            data: Right-padded `input_ids` [B, S], `input_lengths` [B] and the optional columns in `driver.batches`.
+            data: Right-padded `input_ids` [B, S], `input_lengths` [B] and the optional columns in `nemo_rl.batches`.
             greedy: Use temperature 0 as the default.
 
         Returns:
@@ -198,7 +198,7 @@ class MegatronGeneration(RefitGeneration):
     def abort_generation(self) -> None:
         """Abort all queued and running samples. Callers receive the partial outputs with the finish reason "abort".
 
-        `driver.batches.aborted_rows` builds a batch that resumes them.
+        `nemo_rl.batches.aborted_rows` builds a batch that resumes them.
         """
         self.dispatcher.abort_all()
 
