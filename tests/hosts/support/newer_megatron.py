@@ -22,6 +22,10 @@ def get_run_config():
 def _get_filesystem_reader(directory, **_):
     return FileSystemReader(directory)
 """,
+    # It expects a load to restore the optimizer and the scheduler without being asked.
+    "training/checkpointing.py": """
+load_checkpoint.__kwdefaults__["restore_training_state"] = True
+""",
     # It passes on an option that no longer exists.
     "training/arguments.py": """
 _parse_args = parse_args
@@ -39,12 +43,21 @@ _spec = get_gpt_layer_with_transformer_engine_spec
 def get_gpt_layer_with_transformer_engine_spec(*args, moe_use_legacy_grouped_gemm=False, **options):
     return _spec(*args, **options)
 """,
-    # The tested slime passes the MTP labels, which this release takes from the input.
+    # The tested slime passes the MTP labels, which this release takes from the input, and no positions, which RoPE ignores.
     "core/models/gpt/gpt_model.py": """
 import functools
 
 _forward = GPTModel.forward
-GPTModel.forward = functools.wraps(_forward)(lambda *args, mtp_kwargs=None, **options: _forward(*args, **options))
+
+
+@functools.wraps(_forward)
+def _forward_for_slime(model, *args, mtp_kwargs=None, **options):
+    if model.mtp_process and options["position_ids"] is None:
+        options["position_ids"] = torch.zeros_like(options["input_ids"])
+    return _forward(model, *args, **options)
+
+
+GPTModel.forward = _forward_for_slime
 """,
     # It also logs the MTP loss under its former key. The plugin must not find that key.
     "core/transformer/multi_token_prediction.py": """
