@@ -57,15 +57,16 @@ CI_FAULTS = {
         "test_engine_scenarios.py::test_top_k_and_top_p_without_a_sort",
     ),
     "one random number": Fault(
-        ("kernels/sampling.py", "tl.store(DRAW + slot, drawn + 1)", "tl.store(DRAW + slot, drawn)"), "test_kernels.py"
+        ("kernels/sampling.py", "tl.store(DRAW + slot, drawn + 1)", "tl.store(DRAW + slot, drawn)"),
+        "test_kernels.py::test_the_sampling_kernel_matches_torch",
     ),
     "a merge without rescaling": Fault(
         ("kernels/planned_attention.py", "acc = acc * decay[:, None] + tl.sum(parts", "acc = acc + tl.sum(parts"),
-        "test_kernels.py",
+        "test_engine_scenarios.py::test_long_shared_prompts_are_as_accurate_as_the_plain_forward[delta]",
     ),
     "a window one key short": Fault(
         ("kernels/planned_attention.py", "other=0)[:, None] - 1 - WINDOW", "other=0)[:, None] - WINDOW"),
-        "test_kernels.py",
+        "test_families.py::test_generation_is_as_close_to_float32_as_the_training_forward[gpt-oss-2-layers]",
     ),
     "graphs without the adapter": Fault(
         ("engine/engine.py", "self._graphs_outdated = self.built\n", "self._graphs_outdated = False\n"),

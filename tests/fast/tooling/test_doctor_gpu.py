@@ -9,6 +9,7 @@ import sys
 import numpy as np
 import pytest
 from ci_faults import CI_FAULTS, with_fault
+from safetensors.torch import load_file, save_file
 from tiny_models import make_model
 
 from trainer_hooks.doctor import cli
@@ -92,7 +93,10 @@ STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_
         pytest.param(CI_FAULTS["one random number"].change, "", "draws", id="counter"),
         pytest.param(CI_FAULTS["top-p without the temperature"].change, "", "draws", id="nucleus"),
         pytest.param(
-            CI_FAULTS["a merge without rescaling"].change, "--context-length 2048", "long context", id="merge"
+            CI_FAULTS["a merge without rescaling"].change,
+            "--context-length 2048 --max-running-requests 37",
+            "long context",
+            id="merge",
         ),
         pytest.param(CI_FAULTS["graphs without the adapter"].change, "--enable-lora", "adapter", id="lora"),
         pytest.param(CI_FAULTS["the queries' norm for keys"].change, "", "batch of 1", id="key-norm"),
@@ -101,6 +105,9 @@ STRAY = "engine/runner.py", "torch.cuda.mem_get_info()[0]", "torch.cuda.mem_get_
 )
 def test_each_check_notices_its_fault(tmp_path, fault, flags, failing):
     checkpoint = make_model("qwen3", tmp_path / "model", max_position_embeddings=2048)
+    if failing == "long context":  # As in a trained model, a few keys must get most of the attention.
+        weights = load_file(path := checkpoint / "model.safetensors")
+        save_file({name: weight * (4 if "q_norm" in name else 1) for name, weight in weights.items()}, path)
     command = [sys.executable, "-c", ONCE, tmp_path / "log", "--model-path", checkpoint, *SMALL.split(), *flags.split()]
     found = subprocess.check_output(command, env=with_fault(fault, tmp_path), text=True, timeout=280)
     print(found)
