@@ -72,7 +72,10 @@ def test_a_reply_in_chunks_passes_through_whole(router):
         router.until(healthy(handle.url))
         direct = httpx.post(handle.url + "/generate", json=body)
         assert direct.headers["transfer-encoding"] == "chunked"
-        assert router.client.post("/generate", json=body).json() == direct.json()
+        replies = [router.client.post("/generate", json=body).json(), direct.json()]
+    for reply in replies:
+        assert all(reply["meta_info"].pop(name) >= 0 for name in ("e2e_latency", "queue_time", "first_token_latency"))
+    assert replies[0] == replies[1]
 
 
 @pytest.mark.e2e
