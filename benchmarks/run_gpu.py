@@ -21,11 +21,8 @@ skipped steps.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import ctypes
 import json
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -37,11 +34,9 @@ from pathlib import Path
 from typing import Any
 
 from result_file import commit
+from step_runner import ENDING_S, run_step, write_record
 
 HERE = Path(__file__).parent
-_PR_SET_CHILD_SUBREAPER = 36
-# These are the seconds allowed for an interrupted step to clean up, and for killed processes to exit.
-_ENDING_S, _KILLED_S = 45.0, 30.0
 
 
 @dataclass(frozen=True)
@@ -80,7 +75,7 @@ STEPS = (
         _tests("kernels engine engine_scenarios sleep real_shapes fp8 speculation_gpu lora_gpu image_graphs", "-n 10"),
         420,
     ),
-    Step("devices", _tests("devices"), 120),
+    Step("devices", _tests("devices prompt_scores"), 180),
     # The target is the verdict PASSED within a few minutes.
     Step("doctor", "benchmarks/run_doctor.py qwen3-4b --colocate --enable-lora --mem-fraction-static 0.7", 420, ""),
     # The targets are a `math` of 1.3, and a `worst` of 0.98, with which servers may draft by default.
@@ -203,38 +198,11 @@ STEPS = (
 
 
 def run(command: str, limit_s: float, output: Path, log: Path) -> dict[str, Any]:
-    """Run one step, and return its status, seconds and result.
-
-    This kills all descendants of the calling process afterwards, so the caller must have no other children.
-    """
+    """Run one step with this checkout first on the import path, and return as `run_step` does."""
     words = shlex.split(command.replace("{out}", str(output)))
     if words[0] != "env":
         words.insert(0, sys.executable)
-    environment = os.environ | {"PYTHONPATH": _import_path(), "PYTHONUNBUFFERED": "1"}
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)  # Adopt orphaned descendants.
-    began = time.monotonic()
-    with open(log, "w") as file:
-        process = subprocess.Popen(
-            words,
-            stdout=file,
-            stderr=subprocess.STDOUT,
-            cwd=HERE.parent,
-            env=environment,
-            start_new_session=True,
-            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # A shell's background jobs ignore SIGINT.
-        )
-        try:
-            code: int | None = process.wait(limit_s)
-        except subprocess.TimeoutExpired:
-            code = None
-        finally:
-            _end(process)
-    result = _result(log)
-    status = {0: "passed", None: "out of time"}.get(code, "failed")
-    # Some tests need more GPUs than there are.
-    if status == "passed" and isinstance(result, str) and "skipped" in result:
-        status = "partly skipped" if "passed" in result else "skipped"
-    return {"status": status, "seconds": round(time.monotonic() - began, 1), "result": result}
+    return run_step(words, limit_s, log, {"PYTHONPATH": _import_path()})
 
 
 def _import_path() -> str:
@@ -243,63 +211,12 @@ def _import_path() -> str:
     return os.pathsep.join([*ours, *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
-def _end(process: subprocess.Popen[Any]) -> None:
-    """Interrupt the step so that it cleans up, and kill what remains. Raise TimeoutError if a process survives."""
-    if process.poll() is None:
-        process.send_signal(signal.SIGINT)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(_ENDING_S)
-    until = time.monotonic() + _KILLED_S
-    while time.monotonic() < until:
-        for pid in _descendants():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        try:
-            while os.waitpid(-1, os.WNOHANG)[0]:
-                pass
-        except ChildProcessError:  # No child is left.
-            return
-        time.sleep(0.1)
-    raise TimeoutError(f"processes {_descendants()} are still there {_KILLED_S:g} s after SIGKILL")
-
-
-def _descendants() -> list[int]:
-    """Return the pids of all descendants of this process, in any session."""
-    parents = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # The process may have exited.
-            parents[int(stat.parent.name)] = int(stat.read_text().rsplit(")", 1)[1].split()[1])
-    found = [os.getpid()]
-    for pid in found:
-        found += [child for child, parent in parents.items() if parent == pid]
-    return found[1:]
-
-
-def _result(log: Path) -> Any:
-    lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
-    for line in reversed(lines[-20:]):
-        if re.match(r"\d+ (passed|failed|skipped|error)", line):  # NCCL may print after pytest's summary.
-            return line.strip()
-        if line.startswith("{"):
-            try:
-                return json.loads(line)
-            except json.JSONDecodeError:
-                continue
-    return lines[-1].strip() if lines else ""
-
-
 def _machine() -> dict[str, Any]:
     """Describe the machine from a subprocess, because the query allocates GPU memory."""
     code = "import json, result_file; print(json.dumps(result_file.machine()))"
     found = subprocess.run([sys.executable, "-c", code], cwd=HERE, stdout=subprocess.PIPE, check=True, timeout=300)
     machine: dict[str, Any] = json.loads(found.stdout)
     return machine
-
-
-def _write(path: Path, entries: dict[str, Any]) -> None:
-    partial = path.with_suffix(".tmp")
-    partial.write_text(json.dumps(entries, indent=1) + "\n")
-    partial.replace(path)
 
 
 def main() -> int:
@@ -314,6 +231,7 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help=", ".join(names))
     parser.add_argument("--again", nargs="+", choices=names, default=[], metavar="NAME", help="although it has passed")
     parser.add_argument("--quick", action="store_true")
+    parser.add_argument("--without-tests", action="store_true", help="run only the benchmarks")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
     output = args.output.resolve()
@@ -326,7 +244,7 @@ def main() -> int:
     pythons = {"sglang": args.sglang_python, "newest": args.newest_python}
     for step in STEPS:
         command = step.quick if args.quick and step.quick is not None else step.command
-        if step.name not in args.only or not command:
+        if step.name not in args.only or not command or (args.without_tests and "-m pytest" in command):
             continue
         if missing := [name for name, python in pythons.items() if f"{{{name}}}" in command and not python]:
             print(f"{step.name}: it needs --{missing[0]}-python", flush=True)
@@ -341,7 +259,7 @@ def main() -> int:
         if same and before["status"] in ("passed", "partly skipped"):
             asked[step.name] = before
             continue
-        limit = min(step.limit_s, end - time.monotonic() - _ENDING_S - 5)
+        limit = min(step.limit_s, end - time.monotonic() - ENDING_S - 5)
         if limit <= 0:
             print(f"{step.name}: no time is left for it", flush=True)
             asked[step.name] = {"status": "not run"}
@@ -351,10 +269,10 @@ def main() -> int:
             shutil.rmtree(files, ignore_errors=True)
         files.mkdir(exist_ok=True)
         kept[step.name] = what | {"status": "interrupted"}  # This status remains if we are killed.
-        _write(summary, kept)
+        write_record(summary, kept)
         found = run(command, limit, files, output / f"{step.name}.log")
         asked[step.name] = kept[step.name] = what | found
-        _write(summary, kept)
+        write_record(summary, kept)
         print(f"{step.name}: {found['status']} after {found['seconds']:g} s: {str(found['result'])[:300]}", flush=True)
     print(json.dumps(asked))
     well = {"passed", "partly skipped", *(["skipped"] if args.quick else [])}

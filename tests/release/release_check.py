@@ -1,0 +1,180 @@
+"""Run every check that needs no GPU, and record which have passed for the present source.
+
+    .ci/release --slime CHECKOUT --miles CHECKOUT --miles-dev CHECKOUT --nemo-rl CHECKOUT [--only PATTERN ...]
+    .ci/release --status
+
+Each step records its verdict, counts and time with a hash of its command and of the files that it depends on. It runs again
+only if that hash changes, or with --again. Only "passed" is a pass. A step with a skipped test is "partly skipped", and one
+that passes with a hash with which it has failed is "passed on retry". Random trials take their seed from that hash.
+
+The exit status is 0 if every chosen step has passed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fnmatch
+import functools
+import hashlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "benchmarks"))
+
+from release_steps import CHECKOUTS, ENVIRONMENTS, STEPS, Step  # noqa: E402
+from step_runner import ROOT, run_step, write_record  # noqa: E402
+
+RECORD = ROOT / "benchmarks/results/release.json"
+_FAILURES = ("failed", "out of time", "passed on retry")
+_ENVIRONMENT_LIMIT_S = 1800.0
+
+
+def source_files() -> dict[str, bytes]:
+    """Return the digest of each file that git tracks or would track, by its path."""
+    listed = subprocess.run(
+        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    paths = sorted(path for path in set(listed.stdout.split("\0")) if (ROOT / path).is_file())
+    return {path: hashlib.sha256((ROOT / path).read_bytes()).digest() for path in paths if ROOT / path != RECORD}
+
+
+def step_hash(step: Step, files: Mapping[str, bytes]) -> str:
+    """Hash the step's command, the commands that build its environments, and the files that it depends on."""
+    digest = hashlib.sha256("\n".join([step.command, *(ENVIRONMENTS[name] for name in needs(step))]).encode())
+    for path, content in files.items():
+        if path.startswith(step.depends_on):
+            digest.update(path.encode() + content)
+    return digest.hexdigest()[:16]
+
+
+def needs(step: Step) -> list[str]:
+    """Return the environments that the step's command names, after the project's own."""
+    return [name for name in ENVIRONMENTS if name == "project" or f"$ENVS/{name}/" in step.command]
+
+
+def standing(entry: Mapping[str, Any] | None, current_hash: str) -> str:
+    """Return what the record says about a step for the present source."""
+    if entry is None:
+        return "not run"
+    return entry["status"] if entry["hash"] == current_hash else "outdated"
+
+
+def _line(name: str, status: str, entry: Mapping[str, Any] | None) -> str:
+    details = f"{entry['seconds']:6.0f} s  {entry['counts']}" if entry and status == entry["status"] else ""
+    return f"{name:28} {status:16} {details}".rstrip()
+
+
+class Release:
+    """Builds the environments and runs the steps, with logs and output under `work`."""
+
+    def __init__(self, work: Path, checkouts: Mapping[str, Path | None]) -> None:
+        self.work = work
+        self.absent = [variable for variable, path in checkouts.items() if path is None]
+        self.variables = {variable: str(path.resolve()) for variable, path in checkouts.items() if path}
+        self.variables |= {
+            "ENVS": str(work / "envs"),
+            "OMP_NUM_THREADS": "1",
+            "PYTHONDONTWRITEBYTECODE": "",
+            "RAY_ENABLE_AUTO_CONNECT": "0",
+        }
+        self._build = functools.cache(self._build_environment)
+
+    def missing_checkouts(self, step: Step) -> list[str]:
+        """Return the options that would give the step the checkouts that it lacks."""
+        commands = " ".join([step.command, *(ENVIRONMENTS[name] for name in needs(step))])
+        return [CHECKOUTS[variable][0] for variable in self.absent if f'"${variable}"' in commands]
+
+    def run(self, step: Step, seed: int) -> dict[str, Any] | None:
+        """Run a step in an empty output folder. Return None if one of its environments cannot be built."""
+        if not all(map(self._build, needs(step))):
+            return None
+        output = self.work / step.name
+        shutil.rmtree(output, ignore_errors=True)
+        output.mkdir(parents=True)
+        return self._shell(step.name, step.command, step.minutes * 60, OUT=str(output), SEED=str(seed))
+
+    def _build_environment(self, name: str) -> bool:
+        found = self._shell(f"environment-{name}", ENVIRONMENTS[name], _ENVIRONMENT_LIMIT_S)
+        if found["status"] != "passed":
+            print(f"the environment {name} could not be built; see {self.work}/environment-{name}.log", flush=True)
+        return found["status"] == "passed"
+
+    def _shell(self, name: str, command: str, limit_s: float, **variables: str) -> dict[str, Any]:
+        self.work.mkdir(parents=True, exist_ok=True)
+        words = ["bash", "-euo", "pipefail", "-c", command]
+        return run_step(words, limit_s, self.work / f"{name}.log", self.variables | variables)
+
+
+def run_steps(release: Release, steps: Sequence[Step], record: dict[str, Any], again: bool, end: float) -> None:
+    """Run the steps that have no verdict for the present source, and write the record after each."""
+    for number, step in enumerate(steps, 1):
+        current = step_hash(step, source_files())
+        before = standing(record.get(step.name), current)
+        progress = f"[{number}/{len(steps)}]"
+        if before not in ("not run", "outdated") and not again:
+            continue
+        if missing := release.missing_checkouts(step):
+            print(f"{progress} {step.name} needs {' and '.join(missing)}", flush=True)
+            continue
+        if time.monotonic() > end:
+            return
+        print(f"{progress} {step.name}: at most {step.minutes} min, log in {release.work}/{step.name}.log", flush=True)
+        if (found := release.run(step, seed=int(current, 16) % 1_000_000)) is None:
+            continue
+        status = "passed on retry" if found["status"] == "passed" and before in _FAILURES else found["status"]
+        # Other lines than a count of tests may hold paths of this machine, so only the log has them.
+        counts = found["result"] if isinstance(found["result"], str) and found["result"][:1].isdigit() else ""
+        counts = counts.partition(" in ")[0]
+        record[step.name] = {"status": status, "counts": counts, "seconds": found["seconds"], "hash": current}
+        write_record(RECORD, {one.name: record[one.name] for one in STEPS if one.name in record})
+        print(progress, _line(step.name, status, record[step.name]), flush=True)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(".ci/release", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    for variable, (option, meaning) in CHECKOUTS.items():
+        parser.add_argument(option, dest=variable, type=Path, metavar="CHECKOUT", help=meaning)
+    parser.add_argument("--status", action="store_true", help="only read the record")
+    parser.add_argument("--only", nargs="+", default=["*"], metavar="PATTERN", help="steps by name, such as 'slime-*'")
+    parser.add_argument("--again", action="store_true", help="run the chosen steps although they have a verdict")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="begin no step after this time")
+    parser.add_argument("--work", type=Path, default=ROOT / "runs/release", help="for environments, logs and output")
+    args = parser.parse_args(argv)
+    for pattern in args.only:
+        if not fnmatch.filter([step.name for step in STEPS], pattern):
+            parser.error(f"--only {pattern} matches no step; --status lists them")
+    checkouts = {variable: vars(args)[variable] for variable in CHECKOUTS}
+    for variable, path in checkouts.items():
+        if path and not os.path.isdir(path):
+            parser.error(f"{CHECKOUTS[variable][0]} {path} is not a directory; give {CHECKOUTS[variable][1]}")
+
+    steps = [step for step in STEPS if any(fnmatch.fnmatch(step.name, pattern) for pattern in args.only)]
+    record = json.loads(RECORD.read_text()) if RECORD.exists() else {}
+    if not args.status:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM also stops the running step.
+        end = time.monotonic() + args.minutes * 60
+        run_steps(Release(args.work.resolve(), checkouts), steps, record, args.again, end)
+    files = source_files()
+    verdicts = {step.name: standing(record.get(step.name), step_hash(step, files)) for step in steps}
+    for name, status in verdicts.items():
+        print(_line(name, status, record.get(name)))
+    passed = sum(status == "passed" for status in verdicts.values())
+    print(f"{passed} of {len(steps)} steps have passed for the present source.")
+    return int(passed < len(steps))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
