@@ -12,6 +12,14 @@ It needs about 7 GB of memory. Each part prints one line of JSON. Times are CPU 
     routing: Routing 64 requests per cell to 1,024 rollout cells, whose answers arrive one at a time.
     builtin: The memory that the built-in trainer's driver holds during a step, with lists and with arrays.
     audit: `bench_audit.py`.
+
+A short run on 2 CPU cores gave these figures. They are CPU times (results/driver-cpu.json). Passing 2,560 samples of 8k
+tokens to 32 ranks takes the rollout manager and the driver 4.8 s with 4 cells, and 5.7 s in plain slime. For 128
+samples with routed experts, it takes 0.6 s and 3.0 s. Both need the same memory. Cells lose time by storing each sample
+separately, and save more by converting token lists through arrays and storing tensors without pickling.
+
+A step on simulated cells of 8 ranks costs the driver 1.1 s with 128 cells, and 7.9 s with 1,024, without heartbeats.
+Routing 65,536 requests to 1,024 servers takes 0.3 s.
 """
 
 from __future__ import annotations
@@ -37,7 +45,10 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests/hosts/support"))
 
-import conftest  # noqa: F401  Sets up the framework tests' environment.
+from environment import use_testbed
+
+use_testbed()
+
 import numpy as np
 import psutil
 import ray
@@ -48,6 +59,7 @@ from megatron_rollout.driver.dispatch import Router, StaticRouter
 from megatron_rollout.placement import start_ray
 from megatron_rollout.types import GenerationRequest, SamplingParams
 from trainer_hooks.cells.quorum import Vote
+from trainer_hooks.chaos.testbed import no_gpu  # noqa: F401  It lets slime be imported without a GPU.
 from trainer_hooks.frameworks.args import add_launcher_arguments
 from trainer_hooks.frameworks.slime.cells import SlimeCells
 
