@@ -20,6 +20,9 @@ one.
     cells_ratio: Tokens/s of two cells relative to one.
     processor: The same ratios by the engines' CPU time, which other load on the machine hardly affects. Of two cells,
         the busier one counts.
+
+A short run on 2 CPU cores gave these figures. One server is 1.39 times as fast as megatron-core's engine through
+Python, and 1.23 times over HTTP. Two servers are 1.37 times as fast as one (--quick, results/generation-cpu.json).
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ new process for this source and for the one that `--before` names.
 | `long_request_ratio` | Host time per step for 1,024 requests with one of 128k tokens, over the same without it | 1.2 |
 | `drafts_ratio` | Host time per step with three n-gram drafts, over that without; the worse of 32 and 256 requests | 1.3 |
 | `bytes_per_request` | Growth of the resident memory over 50,000 requests | 16 |
+
+A short run on 2 CPU cores gave these figures. Scheduling a step of 1,024 requests takes 6.7 ms, and no longer with one
+of 128k tokens. A finished answer of 32k tokens stalls the steps for 11 ms, and 100 of them delay a health check by 0.4
+s (results/host-cpu.json).
 """
 
 from __future__ import annotations

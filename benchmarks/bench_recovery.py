@@ -16,6 +16,9 @@ The last line of stdout is JSON:
     checkpoint_restart_steps: Like `recovery_steps`, when all cells die and the latest checkpoint is restored.
 
 It also has `state_bytes`, `train_s`, `heal_s`, `bare_start_s`, `gloo_bytes_per_s` and `audit_clean`.
+
+A short run on 2 CPU cores gave these figures. A cell's death is noticed after 0.1 s. Without a warm spare, its
+replacement has healed after 8.7 s, most of which is the start of the process (--quick, results/recovery-cpu.json).
 """
 
 from __future__ import annotations

@@ -23,6 +23,9 @@ The last line of stdout is JSON:
     pairs_1_seconds: The sync time of one pair.
 
 Each layout also reports `seconds`, `bare_seconds`, `gb_per_s`, `first_s` (including planning) and `bytes`.
+
+A short run on 2 CPU cores gave these figures. An update of 532 MiB reaches 0.99 of the speed of a bare gloo send, or
+0.80 for the worst change of layout (results/refit-cpu.json).
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ samples in k shards, under the key "n/k":
     ms: The median CPU time, each the best of three calls.
 
 `reached` says whether each of the benchmark's targets was met.
+
+A short run on 2 CPU cores gave these figures. The fullest shard is 0.14 percent above the mean with at least 16 samples
+per shard, and 0.65 percent with 8. Balancing 16,384 samples over 128 shards takes 17 ms (--quick,
+results/sharding-cpu.json).
 """
 
 from __future__ import annotations

@@ -3,6 +3,16 @@
 The simulation is in tests/fast/support/simulation. It needs one core, and no GPU, Ray cluster or RL framework. Each mode
 updates only its own keys of --output, and --resume continues the schedules where that file ends, after
 running its failing seeds again.
+
+A seed chooses up to 64 cells, a synchronous or an asynchronous script, and up to nine overlapping faults, one of which
+may last. The weights must equal those of a fault-free run, no request may reach stale weights, only what a fault
+explains may be killed or excluded, and the run must return to its full size. Over hours of a lasting fault, it must
+keep 0.8 of the throughput that its working hardware allows. One schedule in fifty has the default timeouts and a fault
+that all nodes share, that follows a cell, or that slows all starts. The run must then be back at full size within 30
+minutes, two rollouts or ten times the cost of a try, and no cell may take more than two extra places.
+
+The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
+or what ranks do with tensors, such as the checkpoint's record and the weights of padding.
 """
 
 from __future__ import annotations

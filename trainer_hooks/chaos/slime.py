@@ -62,7 +62,7 @@ class Slime:
         if found is None or subprocess.run([found, "-c", probe], capture_output=True).returncode:
             problems.append(
                 f"--host-python or $SLIME_PYTHON must be the Python of an environment for slime (now {python}): "
-                "see docs/slime.md"
+                "see docs/design/contributing.md#tests"
             )
         if problems:
             raise SystemExit("\n".join(f"error: {problem}" for problem in problems))
