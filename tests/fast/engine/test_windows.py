@@ -151,8 +151,9 @@ _OPTIONS = (
 )
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+# With seed 0, one token's two best experts differ by 2e-6 in transformers too, so rounding decides their order.
+@pytest.mark.parametrize("seed", [8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
 def test_random_events_change_no_sample_and_no_routing(one_rank, checkpoints, mistral, seed):
-    checkpoint = mistral if seed // 4 else checkpoints["gpt_oss"]
+    checkpoint = mistral if seed // 4 % 2 else checkpoints["gpt_oss"]
     [seen] = one_rank.run(_random_events, str(checkpoint), seed, _OPTIONS[seed % 4])
     assert seen["abort"] and (seen["prefix hit"] or seed % 4 == 3)
