@@ -38,11 +38,12 @@ class RetryingSessionServer(upstream.SessionServer):
             return result
         failed = self._failed_turns.setdefault(session, set())
         failed.add(turn := object())
-        began = time.monotonic()
+        began = errors_began = time.monotonic()
         while (status := result["status_code"]) >= 500:
-            if session not in self._failed_turns or time.monotonic() - began > (
-                _NO_SERVER_S if status == 503 else _ERROR_S
-            ):
+            now = time.monotonic()
+            if status == 503:  # Waiting for a server does not use up the time for other errors.
+                errors_began = now
+            if session not in self._failed_turns or now - began > _NO_SERVER_S or now - errors_began > _ERROR_S:
                 return result
             await asyncio.sleep(1.0)
             result = await super().do_proxy(request, path, **named)

@@ -17,7 +17,7 @@ from miles.ray.specs.inference import InferenceControllerSpec, InferenceEngineSp
 
 from megatron_rollout.patches import patch
 from trainer_hooks.frameworks.args import add_launcher_arguments, raise_if, wants_megatron
-from trainer_hooks.frameworks.auth import token_of
+from trainer_hooks.frameworks.auth import _uses_miles_router, token_of
 from trainer_hooks.frameworks.launch import Framework
 from trainer_hooks.frameworks.miles.options import _problems_with, _read_with, engine_command
 from trainer_hooks.frameworks.servers.process import server_command
@@ -62,6 +62,8 @@ def _refuse_fault_tolerance(args: Namespace) -> None:
 
 def _problems(args: Namespace) -> list[str]:
     found = _problems_with(args, lambda args: args.sglang.models)
+    if vars(args).get("opd_topk_per_position") and not _uses_miles_router(args):  # Its router is not probed.
+        logger.warning("--opd-topk-per-position: sglang-router 0.3.2 drops its request field; add --use-miles-router")
     if args.true_on_policy:
         found.append("--true-on-policy: Miles 0.2.0 cannot pass it to its trainer; use Miles v0.1.0 or leave it out")
     if token_of(args):

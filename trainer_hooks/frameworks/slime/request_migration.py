@@ -263,6 +263,7 @@ def retry_streams() -> None:
         generate = patch(
             module, "generate_streaming", generate_whole, reason="A dead server must not fail the rollout."
         )
+        vars(generate_whole).update(vars(generate))  # Newer versions read the function's `abort_mode`.
 
 
 def _continuable(sample: Sample, sampling_params: Mapping[str, object]) -> bool:
