@@ -16,7 +16,7 @@ def use_layout(tp: int = 1, pp: int = 1, cp: int = 1) -> None:
     logging.getLogger("megatron").setLevel(logging.ERROR)
     from megatron_rollout import device
 
-    device.setup_process(local_rank=int(os.environ.get("LOCAL_RANK", 0)))
+    device.setup_process(local_rank=int(os.environ.get("LOCAL_RANK", device.device().index or 0)))
     from megatron.core import parallel_state
 
     from megatron_rollout.distributed.parallel import init_megatron
