@@ -29,9 +29,9 @@ def _lives(rank, world, checkpoint, seeds, options):
 @pytest.mark.parametrize(
     ("pool", "options", "seeds"),
     [
-        ("one_rank", {}, [0]),
+        ("one_rank", {}, [0, 4]),
         ("one_rank", DRAFTS, [1]),
-        ("two_ranks", DRAFTS | dict(tp=2), [2]),
+        ("two_ranks", DRAFTS | dict(tp=2), [2, 5]),
         ("two_ranks", dict(pp=2), [3]),
         pytest.param("one_rank", DRAFTS, range(4, 24), marks=pytest.mark.slow),
         pytest.param("four_ranks", DRAFTS | dict(tp=2, pp=2), [0], marks=pytest.mark.slow),
