@@ -1,4 +1,8 @@
-"""Read CSV and TSV files as spreadsheets and data frames save them. Cells stay text, so a label such as 007 is kept."""
+"""Read CSV and TSV files as spreadsheets and data frames save them. Cells stay text, so a label such as 007 is kept.
+
+The delimiter may be a comma, semicolon, tab or `|`, and the encoding UTF-8, UTF-16 or, with a warning, Windows-1252. A TSV
+file whose quotes may merge rows is refused.
+"""
 
 from __future__ import annotations
 
