@@ -63,9 +63,12 @@ class Link(ABC):
     def check(self) -> None:
         """Raise GroupError if the link has ended."""
         if self._end.done():
-            error = GroupError(f"{self.name}: {self._end.result()}")
-            error.diagnosis = self._diagnosis
-            raise error
+            raise self._error()  # As a local variable, it would keep the link and its buffers in a reference cycle.
+
+    def _error(self) -> GroupError:
+        error = GroupError(f"{self.name}: {self._end.result()}")
+        error.diagnosis = self._diagnosis
+        return error
 
     def submit(self, call: Callable[..., None], *arguments: Any) -> Future[None]:
         """Run `call` on the link's thread, after all earlier calls."""
