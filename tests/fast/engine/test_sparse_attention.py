@@ -37,7 +37,8 @@ def _selections(model, ids):
         hook.remove()
     layers = []
     for one in indexers:
-        layers.append(found[one].sort().values if one else layers[-1])
+        # Newer releases pad with -1, and older ones with future positions.
+        layers.append(found[one].masked_fill(found[one] < 0, len(ids)).sort().values if one else layers[-1])
     selected = torch.stack(layers, 1)
     return selected.masked_fill(selected > torch.arange(len(ids))[:, None, None], -1)
 
