@@ -17,6 +17,7 @@ from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.patches import patch
 from megatron_rollout.patches.gloo import gloo_listens_on
+from megatron_rollout.patches.storage_pickles import repair_storage_pickles
 from megatron_rollout.types import OtherRankFailed
 
 
@@ -94,6 +95,7 @@ def init_megatron(*, tp: int = 1, pp: int = 1, cp: int = 1, seed: int = 1, timeo
     world = dist.get_world_size()
     if world % (tp * pp * cp):
         raise ValueError(f"a world of {world} ranks is not divisible by TP {tp} x PP {pp} x CP {cp} = {tp * pp * cp}")
+    repair_storage_pickles()
     parallel_state.initialize_model_parallel(
         tensor_model_parallel_size=tp,
         pipeline_model_parallel_size=pp,

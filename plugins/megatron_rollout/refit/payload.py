@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from megatron_rollout.patches.storage_pickles import load_storage
 from megatron_rollout.refit.buckets import take
 from megatron_rollout.refit.tensors import BadWeights, Entry, Named
 
@@ -69,28 +70,9 @@ def _rebuild_cuda_tensor(*given: Any) -> torch.Tensor:
     return rebuild_cuda_tensor(*arguments)
 
 
-class _StorageHeader(pickle.Unpickler):
-    """Reads a part of a saved storage's header. The name of its class becomes a dtype, and nothing is looked up."""
-
-    def find_class(self, module: str, name: str) -> Any:
-        return torch.uint8 if name == "UntypedStorage" else torch.serialization.StorageType(name).dtype
-
-    def persistent_load(self, description: Any) -> Any:
-        return description
-
-
 def _load_storage(data: bytes) -> Any:
-    """Replace torch's `_load_from_bytes`, which unpickles without restrictions. The storage stays on the CPU.
-
-    Since torch 2.16, `torch.load` refuses this format with `weights_only`. It has five pickles, a count and the values.
-    """
-    stream = io.BytesIO(data)
-    _, _, _, (_, dtype, _, _, count, _), _ = (_StorageHeader(stream).load() for _ in range(5))
-    values = memoryview(data)[stream.tell() + 8 :]
-    if len(values) != count * dtype.itemsize:
-        raise BadWeights(f"a storage of {count} values of {dtype} has {len(values)} bytes")
-    storage = torch.UntypedStorage.from_buffer(values, dtype=torch.uint8) if count else torch.UntypedStorage()
-    return torch.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
+    """Replace torch's `_load_from_bytes`, which unpickles without restrictions. The storage stays on the CPU."""
+    return load_storage(data, "cpu")
 
 
 #: Replacements for the senders' own classes and patched functions, matched by name in any module.
@@ -100,6 +82,7 @@ _OURS = {
     "_rebuild_cuda_tensor_modified": _rebuild_cuda_tensor,
     "rebuild_cuda_tensor": _rebuild_cuda_tensor,
     "_load_from_bytes": _load_storage,
+    "load_storage": _load_storage,
     "safe_load_from_bytes": _load_storage,  # Importing megatron-core replaces torch's storage loader with this name.
 }
 

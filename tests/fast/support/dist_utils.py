@@ -317,12 +317,14 @@ def _serve(
 
     from megatron_rollout.distributed.nccl_groups import bind_groups_to_own_gpu
     from megatron_rollout.patches.gloo import SharedGloo
+    from megatron_rollout.patches.storage_pickles import repair_storage_pickles
 
     torch.set_num_threads(1)
     store = dist.FileStore(os.path.join(directory, "store"), world)
     code = 0
     try:
-        distributed_c10d.ProcessGroupGloo = SharedGloo  # Real cells apply the same patch.
+        distributed_c10d.ProcessGroupGloo = SharedGloo  # Real cells apply the same patches.
+        repair_storage_pickles()
         if backend != "gloo":
             torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
         if "nccl" in backend:
