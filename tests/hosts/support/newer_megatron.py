@@ -54,6 +54,8 @@ _forward = GPTModel.forward
 def _forward_for_slime(model, *args, mtp_kwargs=None, **options):
     if model.mtp_process and options["position_ids"] is None:
         options["position_ids"] = torch.zeros_like(options["input_ids"])
+    if model.post_process:  # Its value head lacks this attribute of an output layer.
+        vars(model.output_layer).setdefault("gather_output", True)
     return _forward(model, *args, **options)
 
 
