@@ -1,5 +1,7 @@
 """A rank's groups, barriers and threads stay on its own GPU, although its number is not that GPU's index."""
 
+import os
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -26,6 +28,7 @@ def _freed_cache(work):
 
 
 def _communicate(rank, world, path, backend):
+    del os.environ["LOCAL_RANK"]  # A server's ranks have none, so torch cannot take the GPU from it.
     if backend:
         from simulated_cuda.collectives import use_backend
 
