@@ -7,9 +7,11 @@ running its failing seeds again.
 A seed chooses up to 64 cells, a synchronous or an asynchronous script, and up to nine overlapping faults, one of which
 may last. The weights must equal those of a fault-free run, no request may reach stale weights, only what a fault
 explains may be killed or excluded, and the run must return to its full size. Over hours of a lasting fault, it must
-keep 0.8 of the throughput that its working hardware allows. One schedule in fifty has the default timeouts and a fault
-that all nodes share, that follows a cell, or that slows all starts. The run must then be back at full size within 30
-minutes, two rollouts or ten times the cost of a try, and no cell may take more than two extra places.
+keep 0.8 of the throughput that its working hardware allows. One schedule in fifty has a fault that all nodes share,
+that follows a cell, or that slows all starts. The run must then be back at full size within 30 minutes, two rollouts or ten
+times the cost of a try, and no cell may take more than two extra places.
+
+The timeouts are the defaults. Heartbeats are four times as rare, and a silent cell is found after the same 60 s.
 
 The simulation does not cover the critic, resuming on fewer GPUs, the built-in trainer's loop, the frameworks' own code,
 or what ranks do with tensors, such as the checkpoint's record and the weights of padding.
@@ -37,8 +39,9 @@ PLANTED_SCHEDULES = 300
 MAX_FALSE_VERDICTS = 0.01
 
 
-def run(seeds: Sequence[int], earlier: dict[str, Any]) -> dict[str, Any]:
+def run(seeds: Sequence[int], earlier: dict[str, Any], default_timeouts: bool) -> dict[str, Any]:
     """Run the schedules of `seeds`, and add them to the summary of the `earlier` ones."""
+    from simulation.plan import draw
     from simulation.recovery_rules import FALSE_VERDICTS, WITHOUT_FAULTY_PLACE
     from simulation.world import simulate
 
@@ -49,7 +52,7 @@ def run(seeds: Sequence[int], earlier: dict[str, Any]) -> dict[str, Any]:
     virtual_s = 3600 * earlier.get("virtual_hours", 0)
     cpu_s = earlier.get("cpu_ms_per_schedule", 0) * by_cells.total() / 1000 - time.process_time()
     for seed in seeds:
-        outcome = simulate(seed)
+        outcome = simulate(seed, plan=draw(seed, default_timeouts))
         counts += outcome.counts
         counts["lasting faults watched for hours"] += outcome.throughput is not None
         by_cells[outcome.cells] += 1
@@ -61,6 +64,7 @@ def run(seeds: Sequence[int], earlier: dict[str, Any]) -> dict[str, Any]:
     return {
         "schedules": by_cells.total(),
         "violations": len(violations),
+        "default_timeouts": default_timeouts,
         "first_seed": earlier.get("first_seed", seeds[0]),
         "failing_seeds": violations,
         "false_verdict_share": round(counts[FALSE_VERDICTS] / max(1, counts[WITHOUT_FAULTY_PLACE]), 4),
@@ -81,14 +85,14 @@ def update(path: Path | None, results: dict[str, Any]) -> None:
 def schedules(args: argparse.Namespace) -> bool:
     summary = json.loads(args.output.read_text()) if args.resume and args.output.exists() else {}
     if failing := summary.get("failing_seeds"):
-        again = run([int(seed) for seed in failing], {})
+        again = run([int(seed) for seed in failing], {}, not args.short_timeouts)
         summary |= {key: again[key] for key in ("violations", "failing_seeds")}
         update(args.output, summary)
     first = summary.get("first_seed", args.first_seed)
     seeds = range(first + summary.get("schedules", 0), first + args.schedules)
     deadline = time.monotonic() + args.seconds
     for at in range(0, len(seeds), PIECE):
-        summary = run(seeds[at : at + PIECE], summary)
+        summary = run(seeds[at : at + PIECE], summary, not args.short_timeouts)
         update(args.output, summary)
         if time.monotonic() > deadline:
             break
@@ -124,9 +128,11 @@ def planted(args: argparse.Namespace) -> bool:
 
 
 def replay(args: argparse.Namespace) -> bool:
+    from simulation.plan import draw
     from simulation.world import simulate
 
-    violation = simulate(args.replay, show=lambda item: print(repr(item))).violation
+    plan = draw(args.replay, not args.short_timeouts)
+    violation = simulate(args.replay, lambda item: print(repr(item)), plan).violation
     print(violation or "All rules held.")
     return not violation
 
@@ -139,6 +145,7 @@ def main() -> int:
     mode.add_argument("--planted", action="store_true", help="Plant one bug at a time, and find it")
     mode.add_argument("--resume", action="store_true", help="Add to the schedules in --output")
     parser.add_argument("--schedules", type=int, default=20_000)
+    parser.add_argument("--short-timeouts", action="store_true", help="Use those of the tests and of --planted")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--seconds", type=float, default=float("inf"), help="Start no new piece after this time")
     parser.add_argument("--output", type=Path, help="A JSON file to update")

@@ -26,6 +26,8 @@ _CHANCE = 0.001
 _TOGETHER_S = 120.0
 #: Seconds after which a move no longer counts, and a place that was unreachable is no longer avoided.
 _MEMORY_S = 24 * 3600.0
+#: Seconds after which a cell that cannot start or link goes back to a place that it has left.
+_RETURN_S = 3600.0
 
 
 def owner_of(fields: Mapping[str, Any]) -> Owner:
@@ -134,9 +136,10 @@ class Ledger:
             self._record(owner_of(event.fields), place, event["gpus"], event["outcome"])
 
     def end_service(self) -> None:
-        """Record that the driver has ended, and with it all cells and servers."""
+        """Record that the driver has ended, and with it all cells and servers. It no longer holds the places it left."""
         for _, record in self._all():
             record.end_service(self.now)
+            record.left_at = -math.inf
 
     def _record(self, owner: Owner, place: Place, gpus: str, outcome: str) -> None:
         records = self.records[owner]
@@ -202,6 +205,14 @@ class Ledger:
         """Return the places that the owner has left lately, without finding a better one."""
         left = [place for place, record in self.records[owner].items() if record.left_at > self.now - _MEMORY_S]
         return [place for place in left if self.verdict(owner, place) is None]
+
+    def may_return(self, owner: Owner, here: Place, other: Place) -> bool:
+        """Return whether an owner that gets no new place should try one of its earlier ones, where all may be well by now."""
+        records = self.records[owner]
+        cannot_work = here in records and records[here].is_doubtful
+        return cannot_work and any(
+            other & place and one.left_at < self.now - _RETURN_S for place, one in records.items()
+        )
 
     def rank(self, place: Place) -> tuple[bool, float]:
         """Return whether an unknown place would be better, and the failures per second. The lowest rank is the best."""

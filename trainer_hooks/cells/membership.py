@@ -143,7 +143,7 @@ class Membership(Fleet):
     def inspect(self) -> None:
         """Abort the cross-cell groups if the members only hold each other up. Those that hang then show themselves."""
         for cell in self._awaited:
-            cell.cost_s += self.timeouts.heartbeat_s
+            self._charge(cell, self.timeouts.heartbeat_s)
         for watch in list(self._watches):
             watch.check(self._clock(), self.timeouts.collective_s)
         activities = {cell.heartbeat.activity for cell in self.members if cell.heartbeat is not None and cell.alive}

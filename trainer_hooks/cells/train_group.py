@@ -183,7 +183,8 @@ class TrainGroup(Membership):
                 self._link_failures = self._isolate(self._link_failures, cause)
                 continue
             kind = (self.quorum_id, re.sub(r"\d+", "#", cause))  # Ignore attempt numbers in the message.
-            seen[kind] += not self._nonfinite.rotate_shares  # The next attempt may still find a faulty GPU.
+            # After a death, or with rotated shares, the next attempt may still find the cell that is at fault.
+            seen[kind] += all(cell.alive for cell in self.members) and not self._nonfinite.rotate_shares
             is_partial = set() < set(self._raised) < set(self.live)
             if worn := [cell for cell in self._raised if cell in suspects and cell.index not in replaced]:
                 self._rotation = 0  # With `wait`, the replacement gets the share of a run without faults.
@@ -288,7 +289,9 @@ class TrainGroup(Membership):
 
     def _start_over_if_faster(self) -> None:
         with self.changed:
-            if self._may_start_over is None or not self._linked or not (joining := self.those(State.EMPTY)):
+            # A cell that was given up will probably fail again.
+            joining = [cell for cell in self.those(State.EMPTY) if not self.restarts[cell.index].retries]
+            if self._may_start_over is None or not self._linked or not joining:
                 return
             began, shares = self._may_start_over
             gain_s = self._rejoin.gain_s(

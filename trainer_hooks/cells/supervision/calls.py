@@ -142,10 +142,12 @@ class _Replies:
             self._record(number, answer)
 
     def expire(self) -> None:
-        if self.in_grace:
-            self._record(self.missing[0], TimeoutError("it did not answer"))
-        else:
+        if not self.in_grace:
             self._fail(self.missing[0], "it had not answered at the deadline", strands_peers=True)
+        elif self.cell.alive and self.cell.heartbeat is not None and not self.cell.heartbeat.responsive:
+            self.until += _GRACE_S  # Its answer may only be late. The heartbeats bound how long it may be silent.
+        else:
+            self._record(self.missing[0], TimeoutError("it did not answer"))
 
     def _record(self, rank: int, answer: Any) -> None:
         self.answers[rank] = answer

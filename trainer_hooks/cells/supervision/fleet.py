@@ -29,7 +29,7 @@ from trainer_hooks.cells.supervision.diagnosis import diagnose
 from trainer_hooks.cells.supervision.hardware import Hardware, Slot, has_lost_node, place_of
 from trainer_hooks.cells.supervision.health import CellTimeouts, DeathCause, DeathKind, Heartbeat, first_line
 from trainer_hooks.cells.supervision.ray_threads import RayThreads
-from trainer_hooks.cells.supervision.relocation import Relocation
+from trainer_hooks.cells.supervision.relocation import PATIENCE_S, Relocation
 from trainer_hooks.cells.supervision.remote_exits import RemoteExits
 from trainer_hooks.cells.supervision.restarts import RestartBudget
 from trainer_hooks.cells.supervision.restarts import RestartPolicy as RestartPolicy
@@ -299,6 +299,12 @@ class Fleet:
         stalled = hangs or (not cell.ready_at and cell.cost_s >= self._policy.stall_s)
         return self.restarts[cell.index].note_failure(self._step(), cost_s=cell.cost_s, stalled=stalled)
 
+    def _charge(self, cell: Cell, seconds: float) -> None:
+        """Add to the cost of a cell's try. The others may still wait for it after it has died."""
+        cell.cost_s += seconds
+        if cell.state is State.GIVEN_UP and cell.down_since < cell.died_at:
+            cell.retry_at = max(cell.retry_at, cell.died_at + cell.cost_s / self._policy.lost_share)
+
     def _give_up(self, cell: Cell, delay_s: float) -> None:
         self._set(cell, State.GIVEN_UP, retry_at=self._clock() + delay_s)
         plan = f" It will be retried in {delay_s:.0f} s." if delay_s < math.inf else ""
@@ -311,7 +317,9 @@ class Fleet:
         With `partial`, one cell is enough. Those that fail are restarted, and those on excluded GPUs look for spares.
         """
         cells = list(self.cells.values())
-        preferred = [cell for cell in cells if not self._relocation.avoids(self._place_for(cell.index))]
+        if partial and all(map(self._is_avoided, cells)):
+            self._await_spares(cells[0])
+        preferred = [cell for cell in cells if not self._is_avoided(cell)]
         sound = [cell for cell in cells if not self.hardware.known_faulty(cell.index)]
         starting = (preferred or sound or cells) if partial else cells  # The state has to be loaded somewhere.
         for cell in starting:
@@ -328,6 +336,18 @@ class Fleet:
             self._set_dead(cell, DeathCause(DeathKind.NEVER_STARTED, "its GPUs were taken out before the restart"))
             cell.failed_on, cell.suspect = self._place_for(cell.index), True
             self._give_up(cell, self._policy.retry_s)
+
+    def _is_avoided(self, cell: Cell) -> bool:
+        return self._relocation.avoids(self._place_for(cell.index))
+
+    def _await_spares(self, cell: Cell) -> None:
+        """Move a cell before its first start, if Ray has free GPUs."""
+        cell.failed_on, cell.suspect = self._place_for(cell.index), True
+        began = self._clock()
+        while not self._has_moved(cell):
+            if self._clock() - began > (PATIENCE_S if self.hardware.available(cell.index) else self.timeouts.start_s):
+                return
+            time.sleep(1.0)
 
     def _replace(self, cell: Cell) -> None:
         try:

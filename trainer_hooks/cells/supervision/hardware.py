@@ -120,6 +120,7 @@ class SlotTable(Hardware):
         block_size: How many consecutive ranks must be in one placement group. By default, all ranks of a cell must.
 
     Attributes:
+        first_slots: The places at the start of the run, on which the framework starts its own actors.
         idle: The places that cells have left.
     """
 
@@ -133,6 +134,7 @@ class SlotTable(Hardware):
         self._lock = threading.RLock()
         self._refreshed = time.monotonic()
         self._slots = _locate(slots, live_nodes())
+        self.first_slots = list(self._slots)
         self.idle: list[list[Slot]] = []
         self._probes: dict[tuple[Any, int, str], Any] = {}
 

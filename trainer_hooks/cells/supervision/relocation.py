@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from trainer_hooks.cells.supervision.hardware import Slot, SlotTable, describe_gpus, has_lost_node, is_placed, place_of
@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 #: How many other places a cell tries while none of them is better.
 _OTHER_PLACES = 2
 #: Seconds for which a request for new GPUs is preferred to idle ones on which a start or a link has failed.
-_PATIENCE_S = 30.0
+PATIENCE_S = 30.0
 
 #: The fields that name a cell or server in the event log.
 type Named = Mapping[str, Any]
@@ -78,6 +78,7 @@ class Relocation:
         """Revise the verdicts on a cell's places, because their control has grown."""
         with self._lock:
             if not still_wants_spare:
+                self._stuck.discard(owner_of(named))
                 self._withdraw(owner_of(named))
             self.ledger.now = time.time()
             verdicts, cleared = self.ledger.revisions(owner_of(named))
@@ -115,33 +116,36 @@ class Relocation:
             ledger.now = time.time()
             tried = [other for other in ledger.tried_in_vain(owner) if other != place_of(failed_on)]
             may_request = len(tried) < _OTHER_PLACES
-            if not (may_request or must_leave):
-                if owner not in self._stuck:
-                    logger.warning(
-                        "%s cell %d keeps failing on other GPUs too, so the cause is probably software, a setting or "
-                        "an outage. It is restarted where it is.", *owner,
-                    )  # fmt: skip
+            if not (may_request or must_leave or owner in self._stuck):
+                logger.warning(
+                    "%s cell %d keeps failing on other GPUs too, so the cause is probably software, a setting or an "
+                    "outage. It takes no further ones.", *owner,
+                )  # fmt: skip
                 self._stuck.add(owner)
-                return
             indices = span if ranks is None else table.suspect_part(span, () if tried else ranks)
             old = [slots[index] for index in indices]
-            spare = self._next_place(owner, table, old, () if must_leave else tried, may_request)
+
+            def may_use(other: Place) -> bool:
+                if may_request:
+                    return must_leave or not any(other & one for one in tried)
+                return must_leave or ledger.may_return(owner, place_of(failed_on), other)
+
+            spare = self._next_place(owner, table, old, may_use, may_request)
             if spare is not None:
                 table.occupy(indices, spare)
                 table.release(old)
-                self._stuck.discard(owner)
                 logger.warning("%s cell %d leaves %s, and tries other GPUs.", *owner, _name(old))
                 self.note(named, failed_on if is_there else (), "abandoned")
 
     def _next_place(
-        self, owner: Owner, table: SlotTable, like: list[Slot], tried: Sequence[Place], may_request: bool
+        self, owner: Owner, table: SlotTable, like: list[Slot], may_use: Callable[[Place], bool], may_request: bool
     ) -> list[Slot] | None:
         """Prefer an idle place without doubts, then new GPUs from Ray, and then any other idle place."""
         ranked = []
         for slots in table.idle:
             if len(slots) == len(like) and is_placed(slots):
                 place = frozenset() if has_lost_node(slots) else place_of(slots)  # Ray has given it other GPUs.
-                if self.ledger.is_free(place) and not any(place & other for other in tried):
+                if self.ledger.is_free(place) and may_use(place):
                     ranked.append((self.ledger.rank(place), slots))
         (is_doubtful, _), best = min(ranked, key=lambda entry: entry[0], default=((True, 0.0), None))
         if is_doubtful and may_request:
@@ -154,7 +158,7 @@ class Relocation:
             if is_placed(request.slots):
                 self._requests = {other: one for other, one in self._requests.items() if one is not request}
                 return request.slots
-            if time.monotonic() < request.time + _PATIENCE_S:
+            if time.monotonic() < request.time + PATIENCE_S:
                 return None
         if best is not None:
             self._withdraw(owner)

@@ -158,20 +158,24 @@ class ServerPool:
         if (table := self._slots) is None or self._args.rollout_external:
             return
         with self._placing:
-            for number, (first, count) in enumerate(self._gpu_spans):
-                if number not in self._last:
-                    named = {"side": "rollout", "cell": number, "incarnation": 0}
-                    self._last[number] = table.slots[first : first + count], named
-                    self._relocation.note(named, self._last[number][0], "serving")
+            if not self._places:
+                self._set_places(
+                    {n: table.first_slots[at : at + count] for n, (at, count) in enumerate(self._gpu_spans)}
+                )
+                for number in self._places:
+                    self._note_place("cell_restarted", {"side": "rollout", "cell": number, "incarnation": 0})
+            for number in self._places:
                 if self._args.max_cell_restarts and self._should_move(number, table):
                     slots, named = self._last[number]
                     failed_on = self._given_up_on.get(number, slots) if number in self.given_up else slots
                     self._relocation.move(named, table, self._span_to_move(number), failed_on)
             table.refresh(force=force)
-            places = {number: table.get(first, count) for number, (first, count) in enumerate(self._gpu_spans)}
-            if places != self._places:
-                self.control.follow_hardware(places)
-                self._places = places
+            self._set_places({number: table.get(*span) for number, span in enumerate(self._gpu_spans)})
+
+    def _set_places(self, places: dict[int, list[Slot] | None]) -> None:
+        if places != self._places:
+            self.control.follow_hardware(places)
+            self._places = places
 
     def _should_move(self, number: int, table: SlotTable) -> bool:
         if self._args.colocate:  # Unless another server works, an outage would move every trainer cell.

@@ -6,7 +6,7 @@ Each cell lies on a node of its own, and two spare nodes are free.
 import math
 from dataclasses import replace
 
-from simulation.plan import DEFAULT_TIMEOUTS, Fault, Plan
+from simulation.plan import DEFAULT_TIMEOUTS, RARE_HEARTBEATS, Fault, Plan
 from simulation.world import simulate
 
 HOURS = 12
@@ -53,7 +53,7 @@ CASES = {
 def _common(kind, hours, *, step_s=120.0, wait=False, period_s=0.0, **layout):
     """A fault that begins in the fourth rollout. Rollouts generate for 300 s and train for `step_s` seconds."""
     plan = _plan(Fault(kind, "generate", 3, 1.0, 3600.0 * hours, 0.99, period_s), **layout)
-    plan.options.update(on_cell_failure="wait" if wait else "continue", heartbeat_interval=20.0, heartbeat_misses=3)
+    plan.options.update(on_cell_failure="wait" if wait else "continue", **RARE_HEARTBEATS)
     return replace(plan, step_s=step_s, samples_per_step=8 * plan.cells, watched_s=3600.0 * hours)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from simulation.ranks import INITIAL_WEIGHTS, gradient_of, stepped
 
-#: The timeouts are shorter than the defaults, because the cost of a schedule is mostly its heartbeats.
+#: With these short timeouts, a schedule takes less time, and more of its faults outlast a timeout.
 HEARTBEAT_S = 5.0
 PROGRESS_S = 60.0
 ATTEMPT_S = 900.0
@@ -41,7 +41,7 @@ _WITH_DEFAULTS = *CAUSES, "worn", "crashes_twice", "slow_cell"
 _OVERLAPPING = 0.05
 _WATCHED = 0.008
 _CAUSES = 0.02
-#: The product's defaults. Heartbeats are rarer, and a silent cell is found after the same 60 s.
+#: The product's defaults. With `RARE_HEARTBEATS`, a silent cell is found after the same 60 s.
 DEFAULT_TIMEOUTS = dict(
     heartbeat_misses=12,
     cross_cell_timeout=120.0,
@@ -50,6 +50,9 @@ DEFAULT_TIMEOUTS = dict(
     cell_save_timeout=3600.0,
     distributed_timeout_minutes=10,
 )
+RARE_HEARTBEATS = dict(heartbeat_interval=20.0, heartbeat_misses=3)
+#: The defaults for silence and for links are this many times the short timeouts, so all drawn durations grow with them.
+_STRETCH = 4.0
 
 
 @dataclass(frozen=True)
@@ -90,6 +93,8 @@ class Plan:
     independent_senders: bool = True
     #: For how long after its one lasting fault the run's throughput is measured, or 0.
     watched_s: float = 0.0
+    #: The factor by which the durations of its faults were stretched.
+    stretch: float = 1.0
     _weights: list = field(default_factory=lambda: [INITIAL_WEIGHTS], init=False, repr=False)
 
     @property
@@ -156,7 +161,20 @@ class Plan:
         return SimpleNamespace(**defaults | self.options)
 
 
-def draw(seed):
+def draw(seed, default_timeouts=False):
+    """Return a seed's plan. Only those with one of `CAUSES` always have the default timeouts."""
+    plan = _draw(seed)
+    if plan.cause or not default_timeouts:
+        return plan
+    plan = replace(plan, options=plan.options | DEFAULT_TIMEOUTS | RARE_HEARTBEATS, stretch=_STRETCH)
+    if plan.watched_s:  # Its rollouts are as long as real ones already. This is the time of the named faults.
+        return replace(plan, watched_s=12 * 3600.0)
+    times = {name: _STRETCH * getattr(plan, name) for name in ("start_s", "step_s", "save_s", "generate_s")}
+    faults = (replace(one, delay_s=_STRETCH * one.delay_s, duration_s=_STRETCH * one.duration_s) for one in plan.faults)
+    return replace(plan, **times, faults=tuple(faults))
+
+
+def _draw(seed):
     rng = random.Random(seed)
     (cells,) = rng.choices((1, 2, 3, 4, 8, 16, 64), (30, 560, 270, 110, 22, 6, 2))
     dp, stages = rng.choices(((1, 1), (1, 2), (2, 1), (2, 2)), (8, 8, 3, 1))[0]
@@ -241,10 +259,9 @@ def _with_cause(plan, rng):
     duration_s = rng.uniform(300, rng.choice((1800, 7200)))
     if kind in ("cell_crashes", "servers_crash", "node_crashes", "cell_hangs"):
         duration_s = min(4 * 3600.0, rng.uniform(10, 30) * period_s)
-    timeouts = DEFAULT_TIMEOUTS | dict(heartbeat_interval=20.0, heartbeat_misses=3)
     return replace(
         plan,
-        options=plan.options | timeouts | dict(max_cell_restarts=rng.choice((2, 5))),
+        options=plan.options | DEFAULT_TIMEOUTS | RARE_HEARTBEATS | dict(max_cell_restarts=rng.choice((2, 5))),
         servers=2 if kind == "servers_crash" else rng.choice((0, 0, 2)),
         gpus_per_node=plan.cell_size,
         spare_nodes=rng.choice((0, 1, 4, 8)),

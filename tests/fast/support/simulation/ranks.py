@@ -303,7 +303,9 @@ class Rank(CellRank):
         for _ in range(count):
             self.work(seconds / count)
             self.moved()
-            if node.has("steps_crash") or self.world.counts["drivers"] <= self.world.doomed_drivers:
+            if is_doomed := self.world.counts["drivers"] <= self.world.doomed_drivers:  # That fault has not ended.
+                self.world.calm_at = max(self.world.calm_at, kernel.now())
+            if is_doomed or node.has("steps_crash"):
                 self.crash()
                 kernel.sleep(None)
             if plan.cell_size == 1:  # Larger cells agree on an early stop through their own store.

@@ -24,7 +24,10 @@ class Rules:
         self.world = world
         self.plan = world.plan
         self.throughput = None
+        self._link_memory_s = self.plan.stretch * _LINK_MEMORY_S
         self._harms = Counter()
+        #: A process that takes longer to exit may outlast --cell-start-timeout.
+        self._stuck_s = 100.0 * self.plan.stretch
         self._kills_in_save = 0
         self._excluded = set()
         #: When the training of each rollout ended, and how long it took.
@@ -122,7 +125,7 @@ class Rules:
     def _is_cut_off(self, state):
         """Return whether the cell has a broken link, or belongs to a part that has no majority against those that do."""
         members = [cell.actors[0].actor.cell_state for cell in self.world.group.cells.members]
-        broken = [one for one in members if one.lies_on(*LINK_FAULTS, within_s=_LINK_MEMORY_S)]
+        broken = [one for one in members if one.lies_on(*LINK_FAULTS, within_s=self._link_memory_s)]
         return state in broken or 2 * len(broken) >= len(members)
 
     def _has_moved(self, state):
@@ -185,13 +188,13 @@ class Rules:
             # A bad sample can implicate another rank of a cell that does have a faulty GPU.
             self._violate_if(not (all if world.bad_row is None else any)(faulty), "a sound GPU is blamed for NaN")
         is_broken = any(faulty) or any(
-            nodes[node].has(*nodes[node].faults, within_s=_LINK_MEMORY_S) for node, _ in places
+            nodes[node].has(*nodes[node].faults, within_s=self._link_memory_s) for node, _ in places
         )
         if "chance" in event.fields:
             is_harmed = any(self._harms[place] for place in places)
             self._violate_if(not (is_broken or is_harmed), f"sound GPUs are excluded: {event['cause']}")
         elif not any(faulty):
-            stuck = any(worker.exit_s > 100 for worker in world.cell_states[event["cell"]].workers)
+            stuck = any(worker.exit_s > self._stuck_s for worker in world.cell_states[event["cell"]].workers)
             self._violate_if(not stuck, f"sound GPUs are excluded without a proof: {event['cause']}")
 
     # Each GPU has one user.
@@ -201,7 +204,7 @@ class Rules:
         others = [one for one in worker.node.workers.values() if one.gpu == worker.gpu and one is not worker]
         # The driver cannot wait for a process that has never said who it is, and waits only for the start timeout.
         known = [one for one in others if one.actor is not None and one.actor.is_identified and not one.was_unreachable]
-        holders = [one for one in known if one.actor.cells is not None and one.exit_s < 100]
+        holders = [one for one in known if one.actor.cells is not None and one.exit_s < self._stuck_s]
         self._violate_if(holders, "a rank starts on a GPU that the previous one still holds")
         if (
             (worker.node.id, worker.gpu) in self._excluded

@@ -319,6 +319,8 @@ class World:
         self.launch()
         limit_s = 0.0
         recovery_s = LASTING_RECOVERY_S if self._has_lasting_fault else RECOVERY_S
+        if self.plan.stretch > 1:  # By default, the last cell may hang in a save for `attempt_s`.
+            recovery_s = self.plan.stretch * recovery_s + self.plan.attempt_s
         while not self.finished and self.kernel.error is None and limit_s < self.calm_at + recovery_s:
             limit_s = self.calm_at + recovery_s
             self.kernel.run(limit_s)

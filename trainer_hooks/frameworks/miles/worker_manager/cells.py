@@ -83,7 +83,8 @@ class WorkerCells(ObjectStoreCells):
         manager = RayWorkerManager.get_handle()
         cell = compute_cell_id(pool_id=self._pool, cell_index=index)
         ray.get(self._gpus.report(), timeout=self.timeouts.start_s)
-        if index in self._started:  # Miles itself starts the first incarnation.
+        # Miles itself starts the first incarnation, on the first GPUs.
+        if index in self._started or self._places[index][0] not in self._gpus.table.first_slots:
             ray.get(manager.stop_cells.remote([cell]), timeout=self.timeouts.start_s)
             ray.get(manager.start_cells.remote([cell]), timeout=self.timeouts.start_s)
         self._started.add(index)
