@@ -43,6 +43,8 @@ logger = logging.getLogger(__name__)
 
 #: The run ends after this many consecutive checkpoint failures that no cell death explains, such as a full disk.
 _FAILURES = 3
+#: Seconds to wait for the spill files that are being written in the background.
+_SPILL_S = 600.0
 
 
 class RunLost(RuntimeError):
@@ -117,13 +119,10 @@ class Checkpoints:
         """Restore the newest checkpoint after all trainer cells were lost, and return the next rollout id.
 
         Raises:
-            RunLost: Fault tolerance is off, no cell could be restarted, or there is no usable checkpoint.
+            RunLost: Fault tolerance is off, no cell could be restarted, no checkpoint is usable, or the spill hangs.
         """
         self._settle(wait=True)
-        saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
-        found = complete(self.directory) if saves else []
-        if not found and self.args.load is not None:  # This run has not saved a checkpoint yet.
-            found = complete(Path(self.args.load))
+        found = self._resumable()
         if not found or not self.args.use_fault_tolerance:
             raise RunLost(f"{cause}; {_hint(found)}") from cause
         try:
@@ -131,9 +130,23 @@ class Checkpoints:
         except (NoLiveCells, CheckpointDamaged) as error:
             raise RunLost(f"{error}; {_hint(found)}") from error
 
+    def _resumable(self) -> list[Path]:
+        """List this run's checkpoints, or those in `--load` if it has not saved one yet."""
+        saves = self.args.save or self.args.save_interval  # Otherwise the directory belongs to another run.
+        found = complete(self.directory) if saves else []
+        return complete(Path(self.args.load)) if not found and self.args.load is not None else found
+
+    def _await_spill(self) -> None:
+        """Wait for the spill, or raise RunLost. The run cannot go on without it, because its thread also saves."""
+        try:
+            self._thread.submit(int).result(_SPILL_S)
+        except TimeoutError:
+            problem = f"{self.spill.directory} was not written within {_SPILL_S:g} s; check that its disk responds"
+            raise RunLost(f"{problem}; {_hint(self._resumable())}") from None
+
     def _restore(self, found: list[Path]) -> int:
         """Load the newest undamaged checkpoint and return the next rollout id."""
-        self._thread.submit(int).result()  # Wait for the spill.
+        self._await_spill()
         for checkpoint in reversed(found):
             try:
                 state = read_state(checkpoint)
@@ -192,6 +205,7 @@ class Checkpoints:
 
     def _begin(self, rollout_id: int) -> None:
         """Start a checkpoint, and return once the state has been copied. Raises the error of a failed copy."""
+        self._await_spill()
         copied: Future[None] = Future()
 
         def save() -> None:

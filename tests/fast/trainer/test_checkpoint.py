@@ -121,6 +121,28 @@ def test_partial_checkpoints_are_removed_at_startup(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*.partial"))
 
 
+@pytest.mark.parametrize("waiter", ["checkpoint", "restore"])
+def test_a_spill_that_hangs_ends_the_run_with_the_command_that_resumes_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiter: str
+) -> None:
+    run = Run(tmp_path, max_rollouts_ahead=1)
+    run.rollout(0)
+    run.written()
+    disk_responds = threading.Event()
+    monkeypatch.setattr("trainer_hooks.trainer.checkpoint._SPILL_S", 0.2)
+    monkeypatch.setattr(run.checkpoints.spill, "write", lambda *_: disk_responds.wait(30))
+    run.checkpoints.keep(1, [Sample(index=1)])
+    try:
+        with pytest.raises(RunLost, match=r"spill was not written within 0\.2 s; .* go on with: .* --load"):
+            if waiter == "checkpoint":
+                run.checkpoints.maybe_save(1)
+            else:
+                run.checkpoints.recover(NoLiveCells("all cells died"))
+    finally:
+        disk_responds.set()
+    assert run.names() == [0] and run.restored == []
+
+
 def test_a_slow_save_does_not_block_training(tmp_path: Path) -> None:
     run = Run(tmp_path, save_interval=2)
     run.group.fast.clear()
