@@ -167,7 +167,8 @@ def _check_load(args: argparse.Namespace, prompts: PromptData) -> None:
     if args.use_critic and "critic" not in state["files"]:
         raise ValueError(f"--load: {checkpoint} has no critic, but this run needs one; use the saved run's options")
     settings = _settings_of_ranks(checkpoint, state) | state.get("model", {})
-    if changed := [f"{k} {v} (now {getattr(args, k)})" for k, v in settings.items() if v != getattr(args, k)]:
+    current = model_dimensions(args) | {"use_distributed_optimizer": args.use_distributed_optimizer}
+    if changed := [f"{name} {old} (now {current[name]})" for name, old in settings.items() if old != current[name]]:
         raise ValueError(f"--load: {checkpoint} was saved with {', '.join(changed)}; use its model and options")
     for role in ("actor", "critic") if args.use_critic else ("actor",):
         if files := state["files"].get(role):

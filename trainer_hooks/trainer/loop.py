@@ -18,7 +18,6 @@ from trainer_hooks.trainer.checkpoint import Checkpoints
 from trainer_hooks.trainer.data import prompt_ids
 from trainer_hooks.trainer.report import Report
 from trainer_hooks.trainer.rollout import (
-    _mask_stale,
     as_step,
     compact,
     convert_samples_to_train_data,
@@ -26,6 +25,7 @@ from trainer_hooks.trainer.rollout import (
     freeze,
     generate,
     generate_ahead,
+    mask_stale,
     optimizer_steps,
     rollout_metrics,
 )
@@ -135,7 +135,7 @@ def one_rollout(job: Job, runtime: Runtime, checkpoints: Checkpoints, report: Re
                 report.add(metrics)
             else:
                 generate(job, runtime.generation, rollout_id, samples)
-            fields |= _mask_stale(args, samples, runtime.group.version)
+            fields |= mask_stale(args, samples, runtime.group.version)
             runtime.log.append("weight_versions", rollout_id=rollout_id, **fields)
             checkpoints.keep(rollout_id, samples)
             runtime.accept(rollout_id, samples)

@@ -252,10 +252,9 @@ def parse_args(argv: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse the options and fill in the layouts, without validating. `args.given` names the explicit options."""
     parser = build_parser()
     defaults = {action.dest: action.default for action in parser._actions if action.default != argparse.SUPPRESS}
-    args = parser.parse_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
-    args.given = frozenset(name for name in defaults if getattr(args, name) is not None)
-    for name in defaults.keys() - args.given:
-        setattr(args, name, defaults[name])
+    parsed = parser.parse_args(argv, argparse.Namespace(**dict.fromkeys(defaults)))
+    given = {name: value for name, value in vars(parsed).items() if value is not None}
+    args = argparse.Namespace(**(defaults | given), given=frozenset(given.keys() & defaults))
     if not args.given & {"rollout_backend", "rollout_external_engine_addrs"}:
         args.rollout_backend = "megatron"
     args.output_dir = directory(args.output_dir)
@@ -317,10 +316,10 @@ def _files(parser: argparse.ArgumentParser, args: argparse.Namespace) -> Iterato
     for action in parser._actions:
         if action.type in (directory, _checkpoint) and getattr(args, action.dest) == "":
             yield f"{action.option_strings[0]} is empty: name a directory"
-    for name in ("prompt_data", "eval_prompt_data", "warmup_data"):
-        path = getattr(args, name)
+    data = {"prompt": args.prompt_data, "eval-prompt": args.eval_prompt_data, "warmup": args.warmup_data}
+    for name, path in data.items():
         if path is not None and not files_of(path):
-            yield f"--{name.replace('_', '-')} {path}: no such file, and no folder or glob of prompt files"
+            yield f"--{name}-data {path}: no such file, and no folder or glob of prompt files"
     if args.load and not Path(args.load).is_dir():
         yield f"--load {args.load}: no such directory"
     if args.hf_checkpoint is None and args.prompt_data is not None:
@@ -429,16 +428,14 @@ def _backend(args: argparse.Namespace) -> Iterator[str]:
 def _layout(args: argparse.Namespace) -> Iterator[str]:
     tp, pp = args.rollout_tensor_model_parallel_size, args.rollout_pipeline_model_parallel_size
     ranks, transport = args.trainer_cell_size, args.refit_transport
-    for name, why in (
-        ("rollout_context_parallel_size", "generation does not support context parallelism; set it to 1"),
-        ("rollout_data_parallel_size", "a rollout cell is one replica; use more --num-rollout-cells"),
-        ("expert_model_parallel_size", EXPERTS_OVER_TP),
-    ):
-        if (size := getattr(args, name)) != 1:
-            yield f"--{name.replace('_', '-')} {size}: {why}"
+    if (size := args.rollout_context_parallel_size) != 1:
+        yield f"--rollout-context-parallel-size {size}: generation does not support context parallelism; set it to 1"
+    if (size := args.rollout_data_parallel_size) != 1:
+        yield f"--rollout-data-parallel-size {size}: a rollout cell is one replica; use more --num-rollout-cells"
+    if (size := args.expert_model_parallel_size) != 1:
+        yield f"--expert-model-parallel-size {size}: {EXPERTS_OVER_TP}"
     if args.colocate:
-        own = tp, pp, 1
-        if own != tuple(getattr(args, name) for name in _LAYOUT[:3]) and tp * pp != ranks:  # A separate rollout model.
+        if _sizes(args, "") != dict(tp=tp, pp=pp, cp=1) and tp * pp != ranks:  # A separate rollout model.
             yield (
                 f"--colocate: a trainer cell has {ranks} ranks, a rollout cell of TP {tp} x PP {pp} has {tp * pp}; choose "
                 "--rollout-tensor-model-parallel-size and --rollout-pipeline-model-parallel-size so that they agree"

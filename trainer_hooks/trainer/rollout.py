@@ -139,11 +139,11 @@ def _reward(job: Job, samples: Sequence[Sample]) -> None:
         vars(sample).update(vars(rewarded), rollout_routed_experts=sample.rollout_routed_experts)
 
 
-def _mask_stale(args: argparse.Namespace, samples: Sequence[Sample], version: int) -> dict[str, object]:
+def mask_stale(args: argparse.Namespace, samples: Sequence[Sample], version: int) -> dict[str, object]:
     """Mask the loss of samples from other weights than `version`. Return the fields of the `weight_versions` event."""
     versions = [{str(own) for _, own in sample.weight_versions} for sample in samples]
     is_unlabeled = args.rollout_external_engine_addrs and not any(str(version) in own for own in versions)
-    if is_unlabeled or getattr(args, "max_rollouts_ahead", 0):  # The audit checks how far rollouts have run ahead.
+    if is_unlabeled or args.max_rollouts_ahead:  # The audit checks how far rollouts have run ahead.
         return find_stale(versions, 0, None)[1]
     rows, found = find_stale(versions, version, version)
     for row in rows:

@@ -104,15 +104,18 @@ def lock_directories(args: argparse.Namespace, opened: ExitStack) -> None:
         ValueError: See `check_target`.
     """
     locked = set()
-    for name in ("output_dir", "save", "save_hf", "update_weight_disk_dir"):
-        directory = getattr(args, name)
+    for option, directory in (
+        ("--output-dir", args.output_dir),
+        ("--save", args.save),
+        ("--save-hf", args.save_hf),
+        ("--update-weight-disk-dir", args.update_weight_disk_dir),
+    ):
         if directory is None or os.path.realpath(directory) in locked:
             continue
-        option = f"--{name.replace('_', '-')}"
         try:
             with needed_directory(option, directory):
                 os.makedirs(directory, exist_ok=True)
-                if name == "save_hf":
+                if option == "--save-hf":
                     check_target(args)
                 opened.enter_context(lock(Path(directory)))
         except BlockingIOError:
@@ -270,7 +273,7 @@ def read_prompts(args: argparse.Namespace, tokenizer: Any) -> tuple[PromptData, 
             label_key=args.label_key,
             metadata_key=args.metadata_key,
             tool_key=args.tool_key,
-            metadata_columns=getattr(args, "metadata_columns", None) if args.custom_rm_path else (),
+            metadata_columns=args.metadata_columns if args.custom_rm_path else (),
             legacy_reading=args.load is not None and loaded_state(args)["data"]["legacy_reading"],
             tokenizer=tokenizer if args.apply_chat_template else None,
             template_kwargs=args.apply_chat_template_kwargs,

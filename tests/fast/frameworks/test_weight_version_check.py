@@ -8,7 +8,7 @@ import pytest
 from trainer_hooks.audit import audit
 from trainer_hooks.frameworks.servers.staleness import VersionCheck
 from trainer_hooks.log import EventLog, read_events
-from trainer_hooks.trainer.rollout import _mask_stale
+from trainer_hooks.trainer.rollout import mask_stale
 
 PLAIN = dict(
     rollout_function_path="slime.rollout.sglang_rollout.generate_rollout",
@@ -95,6 +95,6 @@ def test_the_built_in_trainer_trains_only_on_its_current_version(external, versi
     samples = [
         SimpleNamespace(weight_versions=list(enumerate(own)), response_length=1, loss_mask=[1]) for own in versions
     ]
-    fields = _mask_stale(Namespace(rollout_external_engine_addrs=external), samples, 3)
+    fields = mask_stale(Namespace(rollout_external_engine_addrs=external, max_rollouts_ahead=0), samples, 3)
     assert [sample.loss_mask[0] for sample in samples] == masks
     assert sum(fields["masked"].values()) == masks.count(0)
