@@ -74,13 +74,10 @@ class ClusterChaos(SlimeChaos):
     def _run_scenarios(self, setup: Setup, names: Sequence[str]) -> None:
         """Raise SessionFailed unless the run ends with a clean audit and the fault-free baseline's weights."""
         baseline = self.baseline()
-        output, last = self._next_output(), sum(_ROLLOUTS[name] for name in names)
+        last = sum(_ROLLOUTS[name] for name in names)
         last += names[-1] in (*_RUNS[2], "restart-shrinks")  # Also train the rollout that the failure interrupted.
         options = ["--scenarios", *names, "--num-rollout", str(last + 1), "--rollout-python", sys.executable]
-        options += ["--save", str(output / "checkpoints"), "--save-interval", "2"]
-        options += ["--save-hf", str(output / "weights-{rollout_id}"), *setup.options, *self.extra]
-        with self.slime.start(self.directory / "job", output, options, "scenarios") as run:
-            run.finish(self.deadline_s)
+        output = self._run([*options, *setup.options], "scenarios", save_interval=2)
         if problems := audit(read_events(output / "events.jsonl")).problems:
             raise SessionFailed(f"audit: {problems[0]} ({len(problems)} in all)")
         if (gap := distance(weights(output / f"weights-{last}"), weights(baseline / f"weights-{last}"))) > DISTANCE:

@@ -133,13 +133,9 @@ class RandomChaos(SlimeChaos):
 
     def _problem(self, seed: int, baseline: Path) -> str:
         schedule = draw(seed)
-        output = self._next_output()
         options = ["--schedule", str(seed), "--rollout-python", str(self.slime.rollout_python)]
-        options += ["--save", str(output / "checkpoints"), "--save-interval", "1"]
-        options += ["--save-hf", str(output / "weights-{rollout_id}"), *self.extra]
         try:
-            with self.slime.start(self.directory / "job", output, options, "random_trial") as run:
-                run.finish(self.deadline_s)
+            output = self._run(options, "random_trial")
             last = f"weights-{schedule.rollouts - 1}"
             if (gap := distance(weights(output / last), weights(baseline / last))) > DISTANCE:
                 return f"a weight differs from the baseline by {gap:.1e}"

@@ -106,7 +106,7 @@ class SlimeChaos(Chaos):
         """Return the output of a fault-free run on one rank without cells. One that --keep has kept is reused."""
         kept = self.directory / f"baseline-{zlib.crc32(repr((self.slime, self.longest, self.extra)).encode()):08x}"
         if not kept.exists():
-            output = self._run([], self.longest + 1)
+            output = self._run(["--num-rollout", str(self.longest + 1)])
             start, end = (weights(path) for path in (self.directory / "job" / "hf", output / f"weights-{self.longest}"))
             if (moved := distance(start, end)) < MOVED:
                 raise SessionFailed(
@@ -120,13 +120,14 @@ class SlimeChaos(Chaos):
         options = [*_RUN.split(), *setup.options, "--rollout-python", sys.executable]
         options += ["--rollout-function-path", "trainer_hooks.chaos.testbed.replayed.generate_rollout"]
         options += [word for fault in faults for word in ("--inject-fault", fault)]
-        return read_events(self._run(options, rollouts) / "events.jsonl")
+        return read_events(self._run([*options, "--num-rollout", str(rollouts)]) / "events.jsonl")
 
-    def _run(self, options: Sequence[str], rollouts: int) -> Path:
+    def _run(self, options: Sequence[str], runner: str = "train_host", *, save_interval: int = 1) -> Path:
+        """Finish a run that saves checkpoints and their weights, and return its output. Raises SessionFailed."""
         output = self._next_output()
         saves = ["--save", str(output / "checkpoints"), "--save-hf", str(output / "weights-{rollout_id}")]
-        given = ["--num-rollout", str(rollouts), "--save-interval", "1", *saves, *options, *self.extra]
-        with self.slime.start(self.directory / "job", output, given) as run:
+        given = ["--save-interval", str(save_interval), *saves, *options, *self.extra]
+        with self.slime.start(self.directory / "job", output, given, runner) as run:
             run.finish(self.deadline_s)
         return output
 
@@ -147,12 +148,8 @@ class SlimeChaos(Chaos):
         """Train on real rollouts with a kill in every third. Raises SessionFailed."""
         kills = [f"{_SOAK[n % len(_SOAK)]}@{r}" for n, r in enumerate(range(1, rollouts - 1, _SOAK_EVERY))]
         options = [*_RUN.split(), *Setup(2, "continue", "slime").options, "--rollout-python", sys.executable]
-        options += [
-            "--num-rollout",
-            str(rollouts),
-            *self.extra,
-            *(word for kill in kills for word in ("--inject-fault", kill)),
-        ]
+        options += ["--num-rollout", str(rollouts), *self.extra]
+        options += [word for kill in kills for word in ("--inject-fault", kill)]
         output, began = self.directory / "soak", time.monotonic()
         log = output / "events.jsonl"
         memory: list[dict[int, int]] = [{}] * rollouts  # Entry i holds the MB per process after i rollouts.

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import signal
 import subprocess
@@ -17,17 +16,14 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-import httpx
 import psutil
 
 from megatron_rollout.ray_utils import process_stat
 from trainer_hooks.chaos.schedules import CELL_SIZE, CELLS, FAULTY_ROLLOUT, SETTLED_ROLLOUT, Mishap, Schedule, draw
-from trainer_hooks.chaos.testbed import gates
-from trainer_hooks.chaos.testbed.job import ANSWERS, PROMPTS, options
-from trainer_hooks.chaos.testbed.nodes import Nodes, listener, local_nodes, session_commands
-from trainer_hooks.chaos.testbed.scenarios import ScenarioFailed, expect
+from trainer_hooks.chaos.testbed.job import options
+from trainer_hooks.chaos.testbed.nodes import Nodes, local_nodes, session_commands
+from trainer_hooks.chaos.testbed.scenarios import GATED, GatedRun, ScenarioFailed, expect, is_healthy_server, port_of
 from trainer_hooks.chaos.testbed.train_host import live_options
 
 #: Seconds for which the run may stay before or in one rollout.
@@ -41,25 +37,21 @@ _NOTICE_S = 2.0
 _MAIN = threading.main_thread()
 
 
-class Trial:
+class Trial(GatedRun):
     """Lets the run pass its gates, while another thread inflicts the faults. There is one method per kind of fault."""
 
     def __init__(self, schedule: Schedule, nodes: Nodes, command: list[str], output: Path) -> None:
         self._schedule = schedule
-        self._nodes = nodes
-        self._command = command
-        self._output = output
         self._workers = {number: nodes.add() for number in range(1, schedule.nodes)}
         self._threads = ThreadPoolExecutor()
         self._tasks: list[Future[None]] = []
         self._due: list[tuple[float, Callable[[], object]]] = []
-        self._manager = 0
         self._ranks: list[int] = []
         self._servers: list[psutil.Process] = []
         self._stopped: set[int] = set()
         self._has_ended = False
         self._killed_driver: subprocess.Popen[bytes] | None = None
-        self._driver = subprocess.Popen(command, env=nodes.environment)
+        super().__init__(nodes, command, output)
 
     def run(self) -> None:
         """Raise ScenarioFailed unless the run ends well and leaves no process behind."""
@@ -70,44 +62,42 @@ class Trial:
                     continue
                 if rollout == SETTLED_ROLLOUT:
                     self._settle()
-                (self._output / "gate").unlink()
+                self._gate.unlink()
             self._await_job_end()
         finally:
             self._has_ended = True
-            self._driver.kill()
+            self.driver.kill()
             self._threads.shutdown()
 
     def _arrive(self) -> int | None:
         """Wait for the next gate and return its rollout, or None at the end of the run."""
-        gate = self._output / "gate"
 
         def has_arrived() -> bool:
             for task in self._tasks:
                 if task.done():
                     task.result()
-            return gate.exists() or self._driver.poll() is not None
+            return self._gate.exists() or self.driver.poll() is not None
 
         self._until(has_arrived, "the next rollout")
-        if self._driver is self._killed_driver:
+        if self.driver is self._killed_driver:
             self._await_job_end()
-            gate.unlink(missing_ok=True)
-            self._driver = subprocess.Popen(self._command, env=self._nodes.environment)
+            self._gate.unlink(missing_ok=True)
+            self._start_driver()
             return self._arrive()
-        if self._driver.poll() is not None:
-            expect("the driver's exit status", self._driver.returncode, 0)
+        if self.driver.poll() is not None:
+            expect("the driver's exit status", self.driver.returncode, 0)
             return None
-        rollout, self._manager, position = map(int, gate.read_text().split())
-        expect(f"the samples drawn before rollout {rollout}", position, rollout * PROMPTS * ANSWERS)
-        return rollout
+        self._read_gate()
+        return self.rollout
 
     def _begin_faults(self) -> None:
-        self._ranks = [pid for cell in self._cells() for pid in cell["pids"]]
-        self._servers = sorted(_servers(), key=_port)
+        self._ranks = self._rank_pids()
+        self._servers = sorted(_servers(), key=lambda server: port_of(server.cmdline()))
         sizes = CELLS * CELL_SIZE, self._schedule.servers
         expect("ranks and servers before the faults", (len(self._ranks), len(self._servers)), sizes)
         if self._schedule.point != "generate":
             (self._output / f"stop-at-{self._schedule.held_rank}").write_text(self._schedule.point)
-        (self._output / "gate").unlink()
+        self._gate.unlink()
         self._tasks.append(self._threads.submit(self._inflict))
 
     def _inflict(self) -> None:
@@ -176,25 +166,22 @@ class Trial:
         _send(self._manager, signal.SIGKILL)
 
     def _driver_killed(self, _: int) -> None:
-        self._killed_driver = self._driver
-        self._driver.kill()
+        self._killed_driver = self.driver
+        self.driver.kill()
 
     def _later(self, undo: Callable[[], object]) -> None:
         """Leave this to the main thread, because a Ray node ends with the thread that has started it."""
         self._due.append((time.monotonic() + _AWAY_S, undo))
-
-    def _router(self) -> psutil.Process:
-        return listener(httpx.URL((self._output / "router").read_text()).port)
 
     def _settle(self) -> None:
         """Wait until the faults are over, and the replacements that can start between two rollouts have."""
         # A colocated cell starts during the next training phase.
         started = {"ready", "empty", "starting"} if self._schedule.colocated else {"ready", "empty"}
         self._until(lambda: all(task.done() for task in self._tasks) and not self._due, "the end of the faults")
-        if self._driver is self._killed_driver or not process_stat(self._manager):
+        if self.driver is self._killed_driver or not process_stat(self._manager):
             return
         self._until(lambda: {cell["state"] for cell in self._cells()} <= started, "the trainer cells")
-        self._until(lambda: sum(map(_is_healthy, _servers())) == self._schedule.servers, "the servers")
+        self._until(lambda: sum(map(is_healthy_server, _servers())) == self._schedule.servers, "the servers")
         time.sleep(_NOTICE_S)
 
     def _await_job_end(self) -> None:
@@ -208,10 +195,6 @@ class Trial:
             while self._due and self._due[0][0] < time.monotonic() and threading.current_thread() is _MAIN:
                 self._due.pop(0)[1]()
             time.sleep(0.2)
-
-    def _cells(self) -> Any:
-        url = json.loads((self._output / "control.json").read_text())["url"]
-        return httpx.get(f"{url}/status", timeout=30.0, trust_env=False).json()["trainer"]
 
 
 def _send(pid: int, number: signal.Signals) -> None:
@@ -229,18 +212,6 @@ def _job_processes() -> list[str]:
     return [one for one in titles if any(mark in one for mark in marks) and "IDLE" not in one and "Agent" not in one]
 
 
-def _port(server: psutil.Process) -> int:
-    words = server.cmdline()
-    return int(words[words.index("--port") + 1])
-
-
-def _is_healthy(server: psutil.Process) -> bool:
-    try:
-        return httpx.get(f"http://127.0.0.1:{_port(server)}/health", trust_env=False).is_success
-    except (psutil.NoSuchProcess, httpx.TransportError):
-        return False
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("job", type=Path)
@@ -250,10 +221,8 @@ def main() -> int:
     args, more = parser.parse_known_args()
     schedule = draw(args.schedule)
     # The nodes share one address, so the framework must allocate ports as if they were one node.
-    ours = f"""--rollout-backend megatron --control-port 0 --num-gpus-per-node {schedule.nodes * CELL_SIZE}
-        --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
-        --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step --output-dir {args.output_dir}"""
-    given = [*live_options(args.job), *schedule.options, *ours.split(), *more]
+    ours = [*GATED, "--num-gpus-per-node", str(schedule.nodes * CELL_SIZE), "--output-dir", str(args.output_dir)]
+    given = [*live_options(args.job), *schedule.options, *ours, *more]
     command = [sys.executable, "-m", "trainer_hooks.slime", str(args.checkout / "train.py")]
     command += options(args.job, *given, gpus=CELLS * CELL_SIZE, generates=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -34,6 +34,10 @@ _WAIT_S = 600.0
 _POLL_S = 5.0
 #: Longer than a request to the router may take.
 _ROUTER_PAUSE_S = 8.0
+#: The options that let a `GatedRun` hold and inspect the run.
+GATED = f"""--rollout-backend megatron --control-port 0 --router-prometheus-host 127.0.0.1
+    --rollout-function-path {gates.__name__}.generate_rollout
+    --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
 
 
 class ScenarioFailed(RuntimeError):
@@ -46,15 +50,51 @@ def expect(what: str, found: Any, expected: Any) -> None:
         raise ScenarioFailed(f"{what}: expected {expected}, found {found}")
 
 
-class Scenarios:
-    """One method per scenario. Each starts and ends with the run held before the generation of `rollout`."""
+def port_of(command: list[str]) -> int:
+    return int(command[command.index("--port") + 1])
+
+
+def is_healthy_server(process: psutil.Process) -> bool:
+    with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
+        if "megatron_rollout.serve" in (command := process.cmdline()):
+            return httpx.get(f"http://127.0.0.1:{port_of(command)}/health", trust_env=False).is_success
+    return False
+
+
+class GatedRun:
+    """A run that `gates.py` holds before each rollout. `rollout` is the last one at which it has arrived."""
 
     def __init__(self, nodes: Nodes, command: list[str], output: Path) -> None:
         self._nodes, self._command, self._output = nodes, command, output
+        self._gate = output / "gate"
+        self.rollout = self._manager = 0
+        self._start_driver()
+
+    def _start_driver(self) -> None:
+        self.driver = subprocess.Popen(self._command, env=self._nodes.environment)
+
+    def _read_gate(self) -> None:
+        self.rollout, self._manager, position = map(int, self._gate.read_text().split())
+        expect(f"the samples drawn before rollout {self.rollout}", position, self.rollout * PROMPTS * ANSWERS)
+
+    def _router(self) -> psutil.Process:
+        return listener(httpx.URL((self._output / "router").read_text()).port)
+
+    def _cells(self) -> Any:
+        url = json.loads((self._output / "control.json").read_text())["url"]
+        return httpx.get(f"{url}/status", timeout=30.0, trust_env=False).json()["trainer"]
+
+    def _rank_pids(self) -> list[int]:
+        return [pid for cell in self._cells() for pid in cell["pids"]]
+
+
+class Scenarios(GatedRun):
+    """One method per scenario. Each starts and ends with the run held before the generation of `rollout`."""
+
+    def __init__(self, nodes: Nodes, command: list[str], output: Path) -> None:
         self._worker = nodes.add()
         self._first_event = 0
-        self.rollout = self._manager = 0
-        self.driver = subprocess.Popen(command, env=nodes.environment)
+        super().__init__(nodes, command, output)
 
     def run(self, name: str) -> None:
         self._arrive()
@@ -65,7 +105,7 @@ class Scenarios:
         """Let the run go to its end, and return its exit status."""
         processes = self._nodes.job_processes()
         while self.driver.poll() is None:
-            (self._output / "gate").unlink(missing_ok=True)
+            self._gate.unlink(missing_ok=True)
             time.sleep(0.2)
         self._expect_gone(processes)
         return self.driver.returncode
@@ -82,7 +122,7 @@ class Scenarios:
     def pause(self) -> None:
         (pid,) = self._cells()[1]["pids"]
         (self._output / "pause").touch()
-        (self._output / "gate").unlink()
+        self._gate.unlink()
         self._until(lambda: not (self._output / "pause").exists())
         time.sleep(30.0)
         os.kill(pid, signal.SIGCONT)
@@ -117,13 +157,13 @@ class Scenarios:
 
     def _expect_engine_back(self) -> None:
         """Wait for an engine that starts in the background, and expect it to receive the next weights."""
-        self._until(lambda: self._listening_servers() == 2)
+        self._until(lambda: sum(map(is_healthy_server, self._nodes.job_processes())) == 2)
         time.sleep(_POLL_S)
         self._advance()
         expect("cells and engines", self._in_service(), (2, 2))
 
     def all_cells_lost(self) -> None:
-        self._lose_everything(lambda: [pid for cell in self._cells() for pid in cell["pids"]])
+        self._lose_everything(self._rank_pids)
 
     def all_servers_lost(self) -> None:
         """The servers die while the router is frozen, so that it misses their removal. No checkpoint is needed."""
@@ -145,9 +185,6 @@ class Scenarios:
         expect("deaths", self._deaths(), [])
         self._expect_no_harm()
 
-    def _router(self) -> psutil.Process:
-        return listener(httpx.URL((self._output / "router").read_text()).port)
-
     def _expect_no_harm(self) -> None:
         expect("restarts from a checkpoint", self._events("restored"), [])
         expect("stale samples", [event["masked"] for event in self._events("weight_versions") if event["masked"]], [])
@@ -163,7 +200,7 @@ class Scenarios:
 
     def restart_shrinks(self) -> None:
         def lose_node() -> list[int]:
-            pids = [pid for cell in self._cells() for pid in cell["pids"]]
+            pids = self._rank_pids()
             self._nodes.kill(self._worker)
             return [pid for pid in pids if process_stat(pid)]
 
@@ -184,11 +221,11 @@ class Scenarios:
         lost, processes, pids = self.rollout - 1, self._nodes.job_processes(), victims()
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
-        (self._output / "gate").unlink()
+        self._gate.unlink()
         self._expect_gone(processes)
         if self.driver.pid in pids:
             self.driver.wait()
-            self.driver = subprocess.Popen(self._command, env=self._nodes.environment)
+            self._start_driver()
         self._arrive()
         expect("the first rollout after the restart", self.rollout, lost)
         expect("rolled back", [event["lost_rollouts"][0] for event in self._events("restored")], [lost])
@@ -201,13 +238,12 @@ class Scenarios:
 
     def _advance(self, rollouts: int = 1) -> None:
         for _ in range(rollouts):
-            (self._output / "gate").unlink()
+            self._gate.unlink()
             self._arrive()
 
     def _arrive(self) -> None:
-        self._until((self._output / "gate").exists)
-        self.rollout, self._manager, position = map(int, (self._output / "gate").read_text().split())
-        expect(f"the samples drawn before rollout {self.rollout}", position, self.rollout * PROMPTS * ANSWERS)
+        self._until(self._gate.exists)
+        self._read_gate()
 
     def _until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + _WAIT_S
@@ -216,19 +252,6 @@ class Scenarios:
             if time.monotonic() > deadline:
                 raise ScenarioFailed(f"the run hung for {_WAIT_S:g} s in rollout {self.rollout}")
             time.sleep(0.3)
-
-    def _listening_servers(self) -> int:
-        count = 0
-        for process in self._nodes.job_processes():
-            with contextlib.suppress(psutil.NoSuchProcess, httpx.TransportError):
-                if "megatron_rollout.serve" in (words := process.cmdline()):
-                    url = f"http://127.0.0.1:{words[words.index('--port') + 1]}/health"
-                    count += httpx.get(url, trust_env=False).is_success
-        return count
-
-    def _cells(self) -> Any:
-        url = json.loads((self._output / "control.json").read_text())["url"]
-        return httpx.get(f"{url}/status", timeout=30.0, trust_env=False).json()["trainer"]
 
     def _events(self, kind: str) -> list[Event]:
         return [one for one in read_events(self._output / "events.jsonl")[self._first_event :] if one.kind == kind]
@@ -253,9 +276,7 @@ def main() -> int:
     args, more = parser.parse_known_args()
     gpus_per_node = 1 if "--colocate" in more else 2
     # The nodes share one address, so the framework must allocate ports as if they were one node.
-    more += f"""--num-trainer-cells 2 --rollout-backend megatron --control-port 0 --num-gpus-per-node {2 * gpus_per_node}
-        --rollout-function-path {gates.__name__}.generate_rollout --router-prometheus-host 127.0.0.1
-        --custom-megatron-before-train-step-hook-path {gates.__name__}.before_step""".split()
+    more += [*GATED, "--num-trainer-cells", "2", "--num-gpus-per-node", str(2 * gpus_per_node)]
     more += ["--restart-gpu-wait", "10"] if "restart-shrinks" in args.scenarios else []
     command = [sys.executable, "-m", f"trainer_hooks.{FRAMEWORK}", str(args.checkout / args.script)]
     command += options(args.job, *live_options(args.job), *more, gpus=2, generates=True)
