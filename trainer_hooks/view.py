@@ -20,6 +20,7 @@ from starlette.routing import Route
 
 from megatron_rollout.distributed.ports import bind_socket
 from megatron_rollout.http.app import serve
+from trainer_hooks.failures import reject
 from trainer_hooks.formats import UnsupportedFormat
 from trainer_hooks.log import LogCorrupt, iter_events
 from trainer_hooks.log_summary import LogSummary
@@ -85,14 +86,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--port", type=int, default=0, help="Port on the loopback address (default: a free port).")
     options = parser.parse_args(argv)
     if not any((options.run / name).exists() for name in _LOGS):
-        print(f"error: {options.run} holds no run: neither {' nor '.join(_LOGS)}", file=sys.stderr)
-        return 2
+        return reject(ValueError(f"{options.run} holds no run: neither {' nor '.join(_LOGS)}"))
     try:
         if (log := options.run / "events.jsonl").exists():
             next(iter_events(log), None)
     except (UnsupportedFormat, LogCorrupt) as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
+        return reject(error)
     app = Starlette(routes=routes(options.run))
     server = serve(app, bind_socket("127.0.0.1", options.port))
     print(f"{server.url}  (press Ctrl-C to stop)", flush=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 
 from trainer_hooks.audit.rules import Problems, Rules, cell_of
 from trainer_hooks.log import Event
@@ -22,37 +21,34 @@ class FaultRules(Rules):
     on_fault_injected = on_fault_observed = on_cell_dead = on_run_started
 
     def end(self, unfinished: bool) -> Problems:
-        return _faults_and_deaths(self._events)
-
-
-def _faults_and_deaths(events: Sequence[Event]) -> Problems:
-    """Match each injected fault with its observation and with the death that it caused."""
-    faults: dict[str, Event] = {}
-    for event in events:
-        if event.kind == "fault_injected":
-            if event["fault"] in faults:
-                yield f"{event}: fault {event['fault']!r} is injected a second time"
-            faults[event["fault"]] = event
-        elif event.kind == "fault_observed" and event["fault"] not in faults:
-            yield f"{event}: fault {event['fault']!r} is observed but was never injected"
-    observed = {event["fault"] for event in events if event.kind == "fault_observed"}
-    unexplained = [event for event in events if event.kind == "cell_dead"] if faults else []
-    explained = []
-    for name, fault in faults.items():
-        if name not in observed:
-            yield f"fault {name!r} was injected and not observed"
-        if not fault["kills"]:
-            continue
-        death = next((d for d in unexplained if d.seq > fault.seq and cell_of(d) == cell_of(fault)), None)
-        if death is None:
-            yield f"fault {name!r} should have killed {fault['side']} cell {fault['cell']}, which did not die"
-        else:
-            unexplained.remove(death)
-            explained.append(death)
-    colocated = next((event.get("colocated") for event in reversed(events) if event.kind == "run_started"), False)
-    for death in unexplained:
-        other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
-        if colocated and other is not None:  # Both cells share their processes.
-            explained.remove(other)
-            continue
-        yield f"event {death.seq}: {death['side']} cell {death['cell']} died ({death['cause']}) without an injected fault"
+        """Match each injected fault with its observation and with the death that it caused."""
+        events = self._events
+        faults: dict[str, Event] = {}
+        for event in events:
+            if event.kind == "fault_injected":
+                if event["fault"] in faults:
+                    yield f"{event}: fault {event['fault']!r} is injected a second time"
+                faults[event["fault"]] = event
+            elif event.kind == "fault_observed" and event["fault"] not in faults:
+                yield f"{event}: fault {event['fault']!r} is observed but was never injected"
+        observed = {event["fault"] for event in events if event.kind == "fault_observed"}
+        unexplained = [event for event in events if event.kind == "cell_dead"] if faults else []
+        explained = []
+        for name, fault in faults.items():
+            if name not in observed:
+                yield f"fault {name!r} was injected and not observed"
+            if not fault["kills"]:
+                continue
+            death = next((d for d in unexplained if d.seq > fault.seq and cell_of(d) == cell_of(fault)), None)
+            if death is None:
+                yield f"fault {name!r} should have killed {fault['side']} cell {fault['cell']}, which did not die"
+            else:
+                unexplained.remove(death)
+                explained.append(death)
+        for death in unexplained:
+            other = next((d for d in explained if d["cell"] == death["cell"] and d["side"] != death["side"]), None)
+            if self.run.get("colocated") and other is not None:  # Both cells share their processes.
+                explained.remove(other)
+                continue
+            who = f"{death['side']} cell {death['cell']}"
+            yield f"event {death.seq}: {who} died ({death['cause']}) without an injected fault"

@@ -124,11 +124,8 @@ class AheadRules(Rules):
         carried = record.get("carried", [])
         if "carried" in record:
             self._opened[due + 1] = self._lists.put(carried)
-        if (
-            lost := set(self._samples_of(due))
-            - {row[0] for row in record["trained"]}
-            - {*record["abandoned"], *carried}
-        ):
+        accounted = {row[0] for row in record["trained"]}.union(record["abandoned"], carried)
+        if lost := set(self._samples_of(due)) - accounted:
             yield f"{len(lost)} samples of rollout {due} are neither trained nor abandoned, such as {min(lost)}"
         oldest = due - record["limit"]
         for version in event["trained"]:
@@ -147,9 +144,8 @@ class AheadRules(Rules):
         if rollout > policy + ahead:
             yield f"rollout {rollout} opens early, under policy {policy}"
         skipped = set(self._samples_of(rollout)).difference(samples) if rollout == policy else ()
-        if skipped and (first := min(map(int, skipped))) < max(
-            samples
-        ):  # A smaller batch leaves the last ones for later.
+        # A smaller batch leaves the last ones for later.
+        if skipped and (first := min(map(int, skipped))) < max(samples):
             yield f"rollout {rollout} opens again without sample {first}"
         self._opened[rollout] = self._lists.put(samples)
         self._next = rollout + 1

@@ -41,11 +41,8 @@ class Profile:
         self._start = max(self._start, rollout_id)
         if self._wanted and self._start >= self._end:
             self._wanted = False
-            logger.warning(
-                "--profile writes no timeline: the run resumes at rollout %d, but --profile-step-end is %d",
-                rollout_id,
-                self._end,
-            )
+            cause = f"the run resumes at rollout {rollout_id}, but --profile-step-end is {self._end}"
+            logger.warning("--profile writes no timeline: %s", cause)
 
     def reached(self, rollout_id: int, groups: Mapping[str, ModelGroup], rollouts: Mapping[int, RolloutCell]) -> None:
         """Start or finish the timeline at the boundary before `rollout_id`. `groups` holds the trainer cells by role."""

@@ -74,11 +74,10 @@ def read_table(
                 f"put a value that contains {header.delimiter!r} in double quotes"
             )
         cells += [""] * (len(header.names) - len(cells))
-        record = {name: cell for name, cell in zip(header.names, cells, strict=False) if name}
-        yield (
-            where,
-            {name: legacy_conversation(cell) if legacy and name in keys[:1] else cell for name, cell in record.items()},
-        )
+        record: dict[str, object] = {name: cell for name, cell in zip(header.names, cells, strict=False) if name}
+        if legacy and keys and keys[0] in record:
+            record[keys[0]] = legacy_conversation(str(record[keys[0]]))
+        yield where, record
 
 
 def _decode(data: bytes, source: str) -> str:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
-from rich.table import Table
+from rich.table import Column, Table
 
 from megatron_rollout.tracing import span
 from trainer_hooks.failures import optional_file
@@ -167,9 +167,7 @@ class Report:
         """Print the table and write the plot."""
         if not self.rows:
             return
-        table = Table(title="run")
-        for column in ("", "first rollout", "last rollout"):
-            table.add_column(column, justify="right" if column else "left")
+        table = Table("", *(Column(f"{which} rollout", justify="right") for which in ("first", "last")), title="run")
         shown = ["rollout/reward", "train/loss", "train/train_rollout_logprob_abs_diff", "tokens_per_s"]
         shown += [name for name in _CRITIC_METRICS if name in self.rows[-1]]
         for name in shown:

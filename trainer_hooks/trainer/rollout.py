@@ -124,10 +124,8 @@ def _extend(job: Job, generation: Generation, turns: Sequence[tuple[int, Sample,
         _fill(sample, output, job.tokenizer)
         is_cut = output.finish_reason == "length" and sample.response_length == length < args.rollout_max_response_len
         if is_cut and len(sample.tokens) < args.rollout_max_context_len:
-            sample.status, sample.rollout_routed_experts = (
-                Sample.Status.PENDING,
-                None,
-            )  # Its next prefill replaces them.
+            sample.status = Sample.Status.PENDING
+            sample.rollout_routed_experts = None  # Its next prefill replaces them.
 
 
 def _reward(job: Job, samples: Sequence[Sample]) -> None:
