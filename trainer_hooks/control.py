@@ -43,7 +43,6 @@ class ControlServer:
     """Serve the control API, and write its URL and token to OUTPUT_DIR/control.json with mode 0600.
 
     Args:
-        args: The run's options.
         faults: Receives injected faults.
         trainers: The trainer cells by role.
         owner: Returns the fleet for "trainer" or "rollout".

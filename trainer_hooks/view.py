@@ -33,12 +33,9 @@ _POLICY = "default-src 'self' 'unsafe-inline' data:; frame-ancestors 'none'"
 
 
 def routes(run: Path, token: str | None = None) -> list[Route]:
-    """Return the routes of the dashboard and its data files.
+    """Return the routes of the dashboard and of its data files in the output directory `run`.
 
-    Args:
-        run: The run's output directory.
-        token: If set, prompts and responses require this bearer token. The dashboard reads it from the URL, as
-            `/#TOKEN`.
+    If `token` is set, prompts and responses require it as a bearer token. The dashboard reads it from the URL's `/#TOKEN`.
     """
     condensed = LogSummary(run / "events.jsonl")
 

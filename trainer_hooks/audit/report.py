@@ -38,9 +38,6 @@ def audit(
         unfinished: Accept a log without `run_finished`, and samples that have not been committed yet.
         shrinks: Require that exactly this many cells left a quorum.
         heals: Require that exactly this many cells were healed by a peer.
-
-    Returns:
-        The problems that were found, and the counts of events, samples, shrinks and heals.
     """
     counts: Counter[str] = Counter()
     problems: list[str] = []

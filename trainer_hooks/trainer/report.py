@@ -32,11 +32,7 @@ _PHASES = ("generate", "convert", "freeze", "train", "refit")
 class Report:
     """Write one line of metrics.jsonl per rollout and per evaluation. A resumed run appends to the existing file.
 
-    Use the attribute `bar` as a context manager to show progress.
-
-    Args:
-        output_dir: The run's output directory.
-        total: Number of rollouts in the run.
+    Use the attribute `bar` as a context manager to show the progress through `total` rollouts.
     """
 
     def __init__(self, output_dir: str, total: int) -> None:

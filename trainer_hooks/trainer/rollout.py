@@ -263,16 +263,7 @@ def rollout_metrics(data: Batch) -> dict[str, float]:
 
 
 def freeze(args: argparse.Namespace, groups: Mapping[str, ModelGroup], data: Batch) -> tuple[Batch, dict[str, float]]:
-    """Compute the old and reference logprobs, values, advantages and returns, once per rollout.
-
-    Args:
-        args: The trainer's options.
-        groups: The trainer cells by role.
-        data: The batch of the whole rollout.
-
-    Returns:
-        The batch with the new columns, and metrics.
-    """
+    """Add the old and reference logprobs, values, advantages and returns to a rollout's batch. Also return metrics."""
     actor, critic = groups["actor"], groups.get("critic")
     with Threads(1) as pool:
         values = pool.submit(critic.values, data) if critic is not None else None

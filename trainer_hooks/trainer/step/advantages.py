@@ -35,12 +35,10 @@ def grpo_rewards(
     """Compute group-relative rewards, (reward - mean) / (std + eps), as in DeepSeekMath (Shao et al. 2024).
 
     Args:
-        rewards: One reward per sample.
         rollout_ids: The rollout of each sample. A rollout enters the group statistics once, with the mean of its
             segments.
         groups: The prompt group of each sample.
         std_normalization: Divide by the unbiased standard deviation. False gives Dr. GRPO.
-        eps: Added to the standard deviation.
 
     Returns:
         float64 [samples]. A group with one rollout or with equal rewards gets exact zeros.
@@ -92,7 +90,6 @@ def gae(
         values: The value of the state before each token, [R] per sample. The value after the last token is 0.
         loss_masks: [R] per sample. Masked tokens are skipped and get advantage 0.
         gamma: The discount per token.
-        lambd: The GAE lambda.
 
     Returns:
         (advantages, returns), [R] per sample, where returns = advantages + values.
@@ -126,7 +123,6 @@ def compute_advantages(
     - ppo: `gae`.
 
     Args:
-        args: The trainer's options.
         rewards: One per sample. For grpo and reinforce_plus_plus_baseline they come from `grpo_rewards`.
         loss_masks: [R] per sample.
         penalties: `--kl-coef` times the KL to the reference, [R] per sample.
@@ -169,7 +165,6 @@ def freeze_columns(
     """Compute the columns that stay fixed during all optimizer steps of a rollout.
 
     Args:
-        args: The trainer's options.
         data: The whole rollout's `rewards` and `loss_masks`, and with `--kl-coef` its `log_probs` and `ref_log_probs`.
         values: The critic's values, [R] per sample.
 

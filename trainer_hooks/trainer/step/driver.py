@@ -73,7 +73,6 @@ class ModelGroup(TrainGroup):
     """The `TrainerWorker` cells that train one model.
 
     Args:
-        spec: The configuration of every rank.
         make_actors: Creates the actors for a cell index.
         args: The trainer's options, which control how batches are split.
         colocated: If set, each cell also generates in the same processes.

@@ -48,15 +48,9 @@ def _run_schedule(
 
 
 def forward_backward(model: torch.nn.Module, batches: Sequence[MicroBatch], objective: str) -> dict[str, float]:
-    """Run forward and backward on all micro-batches, and sum the gradients across the cell's ranks.
+    """Run forward and backward on this rank's micro-batches, and sum the gradients across the cell's ranks.
 
-    Args:
-        model: This rank's model.
-        batches: This rank's micro-batches.
-        objective: A key of `OBJECTIVES`.
-
-    Returns:
-        The cell's additive metrics, identical on all of its ranks.
+    `objective` is a key of `OBJECTIVES`. Returns the cell's additive metrics, which are identical on all of its ranks.
     """
     results, groups = _run_schedule(model, batches, OBJECTIVES[objective], train=True), batches[0].groups
     names: list[list[str]] = [sorted(results[0]) if results else []]

@@ -73,7 +73,6 @@ def loss_weights(
         global_tokens: The sum of the step's loss masks across all cells.
         global_rollouts: Number of rollouts in the step, including fully masked ones.
         rollout_mask_sums: For each sample, the mask sum over all segments of its rollout.
-        dtype: The dtype of the weights.
     """
     weights = []
     for i, loss_mask in enumerate(loss_masks):
@@ -92,9 +91,6 @@ def approx_kl(logprobs: Tensor, base_logprobs: Tensor, kl_loss_type: str) -> Ten
         base_logprobs: The base model's logprobs of the same tokens, with the same shape.
         kl_loss_type: With d = logprobs - base_logprobs, "k1" is d, "k2" is d²/2, "k3" is exp(-d) - 1 + d, and
             "low_var_kl" is k3 capped at 10.
-
-    Returns:
-        A tensor with the shape of `logprobs`.
     """
     d = logprobs - base_logprobs
     if kl_loss_type == "k1":
@@ -122,9 +118,7 @@ def policy_loss(
     Args:
         logprobs: The current policy's logprobs, with gradient.
         old_logprobs: The logprobs before the rollout's first optimizer step.
-        advantages: Per-token advantages.
         weights: The result of `loss_weights`.
-        config: The loss options.
         ref_logprobs: Required if `kl_loss_coef` > 0. Adds the metric `kl_loss`.
         entropy: Required if `entropy_coef` > 0. Adds the metric `entropy_loss`.
         rollout_logprobs: Required for TIS. Adds `train_rollout_logprob_abs_diff`, `train_rollout_kl`, and the sums
