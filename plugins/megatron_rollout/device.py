@@ -24,7 +24,6 @@ def on_gpu() -> bool:
 
 
 def gpu_count() -> int:
-    """Return the number of GPUs visible to this process."""
     return torch.cuda.device_count() if on_gpu() else 0
 
 

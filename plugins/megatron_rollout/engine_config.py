@@ -235,7 +235,6 @@ class EngineConfig:
 
     @property
     def prefix_caching(self) -> bool:
-        """Whether the prefix cache is on."""
         return not self.deterministic if self.enable_prefix_caching is None else self.enable_prefix_caching
 
     @property

@@ -28,8 +28,6 @@ _POLL_S = 0.5
 
 
 class State(Enum):
-    """The lifecycle state of a rollout cell."""
-
     AWAKE = "awake"
     CREATED = "created"
     PAUSED = "paused"
@@ -352,7 +350,6 @@ class Generation:
         """Run a `RolloutRank` command on several cells in parallel.
 
         Args:
-            command: The command's name.
             cells: Cell indices. The default is `live_cells`.
             deadline_s: Timeout in seconds. The default is `config.timeouts.lifecycle_s`.
             **kw: The command's arguments.
@@ -365,15 +362,9 @@ class Generation:
         return _in_parallel(lambda index: self.cells[index].call(command, deadline_s=limit, **kw), chosen)
 
     def replace(self, index: int, actors: Sequence[Any], *, pids: Sequence[int] = ()) -> RolloutCell:
-        """Register a replacement for a cell. It receives requests after its first refit.
+        """Register a replacement for a cell, and return its handle. It receives requests after its first refit.
 
-        Args:
-            index: The index of the cell.
-            actors: The new cell's running actors, with the leader first.
-            pids: The pids of those that run on this machine.
-
-        Returns:
-            The handle of the new cell.
+        `actors` are already running, with the leader first, and `pids` belong to those on this machine.
         """
         self.cells[index] = cell = RolloutCell(index, actors)
         cell.pids = list(pids)

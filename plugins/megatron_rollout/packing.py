@@ -40,9 +40,7 @@ def pad_length(length: int, multiple_of: int) -> int:
 def packing_problems(args: Any, prefix: str = "") -> list[str]:
     """Return one message per conflict between a trainer cell's parallel layout and its micro-batch options.
 
-    Args:
-        args: The trainer's options.
-        prefix: Prefix of the layout options, such as "critic_".
+    The names of the layout options in `args` begin with `prefix`, such as "critic_".
     """
     layout = (
         "tensor_model_parallel_size",
@@ -83,9 +81,7 @@ def packing_problems(args: Any, prefix: str = "") -> list[str]:
 def first_fit_decreasing(lengths: Sequence[int], budget: int) -> list[list[int]]:
     """Pack sequences into bins by deterministic first-fit decreasing.
 
-    Args:
-        lengths: The length of each sequence.
-        budget: Maximum tokens per bin, across all CP ranks. A longer sequence gets its own bin and a warning.
+    A bin has at most `budget` tokens across all CP ranks. A longer sequence gets its own bin and a warning.
 
     Returns:
         The bins, each a sorted list of indices into `lengths`.
@@ -258,9 +254,7 @@ class PackedBatch:
     def unpack_response(self, packed: Tensor, response_lengths: Sequence[int]) -> list[Tensor]:
         """Invert `pack_response`: return one view [R, ...] per sequence of this pack.
 
-        Args:
-            packed: A tensor [1, T, ...].
-            response_lengths: One length per row of the source batch.
+        `packed` is [1, T, ...], and `response_lengths` has one length per row of the source batch.
         """
         return [packed[0, start : start + n] for _, start, n in self._predictors(response_lengths)]
 

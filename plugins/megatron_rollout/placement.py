@@ -208,16 +208,12 @@ class Cluster:
     def place(self, cells: Cells, timeout_s: float = 120.0) -> list[list[Any]]:
         """Reserve placement groups for the cells. Later calls return the same reservation.
 
-        Args:
-            cells: The number and size of the cells.
-            timeout_s: How long to wait for free resources.
-
         Returns:
             Ray's scheduling strategies, nested as [cell][rank].
 
         Raises:
             ValueError: The cells do not need exactly this cluster's bundles.
-            TimeoutError: Some cell found no room in time.
+            TimeoutError: Some cell found no room within `timeout_s` seconds.
         """
         if (needed := cells.count * cells.ranks) != self.world_size:
             raise ValueError(

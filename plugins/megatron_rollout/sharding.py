@@ -99,7 +99,6 @@ def split_train_data_by_dp(
             within each step, or FLOPs with `--balance-by flops` or `--balance-by-flops`. `--balance-sizes equal` also
             balances the sample counts. See `plan_steps` for the step options.
         data: The batch. It is not modified.
-        dp_size: Number of shards.
         weights: Relative token count of each shard, for cells of unequal speed. It overrides the balance options.
 
     Returns:

@@ -179,7 +179,6 @@ class SamplingParams:
 
     @property
     def greedy(self) -> bool:
-        """Whether the temperature selects greedy decoding."""
         return self.temperature < GREEDY_BELOW
 
     @property
@@ -229,7 +228,6 @@ class GenerationRequest:
 
     Attributes:
         request_id: Unique among the requests in flight.
-        prompt_ids: The token ids of the prompt.
         sampling: The sampling parameters and the token budget.
         group: Shared by the samples of one prompt, so that they go to the cell that has it in its prefix cache.
         output_ids, logprobs, weight_versions: What an aborted run of this sample generated. The engine continues from

@@ -62,6 +62,7 @@ MODULES = moved_modules(
     engine.triton_experts -> kernels.moe
     engine.triton_rows -> kernels.sampling
     external -> driver.external
+    http -> http.chat: tool_arguments tool_formats tools
     http._chat_template -> http.chat.template
     http._harmony -> http.chat.harmony
     http._tool_grammars -> http.chat.grammars
@@ -115,7 +116,7 @@ NAMES = moved_names(
     http.protocol -> http.errors: RequestError as_answer=to_http_error bad_field error_body short=short_repr
     http.sglang -> compat._plain_replies: meta_info
     http.sglang -> http.sglang: Experts=RoutingReplayFields Asked=PromptFields
-    http.tools -> http.tools: held_back=partial_match_length
+    http.chat.tools -> http.chat.tools: held_back=partial_match_length
     kernels.attention -> kernels.rope: RotaryTable
     kernels.attention -> compat.frozen.decode_attention: decode invariant_kvcache kvcache split_count
     kernels.sampling -> kernels.logprobs: logprobs score_gradient_ score_sums

@@ -22,7 +22,6 @@ class RolloutCell:
     """One incarnation of a rollout cell. A replacement gets a new handle, so that late results can be told apart.
 
     Attributes:
-        index: The cell's index among the rollout cells.
         actors: One Ray actor per rank, with the leader first.
         pids: The pids of the ranks on the driver's machine.
         version: The cell's weight version, or None if it lacks the current weights.
@@ -40,7 +39,6 @@ class RolloutCell:
 
     @property
     def leader(self) -> Any:
-        """The actor of rank 0."""
         return self.actors[0]
 
     def start(self, spec: RolloutSpec, *, timeout_s: float, seed: int = 1) -> None:

@@ -57,8 +57,6 @@ class Dispatcher:
     """Send requests to cells as a router decides, and collect their outputs.
 
     Args:
-        cells: The running cells.
-        router: The routing policy.
         on_cell_down: Called with (index, cause) once per death, after the cell's requests have been reassigned. It runs
             in the thread that detected the death. By default, the death is logged.
         may_recover: Returns whether a dead cell may come back. If not, losing the last cell fails all requests.
@@ -148,7 +146,6 @@ class Dispatcher:
                 cell.abort(names)
 
     def abort_all(self) -> None:
-        """Abort all queued and running requests."""
         self.abort(list(self._samples))
 
     def fail_all(self, reason: str) -> None:

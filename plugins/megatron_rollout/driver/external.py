@@ -37,9 +37,7 @@ class ServerRefused(RuntimeError):
 class ExternalEngine:
     """A proxy actor that implements the driver-facing methods of `RolloutWorker` over HTTP.
 
-    Args:
-        url: The server's URL, or "host:port".
-        token: The server's bearer token, if it needs one.
+    `url` may also be "host:port". `token` is the server's bearer token, if it needs one.
     """
 
     def __init__(self, url: str, token: str | None = None) -> None:
@@ -58,7 +56,6 @@ class ExternalEngine:
     # -- lifecycle -----------------------------------------------------------------------------------------------------
 
     def identity(self) -> tuple[str, int]:
-        """Return the hostname and pid of this proxy."""
         return own_host(), os.getpid()
 
     def serve_world_store(self, timeout_s: float = 600.0) -> tuple[str, int]:

@@ -61,7 +61,6 @@ class Sample:
 
     Attributes:
         index: The sample's position in the call.
-        request: The request that the engine runs.
         shown: The client's sampling fields, which also control detokenization.
         ids, logprobs, tops: The id, logprob and top logprobs of each generated token.
         output: The engine's result, once the sample has finished.
@@ -262,15 +261,11 @@ class Frontend:
         """Append the `shown.n` samples of one prompt to `samples`.
 
         Args:
-            samples: The samples of the call so far.
             name: The request id, or its prefix if there are several samples.
-            ids: The prompt's token ids.
-            shown: The client's sampling fields.
             limit: The token budget, or None for as many tokens as fit. It is capped by the context length, but a prompt
                 that fills the context still gets one token.
             top_logprobs, prompt_logprobs, scoring, return_nucleus: The extra outputs. See `SamplingParams`.
             own_seed: Derive the seeds from this prompt's seed alone, instead of numbering them across the call.
-            images: The prompt's images.
             **others: Further fields of `SamplingParams`.
 
         Raises:

@@ -116,7 +116,6 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
 
 
 async def get_weight_version(frontend: Frontend, request: Request) -> Response:
-    """Report the version of the served weights."""
     return JSONReply({"weight_version": version_name(frontend.client.status().weight_version)})
 
 
@@ -240,8 +239,6 @@ class Payloads(RequestModel):
 
 
 class AdapterName(RequestModel):
-    """The field that names a LoRA adapter."""
-
     lora_name: str = Field(min_length=1)
 
 
@@ -252,8 +249,6 @@ class NewAdapter(AdapterName):
 
 
 class Profile(RequestModel):
-    """The body of `/start_profile`."""
-
     output_dir: Annotated[str, AfterValidator(_below_working_directory)] | None = None
     start_step: int | None = Field(None, ge=0)
     num_steps: int | None = Field(None, ge=1)
@@ -320,8 +315,6 @@ async def flush_cache(frontend: Frontend, request: Request) -> Response:
 
 
 class CheckWeights(RequestModel):
-    """The body of `/weights_checker`."""
-
     action: str = "checksum"
 
 

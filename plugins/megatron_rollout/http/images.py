@@ -82,7 +82,6 @@ def images_per_prompt(image_data: Any, prompts: int, batched: bool) -> list[list
 
 
 def is_image_part(part: Any) -> bool:
-    """Return whether a part of a chat message's content is an image."""
     return isinstance(part, dict) and part.get("type") == "image_url"
 
 

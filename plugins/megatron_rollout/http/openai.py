@@ -15,6 +15,8 @@ from starlette.responses import Response
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.chat.harmony import message_reader
 from megatron_rollout.http.chat.template import plain_message, render_chat, template_traits
+from megatron_rollout.http.chat.tool_arguments import parameter_types
+from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import chat_images
@@ -29,8 +31,6 @@ from megatron_rollout.http.sglang import (
 )
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
-from megatron_rollout.http.tool_arguments import parameter_types
-from megatron_rollout.http.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import PromptScoring
 
@@ -44,8 +44,6 @@ _MAX_TOKENS = AliasChoices("max_tokens", "max_new_tokens")
 
 
 class StreamOptions(RequestModel):
-    """OpenAI's `stream_options`."""
-
     include_usage: bool = False
 
 
@@ -93,15 +91,11 @@ class Parameters(RequestModel):
 
 
 class Function(RequestModel):
-    """The name and parameters of a tool."""
-
     name: str = Field(min_length=1)
     parameters: Parameters = Field(default_factory=Parameters)
 
 
 class Tool(RequestModel):
-    """One entry of a chat request's `tools`."""
-
     function: Function
 
 
@@ -173,7 +167,6 @@ async def models(frontend: Frontend, request: Request) -> Response:
 
 
 async def completions(frontend: Frontend, request: Request) -> Response:
-    """Handle `/v1/completions`."""
     body = await frontend.body(request, CompletionRequest)
     if body.prompt is None:
         raise bad_field("prompt", "is required")
@@ -187,7 +180,6 @@ async def completions(frontend: Frontend, request: Request) -> Response:
 
 
 async def chat_completions(frontend: Frontend, request: Request) -> Response:
-    """Handle `/v1/chat/completions`."""
     body = await frontend.body(request, ChatRequest)
     if body.top_logprobs and not body.logprobs:
         raise bad_field("top_logprobs", "needs logprobs to be true")

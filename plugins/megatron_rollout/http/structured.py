@@ -53,11 +53,7 @@ class StructuredOutputs(RequestModel):
 class Constraint:
     """What a request demands of its responses. Raises RequestError 400 if it has two grammars.
 
-    Args:
-        asked: The sampling fields.
-        response_format: As in the request.
-        structured: As in the request.
-        choice: vLLM's `guided_choice`.
+    The arguments are the request's fields, and `choice` is vLLM's `guided_choice`.
 
     Attributes:
         enforces_calls: Whether the grammar gives the format of tool calls.
@@ -119,7 +115,6 @@ class Constraint:
         """Compile the grammar, and return the fields of `SamplingParams` for one prompt. Raises RequestError 400.
 
         Args:
-            frontend: The server.
             ids: The prompt.
             budget: The most tokens of reasoning, or -1.
             reasons: Whether the grammar leaves room for reasoning. With a budget it always does.

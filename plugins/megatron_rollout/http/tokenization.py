@@ -11,9 +11,9 @@ from collections.abc import Collection, Sequence
 from os.path import commonprefix
 from typing import Any
 
+from megatron_rollout.http.chat.tools import ends_in_reasoning, partial_match_length
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.protocol import SamplingFields
-from megatron_rollout.http.tools import ends_in_reasoning, partial_match_length
 from megatron_rollout.reasoning_tags import reasoning_tags
 from megatron_rollout.types import ContextOverflow
 

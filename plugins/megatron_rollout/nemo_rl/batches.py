@@ -30,7 +30,6 @@ def requests_of(
     """Build one request per row of a batch.
 
     Args:
-        data: The input batch.
         defaults: Sampling parameters that the per-row columns override or, for stop conditions, extend.
         prefix: Prefix of the request ids.
         pad_token_id: The token that pads `input_ids`.
@@ -84,11 +83,7 @@ def requests_of(
 
 
 def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[list[int], dict[str, Any]]:
-    """Select the aborted rows of a batch, so that `generate` can resume them.
-
-    Args:
-        data: The batch that was passed to `generate`.
-        output: The batch that it returned.
+    """Select the aborted rows of a batch, so that `generate` can resume them. It had returned `output` for `data`.
 
     Returns:
         The indices of the aborted rows, and an input batch with those rows. They keep their token budget, sampling

@@ -67,10 +67,7 @@ class RefitGeneration(Generation):
         """Join all cells to one process group with the trainer, and return one Ray reference per cell.
 
         Args:
-            ip: Address of the trainer's rendezvous store.
-            port: Port of that store.
-            world_size: Number of trainer and rollout ranks together.
-            train_world_size: Number of trainer ranks.
+            ip, port, world_size, train_world_size: As in `refit_group`.
             refit_backend: "nccl" or "gloo". The default is the configured backend.
 
         Raises:

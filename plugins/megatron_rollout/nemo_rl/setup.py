@@ -78,12 +78,9 @@ def merged_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def effective_megatron_cfg(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the `megatron_cfg` that generation uses.
+    """Return a copy of the `megatron_cfg` that generation uses under a NeMo RL policy configuration.
 
     This is the trainer's if training and generation share one model, and `merged_megatron_cfg(config)` otherwise.
-
-    Args:
-        config: A NeMo RL policy configuration.
 
     Raises:
         ConfigError: The generation options request context parallelism or an invalid layout.
@@ -196,7 +193,6 @@ def rollout_config(config: Mapping[str, Any], *, device: str, world_size: int | 
     """Translate a policy configuration to a `RolloutConfig`, or raise ConfigError.
 
     Args:
-        config: A NeMo RL policy configuration.
         device: "cuda" or "cpu".
         world_size: Number of rollout ranks. If None, `generation.num_rollout_cells` sets the number of cells.
     """

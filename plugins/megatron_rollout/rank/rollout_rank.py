@@ -315,8 +315,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
             output_dir: Where `stop_profile` writes a Chrome trace. If None, start the capture range for `nsys profile
                 --capture-range=cudaProfilerApi` instead.
             activities: A subset of "CPU" and "GPU".
-            with_stack: Record Python stacks.
-            record_shapes: Record tensor shapes.
+            with_stack, record_shapes: As in `torch.profiler.profile`.
             **others: SGLang's other options, which must be unset.
 
         Raises:

@@ -102,9 +102,7 @@ class RolloutWorker(CellProcess):
     def serve_http(self, settings: FrontendSettings, *, port: int = 0) -> str:
         """Start the OpenAI and SGLang APIs on the leader, unless they are running, and return the base URL.
 
-        Args:
-            settings: Server settings. For a wildcard host, the URL contains this node's address.
-            port: A port reserved for this cell, or 0 for any free port.
+        For a wildcard host, the URL contains this node's address. `port` is reserved for this cell, or 0 for any free one.
         """
         from megatron_rollout.http.app import build_app, serve
         from megatron_rollout.http.calls import LeaderClient

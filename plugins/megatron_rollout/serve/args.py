@@ -25,7 +25,7 @@ from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, rai
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
 from megatron_rollout.flags import count, field_values, option_group
-from megatron_rollout.http.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
+from megatron_rollout.http.chat.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES, exact_problems
 from megatron_rollout.model.hf_config import read_architecture
@@ -368,7 +368,6 @@ def _kv_cache_gb(args: argparse.Namespace, architecture: Architecture, tp: int, 
 
 
 def make_settings(args: argparse.Namespace) -> FrontendSettings:
-    """Return the HTTP server's settings from the parsed command line."""
     return FrontendSettings(
         host=args.host,
         token=args.api_key or None,

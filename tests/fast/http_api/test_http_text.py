@@ -7,9 +7,9 @@ from frontend_support import byte_fallback_tokenizer, byte_level_tokenizer
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from megatron_rollout.http.chat.tools import partial_match_length
 from megatron_rollout.http.protocol import SamplingFields
 from megatron_rollout.http.tokenization import TextStream, TokenText, cut_at_stop, response_text
-from megatron_rollout.http.tools import partial_match_length
 
 TOKENIZERS = {"byte-level": byte_level_tokenizer(), "byte-fallback": byte_fallback_tokenizer()}
 BYTE_LEVEL = TOKENIZERS["byte-level"]

@@ -9,8 +9,8 @@ import openai
 import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
+from megatron_rollout.http.chat.tools import MessageReader
 from megatron_rollout.http.openai import ChatRequest, render_chat
-from megatron_rollout.http.tools import MessageReader
 from megatron_rollout.serve import args as serve_args
 
 pytestmark = pytest.mark.timeout(180)

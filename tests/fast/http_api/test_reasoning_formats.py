@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from test_tool_formats import TOOLS, WRITERS, chunkings, combine, read, seeded
 
-from megatron_rollout.http.tools import MessageReader
+from megatron_rollout.http.chat.tools import MessageReader
 
 HARMONY = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|constrain|>", "<|call|>", "<|return|>"]
 GEMMA = ["<|channel>", "<channel|>", "<|tool_call>", "<tool_call|>", '<|"|>']

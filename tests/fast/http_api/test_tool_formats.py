@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from megatron_rollout.http.chat.harmony import message_reader
-from megatron_rollout.http.tool_arguments import parameter_types
-from megatron_rollout.http.tools import TOOL_CALL_PARSERS, ends_in_reasoning
+from megatron_rollout.http.chat.tool_arguments import parameter_types
+from megatron_rollout.http.chat.tools import TOOL_CALL_PARSERS, ends_in_reasoning
 from megatron_rollout.reasoning_tags import THINK
 
 TYPES = dict(text="string", n="integer", x="number", on="boolean", tags="array", opt="object")

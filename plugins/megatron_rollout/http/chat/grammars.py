@@ -24,8 +24,8 @@ from megatron_rollout.engine.grammar.compiler import (
 )
 from megatron_rollout.http.chat.layouts import CALL_ID, PARTS, Layout, filled
 from megatron_rollout.http.chat.schemas import TYPE_NAMES, Alternative, ToolSchema, schema_of
+from megatron_rollout.http.chat.tool_arguments import OTHER_KEYS, parameter_types
 from megatron_rollout.http.chat.unquoted import LOOKS_LIKE, STARTS, constants, string_regex, without
-from megatron_rollout.http.tool_arguments import OTHER_KEYS, parameter_types
 from megatron_rollout.reasoning_tags import reasoning_tags
 
 _NUMBERS = {"integer", "number"}
@@ -162,7 +162,6 @@ class _Arguments:
         self._values: dict[frozenset[int], str] = {}
 
     def expression(self) -> str:
-        """Return the expression for all arguments."""
         objects = self._alternatives([self._schema.root], "object")
         return self._rules.add(" | ".join(self._members(one, top=True) for one in objects))
 

@@ -13,8 +13,8 @@ import re
 from typing import Any
 
 from megatron_rollout.http.chat.layouts import HARMONY_FORMAT, LAYOUTS
-from megatron_rollout.http.tool_formats import Tools, json_call
-from megatron_rollout.http.tools import MessageReader, partial_match_length
+from megatron_rollout.http.chat.tool_formats import Tools, json_call
+from megatron_rollout.http.chat.tools import MessageReader, partial_match_length
 from megatron_rollout.reasoning_tags import HARMONY, ReasoningTags
 
 _MESSAGE = "<|message|>"

@@ -58,7 +58,6 @@ class Layout:
 
     @property
     def between_calls(self) -> str:
-        """The text between two calls."""
         return self.separator if self.shared else self.block[1] + self.separator + self.block[0]
 
     @property

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 
 from megatron_rollout.http.chat.history import TEMPLATE_ERRORS, Messages, Traits, adapt_history, probe_template
 from megatron_rollout.http.chat.layouts import taught_layouts
+from megatron_rollout.http.chat.tool_arguments import escape_surrogates
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images, is_image_part
 from megatron_rollout.http.tokenization import LONG_TEXT
-from megatron_rollout.http.tool_arguments import escape_surrogates
 from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""The strict parsers of tool calls, one for each format of `chat.layouts`.
+"""The strict parsers of tool calls, one for each format of `layouts`.
 
 A parser accounts for every character of a call. Calls that are truncated, malformed, ambiguous or of an unknown tool stay
 text. transformers' response parser is not used because it ends a call at the first closing tag, even inside a value.
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from megatron_rollout.http.chat.layouts import ALIASES, CALL_ID, HARMONY_FORMAT, LAYOUTS, PARTS, Layout, filled
-from megatron_rollout.http.tool_arguments import (
+from megatron_rollout.http.chat.tool_arguments import (
     ENFORCED_JSON,
     OTHER_KEYS,
     STRICT_JSON,
@@ -93,7 +93,6 @@ class _Scanner:
         return json.dumps(value, ensure_ascii=False)
 
     def mapping(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        """Return the members of an object as a dict."""
         return self.decoder.object_pairs_hook(pairs)
 
 
@@ -328,7 +327,7 @@ def _format(layouts: Sequence[Layout]) -> ToolFormat:
     return ToolFormat(parsers[0].openers, header, parse, footer, parsers[0].raw_value_end, parsers[0].bare)
 
 
-#: The formats by SGLang's names for `--tool-call-parser`. gpt-oss's calls are messages, which `chat.harmony` reads.
+#: The formats by SGLang's names for `--tool-call-parser`. gpt-oss's calls are messages, which `harmony` reads.
 FORMATS = {name: _format(layouts) for name, layouts in LAYOUTS.items() if name != HARMONY_FORMAT}
 FORMATS |= {alias: FORMATS[name] for alias, name in ALIASES.items()}
 

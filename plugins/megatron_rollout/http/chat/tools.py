@@ -2,7 +2,7 @@
 
 Reasoning and content stream as they arrive. From the first tag that can start a tool call, the text is held back and
 parsed when the response ends, because only the rest shows whether a closing tag was part of a value. The result
-therefore does not depend on how the response was chunked. The formats are in `chat/layouts.py`.
+therefore does not depend on how the response was chunked. The formats are in `layouts`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from megatron_rollout.http.chat.layouts import HARMONY_FORMAT
-from megatron_rollout.http.tool_formats import FORMATS, ToolCall, Tools, split_calls
+from megatron_rollout.http.chat.tool_formats import FORMATS, ToolCall, Tools, split_calls
 from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 #: This parser leaves reasoning in the content, and repeats the `<think>` with which the prompt ends.
@@ -74,10 +74,7 @@ class MessageReader:
     def read(self, text: str, end: bool, *, truncated: bool = False) -> dict[str, Any]:
         """Consume the next piece of the response and return what it adds to the fields of the chat message.
 
-        Args:
-            text: The piece.
-            end: Whether it is the last one.
-            truncated: Whether the token budget or an abort ended the response, and not the model.
+        `end` marks the last piece. `truncated` says that the token budget or an abort ended the response, not the model.
         """
         self._message = {"content": ""}
         self._scan(self._pending + text, end)
@@ -163,7 +160,6 @@ def ends_in_reasoning(prompt: str, continued: str = "", tags: ReasoningTags = TH
     Args:
         prompt: The end of the prompt. Tags in earlier turns do not count.
         continued: The content of the assistant message that the model continues, if any.
-        tags: What stands around reasoning.
     """
     continued = continued.strip()
     if tags.opening in continued or tags.close in continued:
