@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend, Sample
 from megatron_rollout.http.chat.harmony import message_reader
-from megatron_rollout.http.chat.template import plain_message, render_chat, template_traits
+from megatron_rollout.http.chat.template import TemplateFields, plain_message, render_chat, template_traits
 from megatron_rollout.http.chat.tool_arguments import parameter_types
 from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.encoding import Rows
@@ -99,44 +99,19 @@ class Tool(RequestModel):
     function: Function
 
 
-class _Thinking(RequestModel):
-    """A chat's `thinking` or `reasoning` object, as various clients send it."""
-
-    type: str | None = None
-    enabled: bool | None = None
-    effort: str | None = None
-    budget: int = Field(-1, ge=-1, validation_alias=AliasChoices("budget_tokens", "max_tokens"))
-
-    @model_validator(mode="before")
-    @classmethod
-    def _from_switch(cls, data: Any) -> Any:
-        return {"enabled": data} if isinstance(data, bool) else data
-
-
-class ChatRequest(_Body, RoutingReplayFields, _SamplerFields):
+class ChatRequest(TemplateFields, _Body, RoutingReplayFields, _SamplerFields):
     """The body of `/v1/chat/completions`, with SGLang's extensions.
 
     `input_ids` replaces the rendered messages, `return_meta_info` adds SGLang's `meta_info` to each choice, and
     `separate_reasoning=false` leaves reasoning in the content.
     """
 
-    messages: list[dict[str, Any]] = Field(default_factory=list)
     max_tokens: int | None = Field(None, ge=0, validation_alias=_MAX_TOKENS)
     max_completion_tokens: int | None = Field(None, ge=0)
     logprobs: bool = False
     top_logprobs: int = Field(0, ge=0)
-    tools: list[dict[str, Any]] | None = None
-    tool_choice: Any = None
     parallel_tool_calls: bool = True
-    reasoning_effort: str | None = None
-    enable_thinking: bool | None = None
-    thinking: _Thinking = _Thinking.model_validate({})
-    reasoning: _Thinking = _Thinking.model_validate({})
-    documents: list[dict[str, Any]] | None = None
     mm_processor_kwargs: Any = None
-    add_generation_prompt: bool = True
-    continue_final_message: bool = False
-    chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
     input_ids: Any = None
     return_meta_info: bool = False
     separate_reasoning: bool = True

@@ -11,18 +11,18 @@ import logging
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from pydantic import AliasChoices, Field, model_validator
 
 from megatron_rollout.http.chat.history import TEMPLATE_ERRORS, Messages, Traits, adapt_history, probe_template
 from megatron_rollout.http.chat.layouts import taught_layouts
 from megatron_rollout.http.chat.tool_arguments import escape_surrogates
 from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import chat_images, is_image_part
+from megatron_rollout.http.protocol import RequestModel
 from megatron_rollout.http.tokenization import LONG_TEXT
 from megatron_rollout.reasoning_tags import THINK, ReasoningTags
-
-if TYPE_CHECKING:
-    from megatron_rollout.http.openai import ChatRequest
 
 logger = logging.getLogger(__name__)
 
@@ -30,8 +30,43 @@ logger = logging.getLogger(__name__)
 _DISTINCT = 32
 
 
+class _Thinking(RequestModel):
+    """A chat's `thinking` or `reasoning` object, as various clients send it."""
+
+    type: str | None = None
+    enabled: bool | None = None
+    effort: str | None = None
+    budget: int = Field(-1, ge=-1, validation_alias=AliasChoices("budget_tokens", "max_tokens"))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_switch(cls, data: Any) -> Any:
+        return {"enabled": data} if isinstance(data, bool) else data
+
+
+class TemplateFields(RequestModel):
+    """The fields of a chat request that its template reads."""
+
+    messages: list[dict[str, Any]] = Field(default_factory=list)
+    tools: list[dict[str, Any]] | None = None
+    tool_choice: Any = None
+    reasoning_effort: str | None = None
+    enable_thinking: bool | None = None
+    thinking: _Thinking = _Thinking.model_validate({})
+    reasoning: _Thinking = _Thinking.model_validate({})
+    documents: list[dict[str, Any]] | None = None
+    add_generation_prompt: bool = True
+    continue_final_message: bool = False
+    chat_template_kwargs: dict[str, Any] = Field(default_factory=dict)
+
+
 async def render_chat(
-    tokenizer: Any, body: ChatRequest, template: str | None = None, *, tags: ReasoningTags = THINK, parser: str = "auto"
+    tokenizer: Any,
+    body: TemplateFields,
+    template: str | None = None,
+    *,
+    tags: ReasoningTags = THINK,
+    parser: str = "auto",
 ) -> str:
     """Render the messages with `template` or the tokenizer's own. Raises RequestError 400 if that fails.
 
@@ -91,7 +126,7 @@ async def render_chat(
         raise bad_field("messages", f"the chat template rejected them: {error}") from error
 
 
-def template_traits(tokenizer: Any, body: ChatRequest, template: str | None) -> Traits:
+def template_traits(tokenizer: Any, body: TemplateFields, template: str | None) -> Traits:
     """Return what `template`, or the tokenizer's own, does with the history of this chat."""
     variables = _variables(body)
     switches = tuple((name, bool(variables[name])) for name in ("enable_thinking", "thinking") if name in variables)
@@ -105,7 +140,7 @@ def _warn_of_hidden_tools(template: str) -> None:
     logger.warning("the chat template does not show `tools` to the model; see --chat-template")
 
 
-def _variables(body: ChatRequest) -> dict[str, Any]:
+def _variables(body: TemplateFields) -> dict[str, Any]:
     """Return the template's variables. Clients have several ways to switch thinking, and templates two names for it."""
     variables: dict[str, Any] = {"documents": body.documents} if body.documents else {}
     effort = body.thinking.effort or body.reasoning.effort or body.reasoning_effort
