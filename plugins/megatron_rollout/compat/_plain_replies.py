@@ -25,7 +25,7 @@ def _eager[**P](build: Callable[P, dict[str, object]]) -> Callable[P, dict[str, 
     return eager
 
 
-meta_info = _eager(sglang._lazy_meta_info)
-prompt_fields = _eager(logprobs._lazy_prompt_fields)
-sampling_mask_fields = _eager(logprobs._lazy_sampling_mask_fields)
-top_p_fields = _eager(logprobs._lazy_top_p_fields)
+meta_info = _eager(sglang.lazy_meta_info)
+prompt_fields = _eager(logprobs.lazy_prompt_fields)
+sampling_mask_fields = _eager(logprobs.lazy_sampling_mask_fields)
+top_p_fields = _eager(logprobs.lazy_top_p_fields)

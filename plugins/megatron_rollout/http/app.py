@@ -44,7 +44,7 @@ def _from_arrival(handler: control.Handler) -> control.Handler:
     """Wrap a generation handler, so that aborts and the load include its call before the engine knows it."""
 
     async def counted(frontend: Frontend, request: Request) -> Response:
-        frontend._check_first_weights()
+        frontend.check_first_weights()
         with frontend.in_flight.arrival() as request.state.call:
             return await handler(frontend, request)
 

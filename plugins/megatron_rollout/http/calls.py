@@ -180,7 +180,7 @@ class Frontend:
         if status.reason:
             raise RequestError(503, f"{status.state}: {status.reason}")
 
-    def _check_first_weights(self) -> None:
+    def check_first_weights(self) -> None:
         """Raise RequestError 503 while the checkpoint's weights must not be served. Health checks ignore this."""
         if self._awaits_weights and not self.client.status().weight_version:
             raise RequestError(503, "waiting for weights: this server has had no update yet (--await-weights)")
@@ -301,7 +301,7 @@ class Frontend:
         async for sample in self._pacer.paced(samples):
             matched = sample.output.matched_stop if sample.output is not None else None
             text = partial(tokenization.response_text, self.tokens, sample.ids, matched, sample.shown)
-            long = len(sample.ids) > tokenization._LONG_RESPONSE
+            long = len(sample.ids) > tokenization.LONG_RESPONSE
             sample.text = await asyncio.wrap_future(self._decoding.submit(text)) if long else text()
         return await self.reply(reply())
 

@@ -23,7 +23,7 @@ from megatron_rollout.types import GenerationOutput, PromptScoring
 Row = Iterable[tuple[int, float | None]]
 
 
-class _SamplerFields(RequestModel):
+class SamplerFields(RequestModel):
     """The fields of `/generate` and of chats that ask for the distribution from which each token was drawn.
 
     Attributes:
@@ -48,7 +48,7 @@ class _SamplerFields(RequestModel):
         )
 
 
-class LogprobFields(_SamplerFields):
+class LogprobFields(SamplerFields):
     """The fields of `/generate` that ask for logprobs.
 
     Attributes:
@@ -109,7 +109,7 @@ def entries(row: Row, texts: TokenText | None) -> list[tuple[float | None, int, 
     return [(logprob, token, None if texts is None else texts.text(token)) for token, logprob in row]
 
 
-def _long_entries(row: Row, texts: TokenText | None) -> Rows:
+def long_entries(row: Row, texts: TokenText | None) -> Rows:
     """Like `entries`, for a pair per token of a prompt or a response."""
     return Rows((logprob, token, None if texts is None else texts.text(token)) for token, logprob in row)
 
@@ -129,7 +129,7 @@ def _chosen_rows(output: GenerationOutput, scoring: PromptScoring) -> Iterator[R
         start += len(ids)
 
 
-def _lazy_prompt_fields(
+def lazy_prompt_fields(
     output: GenerationOutput, scoring: PromptScoring, asked: LogprobFields, texts: TokenText | None
 ) -> dict[str, Any]:
     """Return the `input_*` fields. They are empty if the prompt was not scored, as after an early abort."""
@@ -141,7 +141,7 @@ def _lazy_prompt_fields(
     fields: dict[str, Any] = {"input_token_logprobs": []}
     if output.prompt_logprobs is not None:
         own = chain([None], map(json_logprob, output.prompt_logprobs[scoring.start :]))
-        fields["input_token_logprobs"] = _long_entries(
+        fields["input_token_logprobs"] = long_entries(
             zip(output.prompt_ids[scoring.start - 1 :], own, strict=True), texts
         )
     if top_k := asked.top_logprobs_num:
@@ -175,7 +175,7 @@ def _flat_table(
     }
 
 
-def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
+def packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[str, Any]:
     """Return a response's top logprobs as SGLang's flat arrays if they are asked for, and otherwise as slime's."""
     top_k = asked.top_logprobs_num
     shape = len(output.packed_top_logprobs), top_k
@@ -190,12 +190,12 @@ def _packed_top_fields(output: GenerationOutput, asked: LogprobFields) -> dict[s
     }
 
 
-def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[str, Any]:
+def final_mask_fields(output: GenerationOutput, asked: SamplerFields) -> dict[str, Any]:
     """Return the forms of the sampling mask that only a finished response has: flat, or with whole distributions."""
     whole = asked.sampling_logprobs_mode == "support"
     if not asked.return_flat_raw_sampling_mask:
         rows = Rows(array("f", row).tolist() for row in output.nucleus_distributions)
-        return _lazy_sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
+        return lazy_sampling_mask_fields(list(output.nucleus)) | {"output_token_sampling_logprobs": rows}
     logprobs = joined(output.nucleus_distributions) if whole else packed("f", output.nucleus_logprobs)
     lengths, same = (packed("i", (len(nucleus) // 4 for nucleus in output.nucleus)) for _ in range(2))
     base64 = asked.return_flat_raw_sampling_mask_b64
@@ -208,13 +208,13 @@ def _final_mask_fields(output: GenerationOutput, asked: _SamplerFields) -> dict[
     }
 
 
-def _lazy_top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
+def lazy_top_p_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in slime's format: all ids end to end, and n + 1 offsets, both as base64 of int32."""
     offsets = packed("i", accumulate((len(nucleus) // 4 for nucleus in nuclei), initial=0))
     return {"top_p_token_ids": Base64(joined(nuclei)), "top_p_token_offsets": Base64(offsets)}
 
 
-def _lazy_sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
+def lazy_sampling_mask_fields(nuclei: list[bytes]) -> dict[str, Any]:
     """Return nuclei in SGLang's format, as a list of ids per token."""
     masks = Rows(array("i", nucleus).tolist() for nucleus in nuclei)
     return {"output_token_sampling_mask": masks, "output_token_sampling_mask_length": len(nuclei)}

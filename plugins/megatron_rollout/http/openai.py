@@ -20,14 +20,14 @@ from megatron_rollout.http.chat.tools import MessageReader, ends_in_reasoning
 from megatron_rollout.http.encoding import Rows
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import chat_images
-from megatron_rollout.http.logprobs import _SamplerFields, top_rows
-from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, _ThinkingBudget, json_logprob, parse
+from megatron_rollout.http.logprobs import SamplerFields, top_rows
+from megatron_rollout.http.protocol import JSONReply, RequestModel, SamplingFields, ThinkingBudget, json_logprob, parse
 from megatron_rollout.http.sglang import (
     PromptFields,
     RoutingReplayFields,
-    _lazy_meta_info,
-    _sampler_outputs,
     check_experts,
+    lazy_meta_info,
+    sampler_outputs,
 )
 from megatron_rollout.http.structured import Constraint, ResponseFormat, StructuredOutputs
 from megatron_rollout.http.tokenization import Prompt, TokenText, is_token_ids, split_prompts
@@ -56,7 +56,7 @@ class _Body(SamplingFields):
     response_format: ResponseFormat | None = None
     structured_outputs: StructuredOutputs | None = None
     guided_choice: list[str] | None = None
-    thinking_token_budget: _ThinkingBudget = -1
+    thinking_token_budget: ThinkingBudget = -1
     add_special_tokens: bool = False
     return_token_ids: bool = True
     return_prompt_token_ids: bool = False
@@ -99,7 +99,7 @@ class Tool(RequestModel):
     function: Function
 
 
-class ChatRequest(TemplateFields, _Body, RoutingReplayFields, _SamplerFields):
+class ChatRequest(TemplateFields, _Body, RoutingReplayFields, SamplerFields):
     """The body of `/v1/chat/completions`, with SGLang's extensions.
 
     `input_ids` replaces the rendered messages, `return_meta_info` adds SGLang's `meta_info` to each choice, and
@@ -221,7 +221,7 @@ async def _answer(
         outputs = {}
         if isinstance(body, ChatRequest):
             check_experts(frontend, body, len(ids))
-            outputs = _sampler_outputs(body, body)
+            outputs = sampler_outputs(body, body)
             thinking = _starts_in_reasoning(frontend, body, ids)
             if frontend.tokens.hides_reasoning_tags:  # Either we or the client split the response at them.
                 body.skip_special_tokens = False
@@ -344,9 +344,9 @@ def _message(frontend: Frontend, body: ChatRequest, sample: Sample, reader: Mess
             return_text_in_logprobs=True,
             top_logprobs_num=body.top_logprobs,
             require_reasoning=bool(message.get("reasoning_content")),
-            **body.model_dump(include={*RoutingReplayFields.model_fields, *_SamplerFields.model_fields}),
+            **body.model_dump(include={*RoutingReplayFields.model_fields, *SamplerFields.model_fields}),
         )
-        choice["meta_info"] = _lazy_meta_info(frontend, sample, asked)
+        choice["meta_info"] = lazy_meta_info(frontend, sample, asked)
     return choice
 
 

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.encoding import Base64, packed
-from megatron_rollout.http.logprobs import _lazy_top_p_fields
+from megatron_rollout.http.logprobs import lazy_top_p_fields
 from megatron_rollout.http.protocol import RequestModel
 from megatron_rollout.http.sglang import version_name
 from megatron_rollout.types import TokenDelta
@@ -41,4 +41,4 @@ def _entry(arrival: int, start: int, delta: TokenDelta) -> dict[str, Any]:
         "logprobs": Base64(packed("d", delta.nucleus_logprobs or delta.logprobs)),
         "weight_version": version_name(delta.weight_versions[-1][1] if delta.weight_versions else None),
     }
-    return entry | _lazy_top_p_fields(list(delta.nucleus)) if delta.nucleus else entry
+    return entry | lazy_top_p_fields(list(delta.nucleus)) if delta.nucleus else entry

@@ -129,9 +129,9 @@ def _token_id_keys(value: Any) -> Any:
 
 
 #: A JSON schema, as an object or as text.
-_Schema = Annotated[str | None, BeforeValidator(_schema_text)]
+SchemaText = Annotated[str | None, BeforeValidator(_schema_text)]
 #: The most tokens of reasoning, under vLLM's and SGLang's name. -1 means no limit.
-_ThinkingBudget = Annotated[
+ThinkingBudget = Annotated[
     int, Field(ge=-1, validation_alias=AliasChoices("thinking_token_budget", "max_thinking_tokens"))
 ]
 #: One value or a list. Stop strings are limited in length because they are searched after every token.
@@ -161,7 +161,7 @@ class SamplingFields(RequestModel):
     include_stop_str_in_output: bool = False
     min_p: float = 0.0
     logit_bias: Annotated[dict[int, float], BeforeValidator(_token_id_keys)] = Field(default_factory=dict)
-    json_schema: _Schema = Field(None, validation_alias=AliasChoices("json_schema", "guided_json"))
+    json_schema: SchemaText = Field(None, validation_alias=AliasChoices("json_schema", "guided_json"))
     regex: str | None = Field(None, validation_alias=AliasChoices("regex", "guided_regex"))
     grammar: str | None = Field(None, validation_alias=AliasChoices("ebnf", "grammar", "guided_grammar"))
 

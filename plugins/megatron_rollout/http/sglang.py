@@ -17,17 +17,17 @@ from megatron_rollout.http.errors import RequestError, bad_field, short_repr
 from megatron_rollout.http.images import images_per_prompt
 from megatron_rollout.http.logprobs import (
     LogprobFields,
-    _final_mask_fields,
-    _lazy_prompt_fields,
-    _lazy_sampling_mask_fields,
-    _lazy_top_p_fields,
-    _long_entries,
-    _packed_top_fields,
-    _SamplerFields,
+    SamplerFields,
     entries,
+    final_mask_fields,
+    lazy_prompt_fields,
+    lazy_sampling_mask_fields,
+    lazy_top_p_fields,
+    long_entries,
+    packed_top_fields,
     prompt_scoring,
 )
-from megatron_rollout.http.protocol import RequestModel, SamplingFields, _ThinkingBudget, parse
+from megatron_rollout.http.protocol import RequestModel, SamplingFields, ThinkingBudget, parse
 from megatron_rollout.http.structured import Constraint
 from megatron_rollout.http.tokenization import Prompt, split_prompts
 from megatron_rollout.types import GREEDY_BELOW, DraftCounts, GenerationOutput
@@ -82,7 +82,7 @@ class PromptFields(RoutingReplayFields, LogprobFields):
     sampling_params: SGLangSampling = Field(default_factory=lambda: SGLangSampling.model_validate({}))
     return_prompt_token_ids: bool = False
     require_reasoning: bool = False
-    thinking_token_budget: _ThinkingBudget = -1
+    thinking_token_budget: ThinkingBudget = -1
 
 
 class GenerateRequest(RequestModel):
@@ -166,7 +166,7 @@ def _wants_top_p_ids(frontend: Frontend, asked: PromptFields) -> bool:
     return frontend.settings.return_top_p_token_ids and asked.return_logprob and params.top_p < 1
 
 
-def _sampler_outputs(asked: _SamplerFields, params: SamplingFields, top_p_ids: bool = False) -> dict[str, bool]:
+def sampler_outputs(asked: SamplerFields, params: SamplingFields, top_p_ids: bool = False) -> dict[str, bool]:
     """Return what the engine must record. Raises RequestError 400 if each nucleus would be the whole vocabulary."""
     wanted = {
         "return_top_p_token_ids": top_p_ids,
@@ -186,11 +186,11 @@ def _sampler_outputs(asked: _SamplerFields, params: SamplingFields, top_p_ids: b
 
 
 def _generate_outputs(frontend: Frontend, asked: PromptFields) -> dict[str, Any]:
-    """Like `_sampler_outputs`, with what slime asks for in `custom_params` or by a server option."""
+    """Like `sampler_outputs`, with what slime asks for in `custom_params` or by a server option."""
     params = asked.sampling_params
     top_p_ids = _wants_top_p_ids(frontend, asked)
     centering = frontend.settings.score_centering
-    outputs = _sampler_outputs(asked, params, top_p_ids)
+    outputs = sampler_outputs(asked, params, top_p_ids)
     outputs["return_nucleus_distribution"] |= top_p_ids and (centering or params.custom_params.return_top_p_log_probs)
     outputs["pack_top_logprobs"] |= centering and not asked.return_text_in_logprobs
     return outputs
@@ -246,11 +246,11 @@ def _per_prompt(body: dict[str, Any], count: int) -> Iterator[dict[str, Any]]:
 
 
 def _reply(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
-    reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": _lazy_meta_info(frontend, sample, asked)}
+    reply = {"text": sample.text, "output_ids": sample.ids, "meta_info": lazy_meta_info(frontend, sample, asked)}
     return reply | {"prompt_token_ids": sample.request.prompt_ids} if asked.return_prompt_token_ids else reply
 
 
-def _lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
+def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> dict[str, Any]:
     """Build the `meta_info` of a running or finished sample.
 
     `weight_version` is that of the last token. `routed_experts` is base64 of int32 [prompt + output - 1 -
@@ -311,26 +311,26 @@ def _logprob_fields(frontend: Frontend, sample: Sample, asked: PromptFields) -> 
     sampling = sample.request.sampling
     logprobs: Iterable[float | None] = sample.logprobs
     if _wants_top_p_ids(frontend, asked):
-        fields |= _lazy_top_p_fields(sample.nuclei)
+        fields |= lazy_top_p_fields(sample.nuclei)
         logprobs = sample.nucleus_logprobs  # slime's trainer renormalizes over the nucleus too.
         if output is not None and sampling.return_nucleus_distribution:
             fields["top_p_log_probs"] = Base64(joined(output.nucleus_distributions))
     if asked.return_flat_raw_sampling_mask or asked.sampling_logprobs_mode == "support":
-        fields |= {} if output is None else _final_mask_fields(output, asked)
+        fields |= {} if output is None else final_mask_fields(output, asked)
     elif asked.return_sampling_mask or asked.sampling_logprobs_mode:
-        fields |= _lazy_sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
+        fields |= lazy_sampling_mask_fields(sample.nuclei) if asked.return_sampling_mask else {}
         fields["output_token_sampling_logprobs"] = sample.nucleus_logprobs
     if not asked.return_logprob:
         return fields
     texts = frontend.tokens if asked.return_text_in_logprobs else None
-    fields["output_token_logprobs"] = _long_entries(zip(sample.ids, logprobs, strict=True), texts)
+    fields["output_token_logprobs"] = long_entries(zip(sample.ids, logprobs, strict=True), texts)
     fields["output_token_logprobs_length"] = len(sample.ids)
     if asked.top_logprobs_num and sampling.pack_top_logprobs:
-        fields |= {} if output is None else _packed_top_fields(output, asked)
+        fields |= {} if output is None else packed_top_fields(output, asked)
     elif asked.top_logprobs_num:
         fields["output_top_logprobs"] = Rows(entries(top, texts) for top in sample.tops)
     if output is not None:
-        fields |= _lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
+        fields |= lazy_prompt_fields(output, sampling.prompt_scoring, asked, texts)
     return fields
 
 

@@ -15,7 +15,7 @@ from megatron_rollout.http.calls import Frontend
 from megatron_rollout.http.chat.grammars import tool_grammar
 from megatron_rollout.http.chat.layouts import HARMONY_FORMAT, taught_layouts
 from megatron_rollout.http.errors import bad_field, short_repr
-from megatron_rollout.http.protocol import RequestModel, SamplingFields, _Schema
+from megatron_rollout.http.protocol import RequestModel, SamplingFields, SchemaText
 from megatron_rollout.reasoning_tags import HARMONY
 from megatron_rollout.types import SamplingParams
 
@@ -27,7 +27,7 @@ _KINDS = ("json_schema", "regex", "grammar")
 class NamedSchema(RequestModel):
     """OpenAI's `response_format.json_schema`. The schema is enforced whatever `strict` says."""
 
-    text: _Schema = Field("{}", alias="schema")
+    text: SchemaText = Field("{}", alias="schema")
 
 
 class ResponseFormat(RequestModel):
@@ -35,7 +35,7 @@ class ResponseFormat(RequestModel):
 
     type: Literal["text", "json_object", "json_schema"] = "text"
     json_schema: NamedSchema | None = None
-    text: _Schema = Field(None, alias="schema")
+    text: SchemaText = Field(None, alias="schema")
 
 
 class StructuredOutputs(RequestModel):
@@ -43,7 +43,7 @@ class StructuredOutputs(RequestModel):
 
     model_config = ConfigDict(extra="forbid")
 
-    json_schema: _Schema = Field(None, alias="json")
+    json_schema: SchemaText = Field(None, alias="json")
     json_object: bool = False
     regex: str | None = None
     grammar: str | None = None

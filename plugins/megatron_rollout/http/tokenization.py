@@ -20,7 +20,7 @@ from megatron_rollout.types import ContextOverflow
 #: Texts with more characters are tokenized in a thread, so that they do not block the event loop.
 LONG_TEXT = 16384
 #: Responses with more tokens are decoded in a thread.
-_LONG_RESPONSE = 1024
+LONG_RESPONSE = 1024
 #: An upper estimate, used to size the prefix by which an overlong text is detected.
 _CHARACTERS_PER_TOKEN = 8
 _REPLACEMENT = "\ufffd"
@@ -59,7 +59,7 @@ class TokenText:
         if self.tokenizer is None or not ids:
             return ""
         backend = getattr(self.tokenizer, "backend_tokenizer", None)
-        if backend is not None and len(ids) > _LONG_RESPONSE:  # Unlike `decode`, this releases the GIL.
+        if backend is not None and len(ids) > LONG_RESPONSE:  # Unlike `decode`, this releases the GIL.
             return backend.decode_batch([list(ids)], skip_special_tokens=skip_special_tokens)[0]
         if backend is not None:  # Skips transformers' wrapper, which is slower than the decoding.
             return backend.decode(list(ids), skip_special_tokens=skip_special_tokens)

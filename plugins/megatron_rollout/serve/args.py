@@ -25,13 +25,13 @@ from megatron_rollout.config import ENGINE_FLAGS, ConfigError, EngineConfig, rai
 from megatron_rollout.distributed.ports import TOKEN_VARIABLE, FrontendSettings
 from megatron_rollout.engine.cache.cache_size import cache_size, default_max_requests
 from megatron_rollout.flags import count, field_values, option_group
-from megatron_rollout.http.chat.tools import _INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
+from megatron_rollout.http.chat.tools import INLINE_PARSER, REASONING_PARSERS, TOOL_CALL_PARSERS
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.exact.coverage import SLICES, exact_problems
 from megatron_rollout.model.hf_config import read_architecture
 from megatron_rollout.model.hub import is_hub_name, local_checkpoint
 from megatron_rollout.serve import attention_dp
-from megatron_rollout.serve.ignored_flags import _OTHER_NAMES, DIFFERENCES, HARMLESS
+from megatron_rollout.serve.ignored_flags import DIFFERENCES, HARMLESS, OTHER_NAMES
 from megatron_rollout.serve.memory import describe, room_for_cache, with_draft_layer
 from megatron_rollout.serve.slowdowns import Server, slowdowns
 from megatron_rollout.serve.speculation_flags import add_speculation_flags, speculation_settings
@@ -201,7 +201,7 @@ def _remedy(name: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(name, names, n=1, cutoff=0.87) or [
         one for one in names if sorted(one) == sorted(name)
     ]
-    meant = _OTHER_NAMES.get(name) or next(iter(close), None)
+    meant = OTHER_NAMES.get(name) or next(iter(close), None)
     if not meant and name.startswith("rollout-"):  # A newer launcher may have passed it.
         return f"leave it out, or upgrade this server from {__version__}"
     return f"did you mean --{meant}?" if meant else "leave it out"
@@ -380,6 +380,6 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         served_model_name=args.served_model_name,
         await_weights=getattr(args, "await_weights", False),
         separate_reasoning=args.reasoning_parser is not None,
-        inline_reasoning=args.reasoning_parser == _INLINE_PARSER,
+        inline_reasoning=args.reasoning_parser == INLINE_PARSER,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,
     )

@@ -72,7 +72,7 @@ DIFFERENCES = {
 }
 
 #: Our names for common flags of vLLM.
-_OTHER_NAMES = {
+OTHER_NAMES = {
     "max-model-len": "context-length",
     "gpu-memory-utilization": "mem-fraction-static",
     "max-num-seqs": "max-running-requests",

@@ -63,7 +63,7 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     return max(stages)
 
 
-def _layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
+def dividing_layouts(architecture: Architecture) -> Iterator[tuple[int, int]]:
     """Yield the (TP, PP) that divide the model, with the fewest GPUs first."""
     for tp, pp in _LAYOUTS:
         try:
@@ -88,7 +88,7 @@ def room_for_cache(
         f"less than the KV cache of {needed / 2**30:g} GB (--rollout-kv-cache-gb)" if needed else "none for a KV cache"
     )
     remedy = "allow more memory or use a smaller cache"
-    for ranks, stages in _layouts(architecture) if architecture.attention_dp == 1 else ():
+    for ranks, stages in dividing_layouts(architecture) if architecture.attention_dp == 1 else ():
         cache = needed or kv_bytes_per_sample(architecture, architecture.max_positions, tp=ranks, pp=stages)
         if weight_bytes(architecture, ranks, stages) + cache < budget:
             remedy = f"--tp-size {ranks} --pp-size {stages} would fit"

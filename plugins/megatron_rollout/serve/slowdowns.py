@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.serve.memory import _layouts, weight_bytes
+from megatron_rollout.serve.memory import dividing_layouts, weight_bytes
 
 #: A suggested layout leaves at least the rest of the memory budget to the KV cache.
 _MOST_FOR_WEIGHTS = 0.8
@@ -75,7 +75,7 @@ def _kv_copies(architecture: Architecture, tp: int) -> float:
 
 
 def _smaller_layout(server: Server, least_gpus: int) -> str:
-    for tp, pp in _layouts(server.architecture):
+    for tp, pp in dividing_layouts(server.architecture):
         fits = weight_bytes(server.architecture, tp, pp) <= _MOST_FOR_WEIGHTS * server.budget
         if fits and tp <= server.gpus_per_node and tp * pp >= least_gpus:
             if (tp, pp) == (server.tp, server.pp) or tp * pp > server.tp * server.pp:

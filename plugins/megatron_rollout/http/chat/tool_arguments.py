@@ -68,7 +68,7 @@ def typed_value(text: str, schema: Any, *, decoder: json.JSONDecoder = STRICT_JS
         return text
     readers: list[Callable[[str], Any]] = [partial(_read_json, decoder=decoder)]
     if types and "string" not in types:  # "007" is a number only where it cannot be a string.
-        readers.append(_read_leniently)
+        readers.append(read_leniently)
     for read in readers:
         try:
             value = read(text.strip())
@@ -84,7 +84,7 @@ def _read_json(text: str, decoder: json.JSONDecoder) -> Any:
     return _CONSTANTS[text.lower()] if text in ("True", "False", "None") else decoder.decode(text)
 
 
-def _read_leniently(text: str) -> Any:
+def read_leniently(text: str) -> Any:
     """Read a constant in any case, a number in any notation, or a Python list or dict."""
     if text.lower() in _CONSTANTS:
         return _CONSTANTS[text.lower()]
@@ -94,7 +94,7 @@ def _read_leniently(text: str) -> Any:
         return STRICT_JSON.decode(json.dumps(ast.literal_eval(text)))
 
 
-def _quoted_string(text: str) -> str:
+def quoted_string(text: str) -> str:
     """Read a string in quotes, with JSON's escapes or else Python's. Raises ValueError if it is neither."""
     try:
         return json.loads(text, strict=False)

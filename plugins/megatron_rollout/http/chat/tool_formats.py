@@ -20,9 +20,9 @@ from megatron_rollout.http.chat.tool_arguments import (
     ENFORCED_JSON,
     OTHER_KEYS,
     STRICT_JSON,
-    _quoted_string,
-    _read_leniently,
     escape_surrogates,
+    quoted_string,
+    read_leniently,
     typed_value,
     unique_keys,
 )
@@ -204,7 +204,7 @@ class _Parser:
         """Read a call that is a JSON object, and return its name, arguments and id."""
 
         def field(scanner: _Scanner) -> tuple[str, str]:
-            return _quoted_string(scanner.expect(rf"({_STRING})\s*:")[1]), scanner.json_text()
+            return quoted_string(scanner.expect(rf"({_STRING})\s*:")[1]), scanner.json_text()
 
         scanner.expect(r"\{")
         fields = unique_keys(scanner.items(field, r"\}"))
@@ -282,7 +282,7 @@ class _Parser:
         if self._layout.quote != '"' and scanner.accept(quote := re.escape(self._layout.quote)):
             return scanner.until(quote)
         if string := scanner.accept(f"({_STRING})"):
-            return _quoted_string(string[1])
+            return quoted_string(string[1])
         if scanner.accept(r"\["):
             return scanner.items(self._literal, r"\]")
         if scanner.accept(r"\{"):
@@ -290,7 +290,7 @@ class _Parser:
         word = scanner.expect(r"([\w.+-]+)")[1]
         with contextlib.suppress(ValueError):
             return scanner.decoder.decode(word)
-        return _read_leniently(word)
+        return read_leniently(word)
 
 
 @dataclass(frozen=True)

@@ -17,11 +17,11 @@ from megatron_rollout.http.chat.tool_formats import FORMATS, ToolCall, Tools, sp
 from megatron_rollout.reasoning_tags import THINK, ReasoningTags
 
 #: This parser leaves reasoning in the content, and repeats the `<think>` with which the prompt ends.
-_INLINE_PARSER = "minimax-append-think"
+INLINE_PARSER = "minimax-append-think"
 #: SGLang's values for `--tool-call-parser` and `--reasoning-parser`, and vLLM's for OLMo 3.
 TOOL_CALL_PARSERS = tuple(sorted((*FORMATS, HARMONY_FORMAT)))
 REASONING_PARSERS = (
-    "deepseek-r1", "deepseek-v3", "gemma4", "glm45", HARMONY_FORMAT, "kimi_k2", "minimax", _INLINE_PARSER, "mistral",
+    "deepseek-r1", "deepseek-v3", "gemma4", "glm45", HARMONY_FORMAT, "kimi_k2", "minimax", INLINE_PARSER, "mistral",
     "olmo3", "qwen3", "qwen3-thinking",
 )  # fmt: skip
 
