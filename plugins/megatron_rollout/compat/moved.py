@@ -137,9 +137,11 @@ NAMES = moved_names(
     refit.tensors -> refit.buckets: BUCKET_BYTES cut=make_buckets flatten take unflatten
     refit.tensors -> refit.checksums: combined hf_checksums tensor_checksum
     refit.tensors -> refit.tensors: dequantised_all=dequantize_all
-    serve -> serve.supervisor: CellEnded Rank run_cell run_rank wait_at_gate
+    serve -> serve.supervisor: CellEnded Rank run_cell wait_at_gate
+    serve -> serve.rank_process: run_rank
     serve -> serve.args: HARMLESS layout make_settings make_spec model_problems option_problems parse parser
     serve -> serve.cli: main
+    serve.supervisor -> serve.rank_process: run_rank
     """,
 )
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-import hashlib
 import logging
 import time
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -21,10 +20,10 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from megatron_rollout.compat._adapters import adapted
+from megatron_rollout.compat._adapters import adapted, old_members
 from megatron_rollout.compat._adapters import config as _old
 from megatron_rollout.distributed.ports import FrontendSettings
-from megatron_rollout.http import errors, protocol, tokenization
+from megatron_rollout.http import protocol, tokenization
 from megatron_rollout.http.encoding import Pacer
 from megatron_rollout.http.errors import RequestError, bad_field
 from megatron_rollout.http.images import ImageLoader
@@ -33,6 +32,7 @@ from megatron_rollout.http.inbox import Inbox
 from megatron_rollout.http.leader import LeaderClient
 from megatron_rollout.http.protocol import json_logprob
 from megatron_rollout.model.hub import model_name
+from megatron_rollout.seeds import derive_seed
 from megatron_rollout.types import (
     FIELDS_PROBE,
     ContextOverflow,
@@ -133,12 +133,10 @@ class Sample:
 
 def choice_seed(seed: int | None, index: int) -> int | None:
     """Derive the seed of a call's `index`-th sample, the same on every cell. The first uses `seed` itself."""
-    if seed is None or index == 0:
-        return seed
-    digest = hashlib.blake2b(f"{seed}/{index}".encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "big") >> 1
+    return seed if seed is None or index == 0 else derive_seed(seed, index)
 
 
+@old_members("handlers:_FrontendMembers", "check_adapter")
 class Frontend:
     """The state that the handlers of one app share: the engine client, the limits and the calls in flight."""
 
@@ -185,17 +183,6 @@ class Frontend:
         if self._awaits_weights and not self.client.status().weight_version:
             raise RequestError(503, "waiting for weights: this server has had no update yet (--await-weights)")
         self._awaits_weights = False
-
-    def check_adapter(self, wanted: Any) -> None:
-        """Raise RequestError 400 unless `lora_path` names the adapter that is loaded now, for every prompt.
-
-        Generation routes do not call this. The adapter can change while a call waits, so the step loop checks it.
-        """
-        there = self.client.status().adapter
-        if any((name or "") != there for name in (wanted if isinstance(wanted, list) else [wanted])):
-            raise bad_field(
-                "lora_path", f"this cell generates with {there or 'no adapter'}, not with {errors.short_repr(wanted)}"
-            )
 
     def version_of(self, sample: Sample) -> int | None:
         """Return the weight version of the last token, or the cell's if nothing was generated."""
@@ -250,11 +237,9 @@ class Frontend:
         shown: protocol.SamplingFields,
         limit: int | None,
         *,
-        top_logprobs: int,
         prompt_logprobs: bool,
         own_seed: bool = False,
         scoring: PromptScoring | None = None,
-        return_nucleus: bool = False,
         images: tuple[PromptImage, ...] = (),
         **others: Any,
     ) -> None:
@@ -264,7 +249,7 @@ class Frontend:
             name: The request id, or its prefix if there are several samples.
             limit: The token budget, or None for as many tokens as fit. It is capped by the context length, but a prompt
                 that fills the context still gets one token.
-            top_logprobs, prompt_logprobs, scoring, return_nucleus: The extra outputs. See `SamplingParams`.
+            prompt_logprobs, scoring: Whether and how to score the prompt.
             own_seed: Derive the seeds from this prompt's seed alone, instead of numbering them across the call.
             **others: Further fields of `SamplingParams`.
 
@@ -278,9 +263,7 @@ class Frontend:
         common = {
             **shown.model_dump(include=_SAMPLING),
             "max_new_tokens": min(limit, room),
-            "top_logprobs": top_logprobs,
             "prompt_logprobs": prompt_logprobs,
-            "return_nucleus": return_nucleus,
             **others,
         }
         if prompt_logprobs:

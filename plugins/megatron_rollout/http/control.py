@@ -73,10 +73,7 @@ def _checkpoint_facts(checkpoint: str) -> dict[str, Any]:
 
 
 def _server_facts(frontend: Frontend) -> dict[str, Any]:
-    from megatron_rollout.device import (
-        nccl_backend,
-        nccl_version,
-    )  # Imported late so that this module loads without torch.
+    from megatron_rollout import device  # Imported late so that this module loads without torch.
 
     status, spec = frontend.client.status(), frontend.client.spec
     speculation = {"avg_spec_accept_length": status.drafts.tokens_per_step} if spec.engine.draft_tokens else {}
@@ -109,8 +106,8 @@ def _server_facts(frontend: Frontend) -> dict[str, Any]:
         "internal_states": [{**_load(frontend), **speculation, "world_size": spec.tp * spec.pp}],
         "backend": "megatron",
         "plugin_version": __version__,
-        "nccl_version": nccl_version(),
-        "nccl_backend": nccl_backend(),
+        "nccl_version": device.nccl_version(),
+        "nccl_backend": device.nccl_backend(),
         "true_on_policy": frontend.client.fingerprint if spec.engine.true_on_policy else None,
     }
 

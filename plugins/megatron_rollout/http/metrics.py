@@ -96,22 +96,18 @@ class Metrics(Collector):
         yield from self._sglang_series(status)
 
     def _sglang_series(self, status: EngineStatus) -> Iterator[Metric]:
-        frontend, now, (then, tokens) = self._frontend, time.monotonic(), self._scraped
+        frontend, now = self._frontend, time.monotonic()
+        then, tokens = self._scraped
         if now - then >= _THROUGHPUT_S:
-            self._scraped, self._throughput = (
-                (now, status.sampled_tokens),
-                (status.sampled_tokens - tokens) / (now - then),
-            )
+            self._throughput = (status.sampled_tokens - tokens) / (now - then)
+            self._scraped = now, status.sampled_tokens
+        hit_rate = self._cached_tokens / max(1, self._prompt_tokens)
         for name, text, value in (
             ("num_running_reqs", "Samples in the engine's batch", status.running_requests),
             ("num_queue_reqs", "Samples queued", status.waiting_requests + frontend.in_flight.arriving),
             ("gen_throughput", "Tokens sampled per second since the last scrape", self._throughput),
             ("token_usage", "Share of the KV cache in use", status.kv_usage),
-            (
-                "cache_hit_rate",
-                "Share of all prompt tokens that were cached",
-                self._cached_tokens / max(1, self._prompt_tokens),
-            ),
+            ("cache_hit_rate", "Share of all prompt tokens that were cached", hit_rate),
         ):
             yield GaugeMetricFamily(f"sglang:{name}", text, value=float(value))
         for name, text, value in (

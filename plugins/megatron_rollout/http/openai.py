@@ -263,20 +263,16 @@ async def _answer(
 
 def _starts_in_reasoning(frontend: Frontend, body: ChatRequest, ids: list[int]) -> bool | None:
     """Return whether the prompt ends inside reasoning, or None if reasoning stays in the content."""
-    # gpt-oss's messages make no sense as one text.
-    if (
-        not (body.separate_reasoning and frontend.settings.separate_reasoning)
-        and frontend.tokens.reasoning is not HARMONY
-    ):
+    tokens = frontend.tokens
+    is_separate = body.separate_reasoning and frontend.settings.separate_reasoning
+    if not is_separate and tokens.reasoning is not HARMONY:  # gpt-oss's messages make no sense as one text.
         return None
-    if body.input_ids and frontend.tokens.ends_in_thought(ids):
+    if body.input_ids and tokens.ends_in_thought(ids):
         return True
     continues = body.continue_final_message and body.messages
     continued = plain_message(body.messages[-1], "messages")["content"] if continues else ""
     tail = ids[-(len(continued.encode()) + 16) :]  # A token has at least one byte.
-    return ends_in_reasoning(
-        frontend.tokens.decode(tail, skip_special_tokens=False), continued, frontend.tokens.reasoning
-    )
+    return ends_in_reasoning(tokens.decode(tail, skip_special_tokens=False), continued, tokens.reasoning)
 
 
 def _reader(

@@ -270,26 +270,27 @@ def lazy_meta_info(frontend: Frontend, sample: Sample, asked: PromptFields) -> d
         "dp_rank": None,
         "weight_version": version_name(frontend.version_of(sample)),
     }
-    if output is not None:
-        spans = pairwise([*output.weight_versions, (len(output.output_ids), None)])
-        meta["weight_versions"] = [
-            {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
-        ]
-        meta |= {"e2e_latency": sample.latency_s, "queue_time": output.queue_s}
-        meta["first_token_latency"] = sample.latency_s - output.decode_s
-        if len(sample.ids) > 1 and output.decode_s:
-            meta["decode_throughput"] = (len(sample.ids) - 1) / output.decode_s
-    if output is not None and output.cache_version is not None:
+    if output is None:
+        return meta | _logprob_fields(frontend, sample, asked)
+    spans = pairwise([*output.weight_versions, (len(output.output_ids), None)])
+    meta["weight_versions"] = [
+        {"version": version_name(version), "start": start, "end": end} for (start, version), (end, _) in spans
+    ]
+    meta |= {"e2e_latency": sample.latency_s, "queue_time": output.queue_s}
+    meta["first_token_latency"] = sample.latency_s - output.decode_s
+    if len(sample.ids) > 1 and output.decode_s:
+        meta["decode_throughput"] = (len(sample.ids) - 1) / output.decode_s
+    if output.cache_version is not None:
         meta["cache_weight_version"] = version_name(output.cache_version)
-    if output is not None and output.routed_experts is not None and asked.return_routed_experts is not False:
+    if output.routed_experts is not None and asked.return_routed_experts is not False:
         row = len(output.routed_experts) // (len(prompt_ids) + len(output.output_ids) - 1)
         meta["routed_experts"] = Base64(sliced(output.routed_experts, asked.routed_experts_start_len * row))
         if asked.routed_experts_start_len:
             meta["routed_experts_start_len"] = asked.routed_experts_start_len
-    if output is not None and output.indexer_topk is not None and asked.return_indexer_topk is not False:
+    if output.indexer_topk is not None and asked.return_indexer_topk is not False:
         meta["indexer_topk"] = Base64(sliced(output.indexer_topk, 0))
         meta["indexer_topk_num_layers"] = frontend.client.architecture.num_layers
-    if output is not None and output.drafts.steps:
+    if output.drafts.steps:
         meta |= _speculation_fields(output.drafts, len(sample.ids))
     return meta | _logprob_fields(frontend, sample, asked)
 

@@ -22,6 +22,7 @@ from megatron_rollout.types import SamplingParams
 #: A slow grammar must not hold up the threads that tokenize long prompts.
 _COMPILERS = ThreadPoolExecutor(4, "grammars")
 _KINDS = ("json_schema", "regex", "grammar")
+_ANY_OBJECT = '{"type": "object"}'
 
 
 class NamedSchema(RequestModel):
@@ -73,9 +74,7 @@ class Constraint:
         if structured is not None:
             found += [("structured_outputs", kind, getattr(structured, kind)) for kind in _KINDS]
             found.append(("structured_outputs", "grammar", _one_of(structured.choice)))
-            found.append(
-                ("structured_outputs", "json_schema", '{"type": "object"}' if structured.json_object else None)
-            )
+            found.append(("structured_outputs", "json_schema", _ANY_OBJECT if structured.json_object else None))
         if response_format is not None:
             found.append(("response_format", "json_schema", _schema_of(response_format)))
         given = [entry for entry in found if entry[2]]
@@ -144,7 +143,7 @@ def _schema_of(response_format: ResponseFormat) -> str | None:
     if response_format.type != "text" and response_format.text and not response_format.json_schema:
         return response_format.text
     if response_format.type != "json_schema":
-        return '{"type": "object"}' if response_format.type == "json_object" else None
+        return _ANY_OBJECT if response_format.type == "json_object" else None
     if response_format.json_schema is None:
         raise bad_field("response_format", "the type json_schema needs the field json_schema")
     return response_format.json_schema.text

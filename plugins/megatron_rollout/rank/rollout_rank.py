@@ -149,8 +149,7 @@ class RolloutRank(SGLangUpdates, PeerCopy):
         """Return what the exact kernels give for a fixed batch. Raise RuntimeError if another process disagrees."""
         from megatron_rollout.model.exact.probe import fingerprint
 
-        found: list[Any] = [None] * self.cell_group.size()
-        dist.all_gather_object(found, fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
+        found = from_all_ranks(fingerprint(self.architecture, self.model.config.params_dtype), self.cell_group)
         for rank, theirs in enumerate(found):
             require_same_bits("the server's rank 0", found[0], f"its rank {rank}", theirs)
         compare_in_job("a rollout server", found[0])

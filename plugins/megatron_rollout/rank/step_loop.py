@@ -28,6 +28,7 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.device import device, enter_thread
+from megatron_rollout.distributed.parallel import from_all_ranks
 from megatron_rollout.rank.prefill_log import PrefillLog
 from megatron_rollout.threads import take_all
 from megatron_rollout.tracing import add_span, span
@@ -284,8 +285,7 @@ class StepLoop(threading.Thread):
         mine = None
         if error is not None and not isinstance(error, OtherRankFailed):
             mine = f"{type(error).__name__}: {error}", isinstance(error, ValueError)
-        everyone: list[tuple[str, bool] | None] = [None] * self.group.size()
-        dist.all_gather_object(everyone, mine, group=self.group)
+        everyone = from_all_ranks(mine, self.group)
         causes = {rank: found for rank, found in enumerate(everyone) if found is not None}
         if mine is not None or not causes:
             return error

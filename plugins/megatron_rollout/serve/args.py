@@ -150,8 +150,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     if not is_hub_name(args.model_path):
         sizes = args.tp_size, args.pp_size, args.context_length
         problems += model_problems(args.model_path, *sizes, exact=args.true_on_policy)
-    if problems:
-        raise ConfigError(problems)
+    raise_if(problems)
     _settle_layout(args, read_architecture(args.model_path))
     return args
 
@@ -198,9 +197,8 @@ def option_problems(options: Mapping[str, Any]) -> list[str]:
 def _remedy(name: str, known: Iterable[str]) -> str:
     """Suggest the flag that was probably meant."""
     names = [flag.removeprefix("--") for flag in known]
-    close = difflib.get_close_matches(name, names, n=1, cutoff=0.87) or [
-        one for one in names if sorted(one) == sorted(name)
-    ]
+    close = difflib.get_close_matches(name, names, n=1, cutoff=0.87)
+    close += [one for one in names if sorted(one) == sorted(name)]
     meant = OTHER_NAMES.get(name) or next(iter(close), None)
     if not meant and name.startswith("rollout-"):  # A newer launcher may have passed it.
         return f"leave it out, or upgrade this server from {__version__}"
@@ -286,11 +284,11 @@ def _spec(args: argparse.Namespace, architecture: Architecture, groups: int) -> 
     engine = EngineConfig.for_device("cuda" if device.on_gpu() else "cpu", **settings)
     if args.max_running_requests is None and device.on_gpu():
         engine = replace(engine, max_requests=default_max_requests(architecture, engine, tp=tp, pp=pp))
-    if cap := attention_dp.requests_per_group(vars(args).get("max_running_requests_cap"), groups):
+    if cap := attention_dp.requests_per_group(args.max_running_requests_cap, groups):
         engine = replace(engine, max_requests=min(cap, engine.max_requests))
     engine = engine.with_chunk_size(attention_dp.tokens_per_group(args.chunked_prefill_size, groups))
     engine = replace(engine, max_requests=_max_requests(engine, architecture, tp, pp))
-    if limit := vars(args).get("max_total_tokens"):
+    if limit := args.max_total_tokens:
         engine = _with_cache_of(limit, engine, architecture, tp, pp)
     if device.on_gpu():
         total, cache = device.total_memory(), engine.buffer_size_gb * 2**30
@@ -378,7 +376,7 @@ def make_settings(args: argparse.Namespace) -> FrontendSettings:
         scale_prompt_logprobs=args.scale_prompt_logprobs,
         score_centering=args.enable_score_centering,
         served_model_name=args.served_model_name,
-        await_weights=getattr(args, "await_weights", False),
+        await_weights=args.await_weights,
         separate_reasoning=args.reasoning_parser is not None,
         inline_reasoning=args.reasoning_parser == INLINE_PARSER,
         chat_template=Path(args.chat_template).read_text() if args.chat_template else None,

@@ -55,10 +55,8 @@ def tokens_per_group(tokens: int | None, groups: int) -> int | None:
 
 def group_tokens(spec: RolloutSpec) -> int:
     """Return the capacity of one group's KV cache, which bounds the length of a request."""
-    architecture = read_architecture(spec.hf_checkpoint)
-    return (
-        cache_size(architecture, spec.engine, tp=spec.attention_tp, pp=spec.pp).blocks * spec.engine.block_size_tokens
-    )
+    size = cache_size(read_architecture(spec.hf_checkpoint), spec.engine, tp=spec.attention_tp, pp=spec.pp)
+    return size.blocks * spec.engine.block_size_tokens
 
 
 def fitting_spec(groups: int, spec_for: Callable[[int], RolloutSpec]) -> RolloutSpec:

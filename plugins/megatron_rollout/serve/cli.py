@@ -12,9 +12,9 @@ from collections.abc import Sequence
 
 from megatron_rollout.config import ConfigError
 from megatron_rollout.serve.args import parse, parser
-from megatron_rollout.serve.rank_process import RankProcess
+from megatron_rollout.serve.rank_process import CellEnded, RankProcess, kill_ranks
 from megatron_rollout.serve.standby import inherited_ranks
-from megatron_rollout.serve.supervisor import WATCH_S, CellEnded, run_cell
+from megatron_rollout.serve.supervisor import WATCH_S, run_cell
 
 
 def _end_with(parent: int) -> None:
@@ -43,7 +43,5 @@ def main(argv: Sequence[str] | None = None) -> int:
     except (CellEnded, ConfigError, ValueError, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
     finally:
-        for rank in started:
-            rank.process.kill()
-            rank.process.wait(10.0)
+        kill_ranks(started)
     return 1

@@ -18,7 +18,7 @@ import threading
 import time
 import traceback
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, Pipe
 from typing import Any
 
@@ -100,6 +100,14 @@ class RankProcess:
         """Name the signal or exit code that ended the process."""
         code = self.process.wait(5.0)
         return f"signal {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
+
+
+def kill_ranks(ranks: Sequence[RankProcess]) -> None:
+    """Kill all processes at once, and wait until they have exited."""
+    for rank in ranks:
+        rank.process.kill()
+    for rank in ranks:
+        rank.process.wait(10.0)
 
 
 def run_rank(pipe: int, warm_up_for: str = "") -> int:

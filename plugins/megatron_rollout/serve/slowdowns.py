@@ -80,9 +80,8 @@ def _smaller_layout(server: Server, least_gpus: int) -> str:
         if fits and tp <= server.gpus_per_node and tp * pp >= least_gpus:
             if (tp, pp) == (server.tp, server.pp) or tp * pp > server.tp * server.pp:
                 break
-            return f"--rollout-num-gpus-per-engine {tp * pp}" + f" --rollout-pipeline-model-parallel-size {pp}" * (
-                pp > 1
-            )
+            stages = f" --rollout-pipeline-model-parallel-size {pp}" if pp > 1 else ""
+            return f"--rollout-num-gpus-per-engine {tp * pp}{stages}"
     return _NO_BETTER_LAYOUT
 
 

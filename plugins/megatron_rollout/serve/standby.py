@@ -16,7 +16,7 @@ import sys
 import time
 from multiprocessing.connection import Connection
 
-from megatron_rollout.serve.rank_process import CellEnded, RankProcess
+from megatron_rollout.serve.rank_process import CellEnded, RankProcess, kill_ranks
 
 #: Holds the process ID and the pipe of each inherited rank.
 _RANKS = "MEGATRON_ROLLOUT_WARM_RANKS"
@@ -54,9 +54,7 @@ def inherited_ranks() -> list[RankProcess]:
         for rank in ranks:
             rank.call(os.getpid)
         return ranks
-    for rank in ranks:
-        rank.process.kill()
-        rank.process.wait(10.0)
+    kill_ranks(ranks)
     return []
 
 

@@ -18,10 +18,8 @@ from megatron_rollout.distributed.ports import HeldPort, answers, is_loopback
 from megatron_rollout.model.hub import model_name
 from megatron_rollout.serve.args import make_settings, make_spec
 from megatron_rollout.serve.attention_dp import group_tokens
-from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, run_rank
+from megatron_rollout.serve.rank_process import START_S, CellEnded, RankProcess, kill_ranks
 from megatron_rollout.types import RolloutSpec
-
-__all__ = ["WATCH_S", "CellEnded", "Rank", "run_cell", "run_rank", "wait_at_gate"]
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +42,7 @@ def _check_gpus(needed: int) -> None:
 
 def _gpu_of(args: argparse.Namespace, index: int) -> int:
     """Return the GPU of this node's rank `index`. All GPUs stay visible, because CUDA IPC handles refer to their index."""
-    return args.base_gpu_id + index * getattr(args, "gpu_id_step", 1)
+    return args.base_gpu_id + index * args.gpu_id_step
 
 
 def wait_at_gate(host: str, port: int) -> None:
@@ -128,14 +126,11 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         ConfigError: The options do not fit the model or the GPUs.
         CellEnded: A rank has exited. The others have been killed.
     """
-    local, rest = divmod(args.tp_size * args.pp_size, args.nnodes)
+    world_size = args.tp_size * args.pp_size
+    local, rest = divmod(world_size, args.nnodes)
     if rest:
-        raise ConfigError(
-            [f"--nnodes {args.nnodes} does not divide the {args.tp_size * args.pp_size} ranks of the cell"]
-        )
-    for unused in started[local:]:
-        unused.process.kill()
-        unused.process.wait(10.0)
+        raise ConfigError([f"--nnodes {args.nnodes} does not divide the {world_size} ranks of the cell"])
+    kill_ranks(started[local:])
     spec = started[0].call(_checked_spec, args, local) if started else _checked_spec(args, local)
     summary = started[0].call(_summary, spec) if started else _summary(spec)
     settings = make_settings(args)
@@ -168,10 +163,7 @@ def run_cell(args: argparse.Namespace, started: Sequence[RankProcess] = ()) -> N
         gone = min(ended, key=lambda rank: rank.process.returncode)  # A rank killed by a signal is the root cause.
         raise CellEnded(f"rank {gone.number} of cell 0 is gone ({gone.ending()})")
     finally:  # Free the GPU memory before exiting.
-        for rank in ranks:
-            rank.process.kill()
-        for rank in ranks:
-            rank.process.wait(10.0)
+        kill_ranks(ranks)
 
 
 def _wait_until_up(ranks: Sequence[Rank]) -> None:
