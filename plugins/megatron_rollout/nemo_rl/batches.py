@@ -83,7 +83,7 @@ def requests_of(
 
 
 def aborted_rows(data: Mapping[str, Any], output: Mapping[str, Any]) -> tuple[list[int], dict[str, Any]]:
-    """Select the aborted rows of a batch, so that `generate` can resume them. It had returned `output` for `data`.
+    """Select the rows of `data` that `generate` aborted in its `output`, so that it can resume them.
 
     Returns:
         The indices of the aborted rows, and an input batch with those rows. They keep their token budget, sampling
