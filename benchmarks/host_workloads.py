@@ -38,7 +38,7 @@ device.setup_process()  # This must precede the import of megatron-core.
 from megatron_rollout.engine import engine as engine_module  # noqa: E402
 from megatron_rollout.engine.attention.plan import plan_decode  # noqa: E402
 from megatron_rollout.engine.cache.cache_size import CacheSize  # noqa: E402
-from megatron_rollout.engine.runner import Launched  # noqa: E402
+from megatron_rollout.engine.launched import Launched  # noqa: E402
 from megatron_rollout.engine.sampler.sampler import Draws  # noqa: E402
 from megatron_rollout.http.app import build_app, serve  # noqa: E402
 from megatron_rollout.http.leader import LeaderClient  # noqa: E402

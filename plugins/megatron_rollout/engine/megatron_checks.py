@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import torch
 from megatron.core.inference.config import PrefixCachingEvictionPolicy
@@ -20,9 +19,6 @@ from megatron.core.inference.sampling_params import SamplingParams
 from megatron_rollout.engine.cache.prefix_cache import BlockAllocator
 from megatron_rollout.patches import require
 from megatron_rollout.patches.checked import _error
-
-if TYPE_CHECKING:
-    from megatron_rollout.engine.scheduler import Scheduler
 
 # fmt: off
 _ROW_TABLES = (
@@ -111,7 +107,7 @@ def check_allocator(context: DynamicInferenceContext) -> None:
         _expect("the cached and free blocks after a flush", (allocator.match([11]), allocator.pool_avail), ([], 1))
 
 
-def check_admission(scheduler: Scheduler) -> None:
+def check_admission(scheduler: DynamicInferenceEngine) -> None:
     """Raise PatchError unless a request enters an idle scheduler's batch and leaves nothing behind when it ends."""
     context = scheduler.context
     with _probing("scheduler"):

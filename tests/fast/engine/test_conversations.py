@@ -106,7 +106,7 @@ def test_the_log_reports_only_intervals_with_held_requests_or_much_repeated_pref
 
 def _engine(checkpoint, size=None, blocks=300, **options):
     """Return an engine whose steps only draw random tokens. `size` replaces fields of its `CacheSize`."""
-    from megatron_rollout.engine.runner import Launched
+    from megatron_rollout.engine.launched import Launched
     from megatron_rollout.engine.sampler.draws import Draws
 
     engine = gpu_like_engine(checkpoint, blocks, block_size_tokens=BLOCK, max_requests=64, max_tokens=512, **options)

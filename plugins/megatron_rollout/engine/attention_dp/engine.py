@@ -23,7 +23,8 @@ from megatron_rollout.engine.attention_dp.placement import Placement
 from megatron_rollout.engine.attention_dp.reports import Report, exchange
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.engine import Engine, StepResult
-from megatron_rollout.engine.runner import Launched, _StepShape
+from megatron_rollout.engine.launched import Launched
+from megatron_rollout.engine.runner import _StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP

@@ -19,12 +19,11 @@ from torch import Tensor
 from megatron_rollout.device import device, to_device, to_host
 from megatron_rollout.engine.grammar.compiler import Grammars
 from megatron_rollout.engine.grammar.response import ConstrainedResponse
+from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.sample import Sample
 
 if TYPE_CHECKING:
     from llguidance import LLExecutor
-
-    from megatron_rollout.engine.runner import Launched
 
 
 class _Constraint(ConstrainedResponse):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from megatron_rollout.engine.runner import Launched
+from megatron_rollout.engine.launched import Launched
 from megatron_rollout.engine.sample import Sample
 
 

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from megatron_rollout.device import device, to_device
 from megatron_rollout.engine.batch import Batch
-from megatron_rollout.engine.runner import Launched, ModelRunner
+from megatron_rollout.engine.launched import Launched
+from megatron_rollout.engine.runner import ModelRunner
 from megatron_rollout.engine.sampler.sampler import Chains
 from megatron_rollout.engine.speculation.drafter import Drafter, Verified
 from megatron_rollout.engine.speculation.mtp import MTPDrafter
