@@ -14,6 +14,8 @@ from megatron_rollout.model.indexer_config import IndexerConfig, starting_with_i
 
 #: The fields of `AttentionConfig` that the layer's projections and RoPE implement, whatever computes the scores.
 _COMMON_ATTENTION = ("num_kv_heads", "head_dim", "scale", "kv_copies", "rope", "keys_are_values")
+#: The further fields that both the trainer's attention and the engine's own classes implement.
+ATTENTION_VARIANTS = ("window", "sinks", "soft_cap")
 
 
 @renamed_fields(count="num_experts", chosen="top_k")
@@ -125,11 +127,12 @@ class AttentionConfig:
     rope: tuple[tuple[str, Any], ...] = ()
     keys_are_values: bool = False
 
-    def require(self, implementation: str, variants: Collection[str]) -> None:
-        """Raise NotImplementedError if a field is set that is neither common to all attention nor among `variants`."""
+    def unimplemented(self, variants: Collection[str]) -> str:
+        """Name a field that is set, but is neither common to all attention nor among `variants`, or return ""."""
         for field in fields(self):
             if field.name not in (*_COMMON_ATTENTION, *variants) and (value := getattr(self, field.name)):
-                raise NotImplementedError(f"{implementation} does not implement attention with {field.name}={value}")
+                return f"{field.name}={value}"
+        return ""
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.cache.kv_cache import KVCache
 from megatron_rollout.engine.cache.window_table import WindowTable
 from megatron_rollout.engine.step_inputs import StepInputs
-from megatron_rollout.model.architecture import Architecture
+from megatron_rollout.model.architecture import ATTENTION_VARIANTS, Architecture
 
 #: Cosines and sines, each [positions, frequencies].
 Rope = tuple[Tensor, Tensor]
@@ -70,14 +70,15 @@ class Attention(ABC):
     """
 
     #: The further fields of `AttentionConfig` that this class implements. A layer that sets another one is refused.
-    variants: tuple[str, ...] = ("window", "sinks", "soft_cap")
+    variants: tuple[str, ...] = ATTENTION_VARIANTS
 
     def __init__(self, context: Context, layer: Any, rope: Rope) -> None:
         self.context = context
         self.module = layer.self_attention
         self.number: int = layer.layer_number - 1
         self.kind = context.architecture.attention(self.number)
-        self.kind.require(type(self).__name__, self.variants)
+        if variant := self.kind.unimplemented(self.variants):
+            raise NotImplementedError(f"{type(self).__name__} does not implement attention with {variant}")
         self._rope = rope
 
     @property

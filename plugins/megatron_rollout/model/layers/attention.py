@@ -27,7 +27,7 @@ from megatron.core.transformer.attention import SelfAttention
 from megatron.core.transformer.module import MegatronModule
 from megatron.core.transformer.spec_utils import ModuleSpec
 
-from megatron_rollout.model.architecture import AttentionConfig
+from megatron_rollout.model.architecture import ATTENTION_VARIANTS, AttentionConfig
 from megatron_rollout.model.layers.chunked_attention import chunked_attention
 from megatron_rollout.model.layers.norm import RMSNorm
 from megatron_rollout.model.layers.rope import deinterleave
@@ -184,7 +184,7 @@ class CoreAttention(MegatronModule):
         **_: Any,
     ) -> None:
         super().__init__(config=config)
-        self.kind = attention
+        self._unimplemented = attention.unimplemented(ATTENTION_VARIANTS) if attention else ""
         self.softmax_scale = attention.scale if attention else softmax_scale
         self.window = attention.window if attention else None
         self.soft_cap = attention.soft_cap if attention else None
@@ -199,8 +199,8 @@ class CoreAttention(MegatronModule):
         self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, *_: Any, packed_seq_params: Any, **__: Any
     ) -> torch.Tensor:
         """Apply attention. megatron-core's mask arguments are ignored, because the mask is always causal."""
-        if self.kind:  # The engine builds this module also for variants that only its own attention implements.
-            self.kind.require("The forward pass for training", ("window", "sinks", "soft_cap"))
+        if variant := self._unimplemented:  # The engine builds this module also for variants that only it implements.
+            raise NotImplementedError(f"The forward pass for training does not implement attention with {variant}")
         cp = self.cp_group.size()
         if packed_seq_params is not None and packed_seq_params.qkv_format == "thd":
             out = self._packed(query, key, value, padded_lengths(packed_seq_params), cp)
