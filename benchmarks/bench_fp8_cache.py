@@ -36,9 +36,9 @@ def main() -> None:
     device.setup_process()
     from transformers import AutoTokenizer
 
+    from megatron_rollout.compat.frozen.scoring import prompt_logprobs
     from megatron_rollout.config import EngineConfig
     from megatron_rollout.distributed.parallel import init_megatron, init_world
-    from megatron_rollout.engine.prompt_logprobs import prompt_logprobs
     from megatron_rollout.model.hub import local_checkpoint
     from megatron_rollout.rank.rollout_rank import RolloutRank
     from megatron_rollout.types import GenerationRequest, RolloutSpec, SamplingParams

@@ -175,8 +175,8 @@ def check_experts(tokens: int, device: str, dtype: torch.dtype, *, tolerance: fl
 )
 def test_paged_attention_equals_torch(backend: str) -> None:
     """Decode and prefill through the block table, on requests of different lengths."""
+    from megatron_rollout.compat.frozen import paged_attention as attention_kernels
     from megatron_rollout.engine.attention import reference as paged_attention
-    from megatron_rollout.kernels import attention as attention_kernels
 
     torch.manual_seed(3)
     heads, kv_heads, dim, block, blocks = 12, 2, 128, 256, 24

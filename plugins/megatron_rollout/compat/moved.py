@@ -58,7 +58,7 @@ MODULES = moved_modules(
     engine.penalties -> engine.sampler.penalties
     engine.sampling -> engine.sampler.sampler
     engine.speculation.draft_length -> compat.frozen.draft_length
-    engine.triton_attention -> kernels.attention
+    engine.triton_attention -> compat.frozen.paged_attention
     engine.triton_experts -> kernels.moe
     engine.triton_rows -> kernels.sampling
     external -> driver.external
@@ -68,6 +68,7 @@ MODULES = moved_modules(
     http._tool_grammars -> http.chat.grammars
     http.ports -> distributed.ports
     http.wire -> http.protocol
+    kernels.attention -> compat.frozen.paged_attention
     nemo_rl_refit -> nemo_rl.refit
     nemo_rl_setup -> nemo_rl.setup
     refit.wire -> refit.sglang_updates
@@ -84,6 +85,8 @@ NAMES = moved_names(
     """
     compat.deprecation -> compat.frozen.adapters: accept_old_order accept_removed_fields add_members wrap
     compat.frozen.config -> compat.frozen.adapters: adapt
+    compat.frozen.paged_attention -> kernels.rope: RotaryTable
+    compat.frozen.paged_attention -> compat.frozen.decode_attention: decode invariant_kvcache kvcache split_count
     compat.frozen.placement -> compat.frozen.adapters: adapt
     compat.frozen.status -> compat.frozen.adapters: adapt_cell=adapt adapt_dispatcher=adapt adapt_worker=adapt
     compat.frozen.types -> compat.frozen.adapters: adapt
@@ -100,10 +103,10 @@ NAMES = moved_names(
     engine.conversations -> compat.frozen.conversations: Continuation Conversations
     engine.forward_fused -> engine.forward_exact: InvariantForward
     engine.images -> compat.frozen.scoring: prompt_images
-    engine.prompt_logprobs -> compat.frozen.scoring: score_prompt
+    engine.prompt_logprobs -> compat.frozen.scoring: prompt_logprobs score_prompt
     engine.sampler.sampler -> engine.sampler.penalties: Penalties
     engine.sampler.sampler -> engine.sampler.sampler: cut=apply_top_k_top_p
-    engine.sampler.sampler -> engine.prompt_logprobs: prompt_logprobs
+    engine.sampler.sampler -> compat.frozen.scoring: prompt_logprobs
     http.app -> http.app: OPEN=PUBLIC_ROUTES
     http.calls -> http.leader: CAPTURED EngineStatus
     http.control -> http.control: CHANGES=ADMIN_ROUTES refuse=unsupported_route nothing_to_do=post_process_weights
@@ -120,6 +123,10 @@ NAMES = moved_names(
     kernels.attention -> kernels.rope: RotaryTable
     kernels.attention -> compat.frozen.decode_attention: decode invariant_kvcache kvcache split_count
     kernels.sampling -> kernels.logprobs: logprobs score_gradient_ score_sums
+    http.tools -> http.tools: held_back=partial_match_length
+    kernels.logprobs -> kernels.exact.logprobs: logprobs=exact_logprobs
+    kernels.sampling -> kernels.exact.logprobs: logprobs=exact_logprobs
+    kernels.sampling -> kernels.logprobs: score_gradient_ score_sums
     kernels.sampling -> kernels.rmsnorm: rms_norm
     model.architecture -> model.architecture: Delta=GatedDeltaNetConfig Experts=MoEConfig Latent=MLAConfig
     model.architecture -> model.families: ExpertNames FAMILIES Family

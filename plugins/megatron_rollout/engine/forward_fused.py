@@ -6,24 +6,18 @@ from typing import Any
 
 from torch import Tensor
 
-from megatron_rollout.engine.attention.fused import FusedAttention
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.engine.forward import Forward
 from megatron_rollout.kernels.fused import add_rms_norm, swiglu
-from megatron_rollout.kernels.planned_attention import PlannedAttention
 
 
+@old_members("attention_backends:_FusedForwardMembers", "attention")
 class FusedForward(Forward):
     """Fused Triton kernels between the model's matrix products."""
 
     name = attention_backend = "triton"
     captures_decode = captures_prefill = True
     decodes_by_length = False
-
-    @property
-    def attention(self) -> PlannedAttention | None:
-        """The kernels of the first attention layer, or None in a pipeline stage with only Gated DeltaNet layers."""
-        cores = (getattr(layer, "core", layer) for layer in self.attention_layers.values())
-        return next((core.kernel for core in cores if isinstance(core, FusedAttention)), None)
 
     def _add_norm(self, update: Tensor, residual: Tensor, norm: Any) -> Tensor:
         return add_rms_norm(update, residual, norm.weight, norm.eps, norm.centred, self.architecture.fp8)

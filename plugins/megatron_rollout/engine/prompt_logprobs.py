@@ -82,13 +82,6 @@ def prompt_temperature(params: SamplingParams, raw_logprobs: bool) -> float:
     return params.temperature if scaled else 1.0
 
 
-def prompt_logprobs(
-    model: torch.nn.Module, ids: tuple[int, ...], *, temperature: float, vocab_size: int, groups: Any
-) -> tuple[float | None, ...]:
-    """Return log_softmax(logits / temperature) of each token, and None for the first. Collective over the cell."""
-    return plain_scores(model, ids, PromptScoring(), temperature, vocab_size, groups)["prompt_logprobs"]
-
-
 @torch.no_grad()
 def plain_scores(
     model: torch.nn.Module,

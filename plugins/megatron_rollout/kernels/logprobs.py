@@ -6,22 +6,8 @@ import torch
 import triton
 import triton.language as tl
 
-from megatron_rollout.kernels.exact.logprobs import exact_logprobs
-
 #: The number of logits that a program loads at once.
 VOCAB_CHUNK = 4096
-
-
-def logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: torch.Tensor, vocab_size: int) -> torch.Tensor:
-    """Return the batch-invariant logprob of one token per row, as float32 [n].
-
-    Args:
-        logits: [n, >= vocab_size], with contiguous rows.
-        tokens: int64 [n].
-        temperature: float32 [n].
-        vocab_size: Columns beyond it are padding.
-    """
-    return exact_logprobs(logits, tokens, temperature, vocab_size)
 
 
 # Training reads the logits once in the forward pass and once in the backward pass (`trainer_hooks.trainer.step.logprobs`).

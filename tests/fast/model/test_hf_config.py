@@ -25,7 +25,7 @@ def _our_logprobs(directory):
     from megatron_ranks import use_layout
 
     use_layout()
-    from megatron_rollout.engine.prompt_logprobs import prompt_logprobs
+    from megatron_rollout.compat.frozen.scoring import prompt_logprobs
     from megatron_rollout.model.build import build_model, transformer_config
     from megatron_rollout.model.weights import WeightMap, load_hf
 

@@ -55,10 +55,9 @@ def install(backend: str = "auto", *, dtype: torch.dtype = torch.bfloat16, invar
     if backend == "triton":
         if not runs_triton():
             raise ValueError("attention backend 'triton' needs CUDA")
-        from megatron_rollout.compat.frozen import decode_attention
-        from megatron_rollout.kernels import attention as kernels
+        from megatron_rollout.compat.frozen import decode_attention, paged_attention
 
-        varlen = kernels.invariant_varlen if invariant else kernels.varlen
+        varlen = paged_attention.invariant_varlen if invariant else paged_attention.varlen
         kvcache = decode_attention.invariant_kvcache if invariant else decode_attention.kvcache
     else:
         varlen = reference.varlen
@@ -97,3 +96,13 @@ def _wrap_flash_attn_4(module: Any, *, own_decode: bool) -> None:
 
     reason = "Turn off split-KV on Hopper, where FlashAttention 4 lacks it."
     _installed.enter_context(patched(module, "flash_attn4_varlen_func", varlen_func, reason=reason))
+
+
+class _FusedForwardMembers:
+    @property
+    def attention(self: Any) -> Any:
+        """The kernels of the first attention layer, or None in a pipeline stage with only Gated DeltaNet layers."""
+        from megatron_rollout.engine.attention.fused import FusedAttention
+
+        cores = (getattr(layer, "core", layer) for layer in self.attention_layers.values())
+        return next((core.kernel for core in cores if isinstance(core, FusedAttention)), None)

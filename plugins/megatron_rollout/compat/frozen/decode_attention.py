@@ -13,7 +13,7 @@ import torch
 import triton
 import triton.language as tl
 
-from megatron_rollout.kernels.attention import invariant_attention
+from megatron_rollout.compat.frozen.paged_attention import invariant_attention
 
 _TILE = 64
 _MAX_SPLITS = 16

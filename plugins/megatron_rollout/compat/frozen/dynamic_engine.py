@@ -447,3 +447,35 @@ def record_experts(model: torch.nn.Module, *, wanted: bool) -> None:
     config: Any = model.config
     config.moe_enable_routing_replay = wanted
     RouterReplay.global_router_replay_instances[:] = [m.replay for m in model.modules() if isinstance(m, Router)]
+
+
+class _GatedDeltaMembers:
+    def _generate(self: Any, tokens: torch.Tensor, context: Any) -> torch.Tensor:
+        """Run a step of megatron-core's own engine, whose batch has decode tokens, then whole prompts, then padding."""
+        inputs, states = context.mamba_states_cache(self.number)
+        slots, dimensions = context.mamba_metadata, context.padded_batch_dimensions
+        out = tokens.new_zeros(len(tokens), states.shape[1] * states.shape[3])
+        decoding = dimensions.decode_req_count
+        if dimensions.prefill_req_count:
+            bounds = slots.cu_seqlens_list
+            decoding = context.active_token_count - bounds[-1]
+            lens = [end - start for start, end in zip(bounds, bounds[1:], strict=False)]
+            prompts, at = slice(decoding, context.active_token_count), slots.batch_indices_prefill[: len(lens)].long()
+            out[prompts], states[at] = self._sequences(tokens[prompts], lens)
+            mixed, _ = self._split(tokens[prompts])
+            last = _last_rows(tuple(lens), self.delta.window - 1, tokens.device)
+            inputs[at] = torch.nn.functional.pad(mixed, (0, 0, 0, 1))[last]
+        if decoding:
+            out[:decoding] = self.decode(
+                tokens[:decoding], slots.batch_indices_decode[:decoding].long(), inputs, states
+            )
+        return out
+
+
+@functools.lru_cache(maxsize=8)  # All layers reuse the result.
+def _last_rows(lens: tuple[int, ...], back: int, where: torch.device) -> torch.Tensor:
+    """Return the indices of each packed sequence's last tokens [n, back], padded with the number of all tokens."""
+    ends = torch.tensor(lens).cumsum(0)
+    starts = ends - torch.tensor(lens)
+    last = ends[:, None] + torch.arange(-back, 0)
+    return last.where(last >= starts[:, None], sum(lens)).to(where)

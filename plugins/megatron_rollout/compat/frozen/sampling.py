@@ -34,6 +34,11 @@ class _SamplerMembers:
         self._enter(_active(context))
         return self._log_softmax(logits, slice(None) if token_to_request_index is None else token_to_request_index)
 
+    def commit(self: Any, tokens: torch.Tensor, chains: Any, counts: torch.Tensor) -> None:
+        """Count as generated the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
+        self.advance(self._slots, counts[self._slots])
+        self.penalize_kept(tokens, chains, counts)
+
     def take_logprobs(self: Any) -> torch.Tensor | None:
         """Return the logprobs [n] of the tokens that were drawn last, once."""
         logprobs = self.last_logprobs

@@ -16,7 +16,7 @@ from megatron_rollout.engine.images import ImageTokens, _spans, mrope_positions
 from megatron_rollout.engine.prompt_logprobs import plain_scores, prompt_temperature
 from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.patches import patched
-from megatron_rollout.types import GenerationRequest
+from megatron_rollout.types import GenerationRequest, PromptScoring
 
 #: Positions that pass through an MLP at once. The engine's own steps are as large by default.
 _MLP_POSITIONS = 8192
@@ -139,3 +139,10 @@ def prompt_images(request: GenerationRequest, encoder: VisionEncoder | None, mod
         for layer in model.decoder.layers:
             hooks.enter_context(layer.register_forward_hook(functools.partial(deepstack, layer.layer_number - 1)))
         yield
+
+
+def prompt_logprobs(
+    model: torch.nn.Module, ids: tuple[int, ...], *, temperature: float, vocab_size: int, groups: Any
+) -> tuple[float | None, ...]:
+    """Return log_softmax(logits / temperature) of each token, and None for the first. Collective over the cell."""
+    return plain_scores(model, ids, PromptScoring(), temperature, vocab_size, groups)["prompt_logprobs"]

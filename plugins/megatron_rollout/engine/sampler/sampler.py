@@ -99,6 +99,7 @@ class Chains(NamedTuple):
 
 @Sampling.register
 @old_members("sampling:_SamplerMembers", "sample_kernel", "log_probs_kernel", "take_logprobs", "invariant_logprobs")
+@old_members("sampling:_SamplerMembers", "commit")
 class RequestSampler:
     """Samples each row with the parameters and the generator of its request, which is known by its slot.
 
@@ -217,7 +218,7 @@ class RequestSampler:
         Args:
             logits: [n, at least the vocabulary].
             slots: Each row's request.
-            chains: The drafts, if a request has several rows. No token counts as generated until `commit` is called.
+            chains: The drafts, if a request has several rows. The caller must then call `advance` and `penalize_kept`.
             masks: uint8 [constrained rows, at least vocabulary / 8], with one bit per allowed token, lowest bit first.
 
         Returns:
@@ -325,17 +326,12 @@ class RequestSampler:
         if self.penalties.end_step():
             self._rows = None  # A row now belongs to another piece.
 
-    def commit(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
-        """Count as generated the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
-        self.advance(self._slots, counts[self._slots])
-        self.penalize_kept(tokens, chains, counts)
-
     def advance(self, slots: torch.Tensor, counts: torch.Tensor) -> None:
-        """Do the part of `commit` that fits into a CUDA graph: move the generators of `slots` on by `counts`."""
+        """Move the generators of `slots` on by `counts`. This fits into a CUDA graph."""
         self._tables["draw"][slots] += counts  # A slot that is named several times moves once.
 
     def penalize_kept(self, tokens: torch.Tensor, chains: Chains, counts: torch.Tensor) -> None:
-        """Do the rest of `commit`: count the tokens for the penalties."""
+        """Count for the penalties the first `counts[slot]` of each request's `tokens`, which `sample` has just returned."""
         if self._penalized:
             kept = torch.arange(chains.siblings.shape[1], device=self.device) < counts[self._slots, None]
             self._count(tokens[chains.siblings], kept)
@@ -402,9 +398,9 @@ class RequestSampler:
         return lambda index, tokens: _token_noise(bits[index], tokens) * scale
 
     def _invariant_logprobs(self, logits: torch.Tensor, tokens: torch.Tensor, slots: torch.Tensor) -> torch.Tensor:
-        from megatron_rollout.kernels.logprobs import logprobs
+        from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
-        return logprobs(logits, tokens, self._tables["temperature"][slots], self.vocab_size)
+        return exact_logprobs(logits, tokens, self._tables["temperature"][slots], self.vocab_size)
 
     def _log_softmax(self, logits: torch.Tensor, requests: torch.Tensor | slice = slice(None)) -> torch.Tensor:
         temperature = self._tables["temperature"][self._slots[requests], None]

@@ -24,6 +24,7 @@ from megatron.core.transformer.transformer_layer import get_transformer_layer_of
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
+from megatron_rollout.compat._adapters import old_members
 from megatron_rollout.device import device
 from megatron_rollout.model.architecture import GatedDeltaNetConfig
 from megatron_rollout.model.layers.attention import padded_lengths
@@ -32,6 +33,7 @@ from megatron_rollout.model.layers.attention import padded_lengths
 _CHUNK = 64
 
 
+@old_members("dynamic_engine:_GatedDeltaMembers", "_generate")
 class GatedDelta(MegatronModule):
     """A Gated DeltaNet layer with megatron-core's attention interface: [S, B, H] to ([S, B, H], None)."""
 
@@ -58,33 +60,15 @@ class GatedDelta(MegatronModule):
         projected = self.in_proj(hidden_states)[0]
         s, b = projected.shape[:2]
         tokens = projected.transpose(0, 1).flatten(0, 1)  # Concatenate the sequences.
-        if inference_context is not None:
+        if inference_context is not None:  # Only megatron-core's own engine passes one.
             out = self._generate(tokens, inference_context)
         else:
             packed = packed_seq_params is not None and packed_seq_params.qkv_format == "thd"
-            out, _, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
+            out, _ = self._sequences(tokens, padded_lengths(packed_seq_params) if packed else [s] * b)
         output, bias = self.out_proj(out.view(b, s, -1).transpose(0, 1).contiguous())
         return output, bias
 
     # -- generation ---------------------------------------------------------------------------------------------
-
-    def _generate(self, tokens: Tensor, context: Any) -> Tensor:
-        """Run a step of megatron-core's own engine, whose batch has decode tokens, then whole prompts, then padding."""
-        inputs, states = context.mamba_states_cache(self.number)
-        slots, dimensions = context.mamba_metadata, context.padded_batch_dimensions
-        out = tokens.new_zeros(len(tokens), states.shape[1] * states.shape[3])
-        decoding = dimensions.decode_req_count
-        if dimensions.prefill_req_count:
-            bounds = slots.cu_seqlens_list
-            decoding = context.active_token_count - bounds[-1]
-            lens = [end - start for start, end in zip(bounds, bounds[1:], strict=False)]
-            prompts, at = slice(decoding, context.active_token_count), slots.batch_indices_prefill[: len(lens)].long()
-            out[prompts], inputs[at], states[at] = self._sequences(tokens[prompts], lens)
-        if decoding:
-            out[:decoding] = self.decode(
-                tokens[:decoding], slots.batch_indices_decode[:decoding].long(), inputs, states
-            )
-        return out
 
     def decode(self, tokens: Tensor, slots: Tensor, inputs: Tensor, states: Tensor) -> Tensor:
         """Decode one token per request, updating `inputs` and `states` at `slots` in place. Slot -1 marks padding."""
@@ -121,16 +105,15 @@ class GatedDelta(MegatronModule):
 
     # -- whole sequences ----------------------------------------------------------------------------------------
 
-    def _sequences(self, tokens: Tensor, lens: list[int]) -> tuple[Tensor, Tensor, Tensor]:
+    def _sequences(self, tokens: Tensor, lens: list[int]) -> tuple[Tensor, Tensor]:
         """Run packed sequences [T, width] from an empty state.
 
         Returns:
-            The output [T, value heads * value], the last convolution inputs [n, window - 1, channels] and the final
-                states [n, value heads, key, value].
+            The output [T, value heads * value] and the final states [n, value heads, key, value].
         """
         mixed, rest = self._split(tokens)
         back = self.delta.window - 1
-        place, last = _places(tuple(lens), back, tokens.device)
+        place = _places(tuple(lens), tokens.device)
         before = F.pad(mixed, (0, 0, back, 0))
         weight = self.conv[:, 0].t()
         convolved = mixed * weight[back]
@@ -141,7 +124,7 @@ class GatedDelta(MegatronModule):
         # GPU.
         heads = self._heads(F.silu(convolved), rest)
         out, states = checkpoint(delta_rule, *heads, lens, use_reentrant=False, preserve_rng_state=False)
-        return self._output(out, rest), F.pad(mixed, (0, 0, 0, 1))[last], states
+        return self._output(out, rest), states
 
     def _split(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Split the projection into the convolution input [T, channels] and the gates [T, key heads, ...]."""
@@ -252,13 +235,9 @@ def delta_rule(
 
 @functools.lru_cache(maxsize=8)
 @torch.inference_mode(False)
-def _places(lens: tuple[int, ...], back: int, where: torch.device) -> tuple[Tensor, Tensor]:
-    """Return each token's position [T], and the indices of each sequence's last tokens [n, back], padded with T."""
-    ends = torch.tensor([*accumulate(lens)])
-    starts = ends - torch.tensor(lens)
-    last = ends[:, None] + torch.arange(-back, 0)
-    last = last.where(last >= starts[:, None], sum(lens))
-    return torch.cat([torch.arange(n) for n in lens]).to(where), last.to(where)
+def _places(lens: tuple[int, ...], where: torch.device) -> Tensor:
+    """Return each token's position in its sequence, [T]."""
+    return torch.cat([torch.arange(n) for n in lens]).to(where)
 
 
 @functools.lru_cache(maxsize=8)
