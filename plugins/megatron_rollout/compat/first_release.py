@@ -40,7 +40,7 @@ SPLIT_MODULES = split_modules(
     construction -> config compat.frozen.construction
     engine.bookkeeping -> compat.frozen.dynamic_engine
     engine.cpu_runtime -> patches.cpu_runtime
-    engine.invariant -> model.batch_invariant
+    engine.invariant -> model.build
     engine.prompt_scores -> engine.prompt_logprobs
     engine.static_memory -> engine.cache.memory
     engine.triton_decode_attention -> compat.frozen.decode_attention

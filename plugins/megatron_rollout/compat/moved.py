@@ -69,6 +69,8 @@ MODULES = moved_modules(
     http.ports -> distributed.ports
     http.wire -> http.protocol
     kernels.attention -> compat.frozen.paged_attention
+    model.batch_invariant -> model.build
+    model.layers.yarn -> model.layers.attention
     nemo_rl_refit -> nemo_rl.refit
     nemo_rl_setup -> nemo_rl.setup
     refit.wire -> refit.sglang_updates
@@ -136,7 +138,7 @@ NAMES = moved_names(
     model.checkpoint -> model.quantization: PACKED SCALES dequantised=dequantize unpacked weights_among
     model.layers.attention -> model.layers.mla: LatentAttention
     model.layers.attention -> model.layers.norm: RMSNorm
-    model.layers.attention -> model.batch_invariant: make_invariant
+    model.layers.attention -> model.build: make_invariant
     process -> fault_injection: DELAY HOWS InjectedFault arm_fault fault_point
     process -> tracing: Span add_span span take_spans
     refit.sglang_updates -> refit.sglang_updates: WireUpdates=SGLangUpdates

@@ -22,7 +22,6 @@ from megatron.core.transformer.transformer_layer import TransformerLayer, get_tr
 
 from megatron_rollout.device import device, on_gpu
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.batch_invariant import make_invariant
 from megatron_rollout.model.fp8_layout import convert_layer
 from megatron_rollout.model.layers.attention import (
     CoreAttention,
@@ -32,6 +31,7 @@ from megatron_rollout.model.layers.attention import (
     ValueProjection,
     _with_head_sizes,
     layer_spec,
+    with_rotary_scale,
 )
 from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
 from megatron_rollout.model.layers.fp8 import Fp8Weight
@@ -47,7 +47,6 @@ from megatron_rollout.model.layers.normed_attention import (
 )
 from megatron_rollout.model.layers.parallel_mlp import ParallelMLP
 from megatron_rollout.model.layers.sparse_mla import SelectedAttention, SparseLatentAttention, share_selections
-from megatron_rollout.model.layers.yarn import with_rotary_scale
 from megatron_rollout.model.rope_tables import set_frequencies
 
 
@@ -173,6 +172,19 @@ def build_model(
     if invariant:
         make_invariant(model)
     return model
+
+
+def make_invariant(model: torch.nn.Module) -> None:
+    """Give an unwrapped model from `build_model` the forward pass of `--true-on-policy`. This requires Triton.
+
+    Its results then depend neither on the batch nor on the parallel layout. Gradients use the ordinary kernels.
+
+    Raises:
+        ConfigError: The option does not cover this model or this layout.
+    """
+    from megatron_rollout.model.exact.training import make_exact
+
+    make_exact(model, model.architecture)  # type: ignore[arg-type]
 
 
 class _Fp8Layer(TransformerLayer):

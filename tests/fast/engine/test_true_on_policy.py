@@ -189,7 +189,7 @@ def test_the_option_changes_gradients_only_by_rounding(run, checkpoint, family, 
 
 def _check_guards(layout, path):
     from megatron_rollout.config import ConfigError
-    from megatron_rollout.model.batch_invariant import make_invariant
+    from megatron_rollout.model.build import make_invariant
     from megatron_rollout.model.exact.agreement import require_same_bits
     from megatron_rollout.model.exact.probe import fingerprint
 

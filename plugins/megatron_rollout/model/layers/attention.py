@@ -260,6 +260,21 @@ def _with_head_sizes(module: Any, attention: AttentionConfig) -> Any:
     return ResizedAttention
 
 
+def with_rotary_scale(attention: Any, rotated: int, scale: float) -> Any:
+    """Subclass `attention` so that it multiplies the first `rotated` dimensions of each query by `scale`.
+
+    This is YaRN's attention temperature for a RoPE that rotates only a part of each head. Rotation is linear, so it gives
+    the same scores as multiplying cosine and sine by the square root of `scale`.
+    """
+
+    class YarnAttention(attention):
+        def get_query_key_value_tensors(self, *args: Any, **kwargs: Any) -> tuple[torch.Tensor, ...]:
+            query, *rest = super().get_query_key_value_tensors(*args, **kwargs)
+            return torch.cat([query[..., :rotated] * scale, query[..., rotated:]], -1), *rest
+
+    return YarnAttention
+
+
 class NormedProjection(RowParallelLinear):
     """An output projection to the hidden size, followed by an RMSNorm."""
 
