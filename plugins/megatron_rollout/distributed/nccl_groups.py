@@ -34,9 +34,8 @@ def bind_groups_to_own_gpu(c10d: ModuleType = distributed_c10d) -> None:
         group, store = create(size, rank, ranks, backend, *rest, **options)
         if store is None:  # This rank is no member.
             return group, store
-        if (
-            connects
-        ):  # The backend keeps its GPU. torch would split every later group, even across worlds, from this one.
+        if connects:
+            # The backend keeps its GPU. torch would split every later group, even across worlds, from this one.
             group.bound_device_id = None
         else:
             nccl = group._get_backend(device())

@@ -131,7 +131,9 @@ class RoutedExperts:
         if getattr(sample, self._saved_as) is not None:  # It was preempted, so the table lacks some of its routing.
             self.save(sample)
             saved = getattr(sample, self._saved_as)
-            return cast(bytes, _Int32Bytes([_Page(part) for part in self._parts(saved)], saved.size))
+            size = self._table.shape[1]
+            pages = [_Page(saved[start : start + size].reshape(-1)) for start in range(0, len(saved), size)]
+            return cast(bytes, _Int32Bytes(pages, saved.size))
         if not sample.started:
             return None
         for block in sample.blocks:
@@ -139,7 +141,3 @@ class RoutedExperts:
                 self._lent[block] = _Page(self._table[block].reshape(-1))
         count = (len(sample.tokens) - 1) * self._table[0, 0].size
         return cast(bytes, _Int32Bytes([self._lent[block] for block in sample.blocks], count))
-
-    def _parts(self, routing: np.ndarray) -> list[np.ndarray]:
-        size = self._table.shape[1]
-        return [routing[start : start + size].reshape(-1) for start in range(0, len(routing), size)]

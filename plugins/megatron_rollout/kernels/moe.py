@@ -164,6 +164,24 @@ def _add_up(
     tl.store(OUT + token * WIDTH + column, out.to(OUT.dtype.element_ty), mask=column < WIDTH)
 
 
+def sort_pairs(chosen: torch.Tensor, first: int, here: int, rows: int) -> tuple[torch.Tensor, ...]:
+    """Sort the (token, expert) pairs of the `here` experts from `first` on, for tiles of `rows` pairs.
+
+    Returns:
+        Their indices in `chosen`, and where each expert's pairs and its tiles end, both padded to a power of two.
+    """
+    pairs = chosen.numel()
+    pad = triton.next_power_of_2(here + 1)
+    ends, tiles, following = torch.empty((3, pad), dtype=torch.int32, device=chosen.device)
+    pair = torch.empty(pairs, dtype=torch.int32, device=chosen.device)
+    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))  # Rounded up to limit recompilation.
+    _count[(1,)](
+        chosen, ends, tiles, following, pairs, first, EXPERTS=here, PAD=pad, ROWS=rows, PAIRS=_PAIRS, TIMES=times
+    )
+    _place[(triton.cdiv(pairs, 256),)](chosen, following, pair, pairs, first, EXPERTS=here, PAIRS=256)
+    return pair, ends, tiles
+
+
 def experts(
     tokens: Tensor,
     scores: Tensor,
@@ -194,17 +212,10 @@ def experts(
     """
     (count, chosen_each), (here, hidden, size) = chosen.shape, fc2.shape
     pairs = chosen.numel()
-    pad = triton.next_power_of_2(here + 1)
     fp8 = any(scale is not None for scale in scales)
     launch = _tiles(pairs // (here * ranks), fp8=fp8)
     rows = launch["ROWS"]
-    ends, tiles, following = torch.empty((3, pad), dtype=torch.int32, device=tokens.device)
-    pair = torch.empty(pairs, dtype=torch.int32, device=tokens.device)
-    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))  # Rounded up to limit recompilation.
-    _count[(1,)](
-        chosen, ends, tiles, following, pairs, first, EXPERTS=here, PAD=pad, ROWS=rows, PAIRS=_PAIRS, TIMES=times
-    )
-    _place[(triton.cdiv(pairs, 256),)](chosen, following, pair, pairs, first, EXPERTS=here, PAIRS=256)
+    pair, ends, tiles = sort_pairs(chosen, first, here, rows)
     most = min(pairs, pairs // rows + here)
     between, parts = tokens.new_empty(pairs, size), tokens.new_empty(pairs, hidden)
     out = torch.empty_like(tokens)
@@ -226,7 +237,7 @@ def experts(
             values, x_scale, len(x), weight, scale, to, pair, ends, tiles, low, b, bias,
             STAGES=launch["num_stages"], ACTIVATION=activation[0], ALPHA=activation[1], LIMIT=activation[2],
             GATHER=x is tokens, SCATTER=to is parts, RANK=0 if b is None else b.shape[2],
-            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=pad, GATED=to is between, **options,
+            LENGTH=x.shape[1], WIDTH=width, CHOSEN=chosen_each, PAD=len(ends), GATED=to is between, **options,
         )  # fmt: skip
 
     for x, weight, scale, to, bias, lora in (

@@ -68,22 +68,17 @@ def _safe_open(path: Path) -> Any:
         raise SafetensorError(f"{path}: {error}") from error
 
 
-def _read_index(path: Path) -> dict[str, str]:
-    """Return the file of each tensor."""
-    try:
-        return dict(json.loads(path.read_text())["weight_map"])
-    except (ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{path}: not a valid safetensors index: {type(error).__name__}: {error}") from error
-
-
-def _stored_names(directory: Path) -> set[str]:
-    """Return the names of a checkpoint's tensors. The set is empty if the directory has only a configuration."""
-    if (directory / INDEX).is_file():
-        return set(_read_index(directory / INDEX))
+def stored_files(directory: Path) -> dict[str, str] | None:
+    """Return the file of each tensor of a checkpoint, or None if the directory has only a configuration."""
+    if (path := directory / INDEX).is_file():
+        try:
+            return dict(json.loads(path.read_text())["weight_map"])
+        except (ValueError, KeyError, TypeError) as error:
+            raise ValueError(f"{path}: not a valid safetensors index: {type(error).__name__}: {error}") from error
     if not (directory / SINGLE).is_file():
-        return set()
+        return None
     with _safe_open(directory / SINGLE) as file:
-        return set(file.keys())
+        return dict.fromkeys(file.keys(), SINGLE)
 
 
 class HFReader:
@@ -102,13 +97,9 @@ class HFReader:
     def __init__(self, directory: str | Path) -> None:
         self.directory = Path(directory)
         before = self.directory.stat()
-        if (self.directory / INDEX).is_file():
-            self._stored = _read_index(self.directory / INDEX)
-        elif (self.directory / SINGLE).is_file():
-            with _safe_open(self.directory / SINGLE) as file:
-                self._stored = dict.fromkeys(file.keys(), SINGLE)
-        else:
+        if (listing := stored_files(self.directory)) is None:
             raise FileNotFoundError(f"{self.directory}: neither {SINGLE} nor {INDEX} is there")
+        self._stored = listing
         self._open = {file: _safe_open(self.directory / file) for file in sorted(set(self._stored.values()))}
         self._check_quantization()
         self.files = {name: self._stored[stored] for name, stored in weights_among(self._stored)}
@@ -175,14 +166,11 @@ class HFReader:
 
         A quantized weight is moved to `device` before it is converted, which would take one CPU thread minutes per model.
         """
-        if f"{name}{PACKED}" in self._stored:
-            rows = slice(start, stop) if dim == 0 else slice(None)
-            piece = unpacked(*(self._slice(f"{name}{end}")[rows].to(device) for end in (PACKED, "_scale")))
-            return piece if dim == 0 else piece[:, start:stop]
-        if f"{name}{_BLOCKS}" in self._stored:
-            rows = slice(start, stop) if dim == 0 else slice(None)
-            piece = _expand_mxfp4(*(self._slice(f"{name}{end}")[rows].to(device) for end in (_BLOCKS, _EXPONENTS)))
-            return piece if dim == 0 else piece[:, start:stop]
+        for values, scales, expand in ((PACKED, "_scale", unpacked), (_BLOCKS, _EXPONENTS, _expand_mxfp4)):
+            if f"{name}{values}" in self._stored:
+                rows = slice(start, stop) if dim == 0 else slice(None)
+                piece = expand(*(self._slice(f"{name}{end}")[rows].to(device) for end in (values, scales)))
+                return piece if dim == 0 else piece[:, start:stop]
         stored, index = self._fused.get(name, (name, None))
         tensor = self._slice(stored)
         if index is not None:

@@ -16,7 +16,7 @@ import torch
 from megatron_rollout.config import ConfigError, EngineConfig
 from megatron_rollout.device import device, on_gpu, release_cached_memory
 from megatron_rollout.model.architecture import Architecture
-from megatron_rollout.model.checkpoint import _stored_names
+from megatron_rollout.model.checkpoint import stored_files
 from megatron_rollout.model.layers.fp8 import Fp8Weight
 from megatron_rollout.model.quantization import FP8_BLOCK, SCALES
 from megatron_rollout.model.weights import Mapping, WeightMap
@@ -64,7 +64,7 @@ def with_fp8(architecture: Architecture, checkpoint: str | Path, engine: EngineC
 
 def _stored_unquantized(checkpoint: Path) -> set[str]:
     """Return the modules whose weights have no scales. They count whatever the exclusion lists say."""
-    names = _stored_names(checkpoint)
+    names = stored_files(checkpoint) or {}
     weights = (name for name in names if name.endswith((".weight", ".experts.gate_up_proj", ".experts.down_proj")))
     return {name.rpartition(".")[0] for name in weights if not any(name + end in names for end in SCALES)}
 

@@ -116,10 +116,6 @@ class PagedContext(ContextWithoutCache):
             blocks = self.windows.usable(blocks)
         return (blocks if self.snapshots is None else blocks[: self.snapshots.longest(hashes[: len(blocks)])]), 0
 
-    def _reusable_blocks(self, req: DynamicInferenceRequest) -> int:
-        """Return how many blocks may come from the prefix cache. The last token is always computed, for its logits."""
-        return (len(req.prompt_tokens) - 1) // self.block_size_tokens
-
     def blocks_to_admit(self, req: DynamicInferenceRequest) -> int:
         """Return how many allocatable blocks the whole prompt of a new request would use up."""
         blocks = -(-len(req.prompt_tokens) // self.block_size_tokens)
@@ -200,7 +196,7 @@ class PagedContext(ContextWithoutCache):
         slot, hashes, block = self.slots[req.request_id], req.precomputed_block_hashes, self.block_size_tokens
         start, count = int(self.request_kv_length_offsets[row]), int(self.request_query_lengths[row])
         source = slot if continued else self.snapshots.read(hashes[start // block - 1]) if start else -1
-        boundary = self._reusable_blocks(req)
+        boundary = (len(req.prompt_tokens) - 1) // block  # The last token is always computed, for its logits.
         after = boundary * block - start
         snapshot = self.snapshots.write(hashes[boundary - 1]) if hashes and 0 < after <= count else None
         self._prefill_states.append((source, slot, 0, 0) if snapshot is None else (source, slot, snapshot, after))

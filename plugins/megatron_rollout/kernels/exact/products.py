@@ -13,7 +13,7 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from megatron_rollout.kernels.moe import _PAIRS, _count, _place
+from megatron_rollout.kernels.moe import sort_pairs
 
 _INNER = tl.constexpr(64)
 #: The rows of the weight and the tokens that one program multiplies.
@@ -224,7 +224,7 @@ def _expert_product(
     WIDTH: tl.constexpr, LENGTH: tl.constexpr, CHOSEN: tl.constexpr, GATED: tl.constexpr, PAD: tl.constexpr,
     OUTPUTS: tl.constexpr, TOKENS: tl.constexpr,
 ):  # fmt: skip
-    """Multiply one tile of the pairs that `_place` has sorted by their expert's weight."""
+    """Multiply one tile of the pairs that `sort_pairs` has sorted by their expert's weight."""
     COLUMN_TILES: tl.constexpr = (WIDTH + OUTPUTS - 1) // OUTPUTS
     tile = tl.program_id(0) // COLUMN_TILES
     expert = tl.sum((tl.load(TILES + tl.arange(0, PAD)) <= tile).to(tl.int32), 0)
@@ -257,20 +257,13 @@ def expert_outputs(
     between, out = x.new_empty(pairs, size), x.new_empty(*chosen.shape, hidden, dtype=torch.float32 if probed else None)
     if not pairs:
         return out
-    pad = triton.next_power_of_2(here + 1)
     outputs, rows = tile = probed or _best_tile(x, 2 * pairs // among, here * size)
-    ends, tile_ends, following = torch.empty((3, pad), dtype=torch.int32, device=x.device)
-    pair = torch.empty(pairs, dtype=torch.int32, device=x.device)
-    times = triton.next_power_of_2(triton.cdiv(pairs, _PAIRS))
-    _count[(1,)](
-        chosen, ends, tile_ends, following, pairs, first, EXPERTS=here, PAD=pad, ROWS=rows, PAIRS=_PAIRS, TIMES=times
-    )
-    _place[(triton.cdiv(pairs, 256),)](chosen, following, pair, pairs, first, EXPERTS=here, PAIRS=256)
+    pair, ends, tile_ends = sort_pairs(chosen, first, here, rows)
     for source, weight, target, each in ((x.contiguous(), fc1, between, chosen.shape[1]), (between, fc2, out, 1)):
         width = target.shape[-1]
         _expert_product[(min(pairs, pairs // rows + here) * triton.cdiv(width, outputs),)](
             source, weight, target, pair, ends, tile_ends, WIDTH=width, LENGTH=source.shape[1], CHOSEN=each,
-            GATED=int(target is between), PAD=pad, **_options(tile, x, 2),
+            GATED=int(target is between), PAD=len(ends), **_options(tile, x, 2),
         )  # fmt: skip
     return out
 
