@@ -18,7 +18,7 @@ from megatron.core.inference.sampling_params import SamplingParams
 
 from megatron_rollout.engine.cache.prefix_cache import BlockAllocator
 from megatron_rollout.patches import require
-from megatron_rollout.patches.checked import _error
+from megatron_rollout.patches.checked import patch_error
 
 # fmt: off
 _ROW_TABLES = (
@@ -137,4 +137,4 @@ def _probing(part: str) -> Iterator[None]:
         yield
     except (AssertionError, AttributeError, LookupError, TypeError, ValueError) as error:
         problem = f"megatron-core's {part} has changed ({error})"
-        raise _error(problem, "The engine's scheduler extends that of megatron-core.") from error
+        raise patch_error(problem, "The engine's scheduler extends that of megatron-core.") from error

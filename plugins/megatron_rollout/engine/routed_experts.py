@@ -27,7 +27,7 @@ class _Page:
         return wide if values is self.values else self.values[part].astype(np.int32)  # The block was reused meanwhile.
 
 
-class _Int32Bytes:
+class Int32Bytes:
     """Acts as the bytes of the first `count` values of `pages` in int32. Pickling gives `bytes`.
 
     The experts of a long answer take 50 MB in int32. So the step loop copies nothing, and the reader widens what it reads.
@@ -133,11 +133,11 @@ class RoutedExperts:
             saved = getattr(sample, self._saved_as)
             size = self._table.shape[1]
             pages = [_Page(saved[start : start + size].reshape(-1)) for start in range(0, len(saved), size)]
-            return cast(bytes, _Int32Bytes(pages, saved.size))
+            return cast(bytes, Int32Bytes(pages, saved.size))
         if not sample.started:
             return None
         for block in sample.blocks:
             if block not in self._lent:
                 self._lent[block] = _Page(self._table[block].reshape(-1))
         count = (len(sample.tokens) - 1) * self._table[0, 0].size
-        return cast(bytes, _Int32Bytes([self._lent[block] for block in sample.blocks], count))
+        return cast(bytes, Int32Bytes([self._lent[block] for block in sample.blocks], count))

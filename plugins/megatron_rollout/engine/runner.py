@@ -57,7 +57,7 @@ def _generating() -> Iterator[None]:
         InferenceMode.unset_active()
 
 
-class _StepShape(NamedTuple):
+class StepShape(NamedTuple):
     """What selects a step's padded size and its CUDA graph. Attention DP groups share it, whatever their batches."""
 
     tokens: int
@@ -168,7 +168,7 @@ class ModelRunner:
         return sizes[index] if index < len(sizes) else math.ceil(tokens / self._multiple) * self._multiple
 
     @_generating()
-    def launch(self, batch: Batch, samples: list[Sample], version: int, shape: _StepShape | None = None) -> Launched:
+    def launch(self, batch: Batch, samples: list[Sample], version: int, shape: StepShape | None = None) -> Launched:
         """Queue a step on the device. `samples` are the first `batch.sampling` requests of the batch."""
         tokens, prefill = shape or (len(batch.tokens), batch.has_prefill)
         hidden = self._decoder(batch, self._padded_size(tokens, prefill=prefill), prefill)
@@ -216,7 +216,7 @@ class ModelRunner:
         return places.to("cpu", non_blocking=True, copy=True), record.to("cpu", non_blocking=True, copy=True)
 
     @_generating()
-    def launch_dummy(self, shape: _StepShape) -> None:
+    def launch_dummy(self, shape: StepShape) -> None:
         """Queue the decoder's pass of a step, with its collectives, without touching any request."""
         size = self._padded_size(shape.tokens, prefill=shape.prefill)
         self._decoder(self._dummy(prefill=False), size, shape.prefill)

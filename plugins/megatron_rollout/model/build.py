@@ -29,8 +29,8 @@ from megatron_rollout.model.layers.attention import (
     NormedProjection,
     PairedAttention,
     ValueProjection,
-    _with_head_sizes,
     layer_spec,
+    with_head_sizes,
     with_rotary_scale,
 )
 from megatron_rollout.model.layers.elementwise import ScaledResidual, cap_logits, gelu, scale_embeddings
@@ -225,7 +225,7 @@ def decoder_layer_spec(a: Architecture, number: int, dtype: torch.dtype = torch.
         own = a.attention(number)
         attention.submodules.core_attention = functools.partial(CoreAttention, attention=own)
         if (own.num_kv_heads, own.head_dim) != (a.num_kv_heads, a.head_dim):
-            attention.module = _with_head_sizes(attention.module, own)
+            attention.module = with_head_sizes(attention.module, own)
     if a.family.norms_after:
         attention.submodules.linear_proj = NormedProjection
         layer.submodules.mlp.keywords["submodules"].linear_fc2 = NormedProjection

@@ -11,16 +11,16 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from megatron_rollout.model.quantization import (
-    _BLOCKS,
-    _EXPONENTS,
+    BLOCKS,
+    EXPONENTS,
     PACKED,
     SCALES,
     Fp8Matrix,
     TensorInfo,
-    _expand_mxfp4,
     check_tensors,
     config_problems,
     dequantize,
+    expand_mxfp4,
     unpacked,
     weights_among,
 )
@@ -166,7 +166,7 @@ class HFReader:
 
         A quantized weight is moved to `device` before it is converted, which would take one CPU thread minutes per model.
         """
-        for values, scales, expand in ((PACKED, "_scale", unpacked), (_BLOCKS, _EXPONENTS, _expand_mxfp4)):
+        for values, scales, expand in ((PACKED, "_scale", unpacked), (BLOCKS, EXPONENTS, expand_mxfp4)):
             if f"{name}{values}" in self._stored:
                 rows = slice(start, stop) if dim == 0 else slice(None)
                 piece = expand(*(self._slice(f"{name}{end}")[rows].to(device) for end in (values, scales)))
@@ -190,8 +190,8 @@ class HFReader:
         if name in self._fused:
             stored, (_, part) = self._fused[name]
             return part.stop - part.start, self._untransposed_shape(stored)[-1]
-        if f"{name}{_BLOCKS}" in self._stored:
-            experts, outputs, blocks, _ = self._slice(f"{name}{_BLOCKS}").get_shape()
+        if f"{name}{BLOCKS}" in self._stored:
+            experts, outputs, blocks, _ = self._slice(f"{name}{BLOCKS}").get_shape()
             return experts, 32 * blocks, outputs
         return tuple(self._slice(name).get_shape())
 

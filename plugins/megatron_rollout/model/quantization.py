@@ -23,7 +23,7 @@ import torch.nn.functional as F
 
 FP8_BLOCK = 128
 PACKED, SCALES = "_packed", ("_scale_inv", "_scale")
-_BLOCKS, _EXPONENTS = "_blocks", "_scales"
+BLOCKS, EXPONENTS = "_blocks", "_scales"
 _E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 _SUPPORTED = (
     "supported are FP8 per tensor or in blocks of 128 x 128, symmetric INT4 in groups by compressed-tensors "
@@ -72,7 +72,7 @@ def check_tensors(tensors: Mapping[str, TensorInfo]) -> None:
 
 def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
     """Check the tensors of one weight, given by their suffixes."""
-    if not name.endswith(".weight") and parts.keys() & {_BLOCKS, _EXPONENTS}:
+    if not name.endswith(".weight") and parts.keys() & {BLOCKS, EXPONENTS}:
         return _mxfp4_problem(name, parts)
     if unknown := sorted(parts.keys() - {"", PACKED, *SCALES, "_shape"}):
         return f"{name}{unknown[0]} belongs to an unsupported quantization format"
@@ -102,12 +102,12 @@ def _weight_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
 
 
 def _mxfp4_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
-    if parts.keys() != {_BLOCKS, _EXPONENTS}:
+    if parts.keys() != {BLOCKS, EXPONENTS}:
         return f"{name} cannot be read from {', '.join(name + suffix for suffix in parts)}"
-    (dtype, shape), (exponent_dtype, exponent_shape) = parts[_BLOCKS], parts[_EXPONENTS]
+    (dtype, shape), (exponent_dtype, exponent_shape) = parts[BLOCKS], parts[EXPONENTS]
     if (dtype, exponent_dtype, len(shape), list(shape)) != (torch.uint8, torch.uint8, 4, [*exponent_shape, 16]):
         return (
-            f"{name}{_BLOCKS} is {dtype} {list(shape)} and {name}{_EXPONENTS} {exponent_dtype} {list(exponent_shape)}, "
+            f"{name}{BLOCKS} is {dtype} {list(shape)} and {name}{EXPONENTS} {exponent_dtype} {list(exponent_shape)}, "
             "but MXFP4 has uint8 [experts, outputs, blocks, 16] and [experts, outputs, blocks]"
         )
     return None
@@ -115,8 +115,8 @@ def _mxfp4_problem(name: str, parts: Mapping[str, TensorInfo]) -> str | None:
 
 def weights_among(names: Iterable[str]) -> list[tuple[str, str]]:
     """Return (weight name, name of the tensor with its values) for each weight, leaving out scales and shapes."""
-    weights = [(name.removesuffix(PACKED).removesuffix(_BLOCKS), name) for name in names]
-    others = {weight + end for weight, _ in weights for end in (*SCALES, _EXPONENTS, "_shape")}
+    weights = [(name.removesuffix(PACKED).removesuffix(BLOCKS), name) for name in names]
+    others = {weight + end for weight, _ in weights for end in (*SCALES, EXPONENTS, "_shape")}
     return [(weight, name) for weight, name in weights if name not in others]
 
 
@@ -189,7 +189,7 @@ def unpacked(packed: torch.Tensor, scale: torch.Tensor) -> torch.Tensor:
     return (weight.unflatten(1, (scale.shape[1], -1)) * scale[..., None].float()).flatten(1)
 
 
-def _expand_mxfp4(blocks: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
+def expand_mxfp4(blocks: torch.Tensor, exponents: torch.Tensor) -> torch.Tensor:
     """Convert MXFP4 to bfloat16 [experts, inputs, outputs], which is exact. A byte's low half is its first value."""
     values = torch.tensor([*_E2M1, *(-value for value in _E2M1)], dtype=torch.bfloat16, device=blocks.device)
     pairs = torch.cartesian_prod(values, values).flip(1)  # The two values of each byte.

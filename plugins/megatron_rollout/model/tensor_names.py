@@ -45,7 +45,7 @@ class Mapping:
 
 
 @functools.cache
-def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
+def outer_mappings(a: Architecture, value_head: bool) -> dict[str, Mapping]:
     """Return the mappings of the embedding, the final norm and the output layer."""
     rows = (a.vocab_size, a.hidden_size)
     embeddings = f"{a.family.prefix}embed_tokens.weight"
@@ -58,7 +58,7 @@ def _outside(a: Architecture, value_head: bool) -> dict[str, Mapping]:
 
 
 @functools.cache
-def _layer(a: Architecture, number: int) -> dict[str, Mapping]:
+def layer_mappings(a: Architecture, number: int) -> dict[str, Mapping]:
     """Return the mappings of one layer, by parameter name within it."""
     hidden = a.hidden_size
     at = f"{a.family.prefix}layers.{number}."

@@ -26,7 +26,7 @@ from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.checkpoint import INDEX, HFReader
 from megatron_rollout.model.layers.fp8 import Fp8Weight, plain_values
 from megatron_rollout.model.quantization import Fp8Matrix
-from megatron_rollout.model.tensor_names import Mapping, Shape, _layer, _outside
+from megatron_rollout.model.tensor_names import Mapping, Shape, layer_mappings, outer_mappings
 
 #: Reads one Hugging Face tensor, or the half-open range [start, stop) of one of its dimensions.
 ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]
@@ -34,12 +34,12 @@ ReadSlice = Callable[[str, int, int, int], torch.Tensor | Fp8Matrix]
 
 def layer_shapes(a: Architecture, number: int) -> dict[str, Shape]:
     """Return the shape of every tensor of one decoder layer."""
-    return {name: shape for mapping in _layer(a, number).values() for name, shape in mapping.tensors.items()}
+    return {name: shape for mapping in layer_mappings(a, number).values() for name, shape in mapping.tensors.items()}
 
 
 def hf_shapes(a: Architecture) -> dict[str, Shape]:
     """Return the shape of every tensor in a policy's checkpoint."""
-    tables = [_outside(a, False), *(_layer(a, number) for number in range(a.num_layers))]
+    tables = [outer_mappings(a, False), *(layer_mappings(a, number) for number in range(a.num_layers))]
     return {name: shape for table in tables for mapping in table.values() for name, shape in mapping.tensors.items()}
 
 
@@ -111,11 +111,11 @@ class WeightMap:
         Raises:
             KeyError: No Hugging Face tensor corresponds to `name`.
         """
-        table = _outside(self.architecture, self.value_head)
+        table = outer_mappings(self.architecture, self.value_head)
         rest = name
         if name.startswith("decoder.layers."):
             _, _, layer, rest = name.split(".", 3)
-            table = _layer(self.architecture, int(layer) + self.layer_offset)
+            table = layer_mappings(self.architecture, int(layer) + self.layer_offset)
         if rest not in table:
             raise KeyError(f"no Hugging Face tensor is known for the parameter {name!r}")
         return table[rest]

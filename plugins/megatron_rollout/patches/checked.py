@@ -18,7 +18,7 @@ class PatchError(RuntimeError):
     """The installed version of a package does not have what a patch expects."""
 
 
-class _Overlay:
+class Overlay:
     """A module with some attributes replaced, to patch it for only one of its importers."""
 
     def __init__(self, module: Any, **replaced: Any) -> None:
@@ -45,14 +45,14 @@ def require(owner: Any, name: str, *, reason: str, params: Sequence[str] = (), u
     try:
         target = owner[name] if isinstance(owner, dict) else getattr(owner, name)
     except (AttributeError, KeyError):
-        raise _error(f"{_describe(owner)}.{name} does not exist", reason) from None
+        raise patch_error(f"{_describe(owner)}.{name} does not exist", reason) from None
     if params:
         found = list(inspect.signature(target).parameters) if callable(target) else []
         if [param for param in found if param in params] != list(params):
             problem = f"takes ({', '.join(found)}), but the patch expects ({', '.join(params)})"
-            raise _error(f"{_describe(owner)}.{name} {problem}", reason)
+            raise patch_error(f"{_describe(owner)}.{name} {problem}", reason)
     if uses and (unused := sorted(set(uses) - _names(inspect.unwrap(target).__code__))):
-        raise _error(f"{_describe(owner)}.{name} no longer uses {', '.join(unused)}", reason)
+        raise patch_error(f"{_describe(owner)}.{name} no longer uses {', '.join(unused)}", reason)
     return target
 
 
@@ -93,7 +93,7 @@ def _resolve(owner: Any, reason: str) -> Any:
     try:
         return pkgutil.resolve_name(owner)
     except (ImportError, AttributeError) as error:
-        raise _error(f"{owner} cannot be imported ({error})", reason) from error
+        raise patch_error(f"{owner} cannot be imported ({error})", reason) from error
 
 
 def _assign(owner: Any, name: str, value: Any) -> None:
@@ -110,7 +110,7 @@ def _describe(owner: Any) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
-def _error(problem: str, reason: str) -> PatchError:
+def patch_error(problem: str, reason: str) -> PatchError:
     return PatchError(
         f"Cannot apply a patch: {problem}. Purpose of the patch: {reason.rstrip('.')}. "
         "Install a version of that package that docs/compatibility.md lists."

@@ -13,7 +13,7 @@ import torch
 import torch.utils._device
 
 from megatron_rollout.patches import patch, require
-from megatron_rollout.patches.checked import _Overlay
+from megatron_rollout.patches.checked import Overlay
 
 # fmt: off
 _FACTORIES = (
@@ -167,4 +167,4 @@ def _megatron() -> None:
 
     patch(communication, "_is_cuda", lambda tensor: None, reason="Allow pipeline sends of CPU tensors.")
     patch(dynamic_context, "triton_append_key_value_cache", None, reason="Write the KV cache without Triton.")
-    patch(rope, "torch", _Overlay(torch, device=lambda *_: torch.device("cpu")), reason="Cache RoPE tables on the CPU.")
+    patch(rope, "torch", Overlay(torch, device=lambda *_: torch.device("cpu")), reason="Cache RoPE tables on the CPU.")

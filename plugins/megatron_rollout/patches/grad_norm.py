@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from megatron_rollout.patches.checked import _Overlay, patch
+from megatron_rollout.patches.checked import Overlay, patch
 
 
 def _ordered_all_reduce(tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None) -> None:
@@ -30,6 +30,6 @@ def use_ordered_grad_norm() -> None:
     patch(
         "megatron.core.optimizer.clip_grads",
         "torch",
-        _Overlay(torch, distributed=_Overlay(dist, all_reduce=_ordered_all_reduce)),
+        Overlay(torch, distributed=Overlay(dist, all_reduce=_ordered_all_reduce)),
         reason="Sum the gradient norm in a fixed order, so that all trainer cells clip by the same factor.",
     )

@@ -41,7 +41,7 @@ def any_rank(group: dist.ProcessGroup, flag: bool) -> bool:
     return bool(found)
 
 
-def _update_call[**P](command: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[Any, P], None]:
+def update_call[**P](command: Callable[Concatenate[Any, P], None]) -> Callable[Concatenate[Any, P], None]:
     """Run a method of a rank within `WeightUpdates.call`."""
 
     @functools.wraps(command)

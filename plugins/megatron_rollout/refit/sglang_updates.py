@@ -25,7 +25,7 @@ from megatron_rollout.model.vision.encoder import VisionEncoder
 from megatron_rollout.refit.buckets import unflatten
 from megatron_rollout.refit.checksums import hf_checksums
 from megatron_rollout.refit.lora import Adapter, adapter_pairs, adapter_scale
-from megatron_rollout.refit.order import WeightUpdates, _update_call, any_rank
+from megatron_rollout.refit.order import WeightUpdates, any_rank, update_call
 from megatron_rollout.refit.payload import dtype_of, is_flattened, named_tensors
 from megatron_rollout.refit.tensors import (
     BadWeights,
@@ -114,7 +114,7 @@ class SGLangUpdates:
         elif group_name not in self._broken:
             raise ValueError(f"group {group_name!r} was not joined; the joined groups are {sorted(self._joined)}")
 
-    @_update_call
+    @update_call
     def do_begin_weight_update(self, selector: str = "all") -> None:
         """Open an update, abandoning any open one, whose trainer may have died."""
         if selector not in ("all", "target"):
@@ -125,7 +125,7 @@ class SGLangUpdates:
         self.updates.start()
         self._incomplete, self._matrices, self._bad_format = [], [], ""
 
-    @_update_call
+    @update_call
     def do_end_weight_update(self) -> None:
         """Finish the weight update and serve the new weights.
 
@@ -269,7 +269,7 @@ class SGLangUpdates:
                 self.updates.cancel()
             raise
 
-    @_update_call
+    @update_call
     def _update(self, receive: Receive, version: int | None) -> None:
         """Receive, validate and write one bucket, and complete the update if it was the last."""
         with self._received(receive, version) as tensors:
@@ -334,7 +334,7 @@ class SGLangUpdates:
                     pass
                 self._adapter_changed()
 
-    @_update_call
+    @update_call
     def _load_adapter(self, name: str, config: Mapping[str, Any], receive: Receive) -> None:
         with self._received(receive) as tensors:
             if self.engine.config.true_on_policy:

@@ -14,14 +14,14 @@ import torch
 
 from megatron_rollout.model.checkpoint import HFReader, fused_experts, is_transposed
 from megatron_rollout.model.quantization import (
-    _BLOCKS,
-    _EXPONENTS,
+    BLOCKS,
+    EXPONENTS,
     PACKED,
     SCALES,
     Fp8Matrix,
-    _expand_mxfp4,
     check_tensors,
     dequantize,
+    expand_mxfp4,
     unpacked,
     weights_among,
 )
@@ -37,7 +37,7 @@ from megatron_rollout.model.weights import (
 
 Named = tuple[str, torch.Tensor]
 _LISTED = 20
-_PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES, _BLOCKS, _EXPONENTS))})$")
+_PART_OF_WEIGHT = re.compile(f"({'|'.join((PACKED, *SCALES, BLOCKS, EXPONENTS))})$")
 #: The image and audio encoders, whose tensors an update may include.
 _ENCODERS = (
     "model.visual.", "vision_tower.", "mm_projector.", "model.vision_tower.", "model.vision_embedder.",
@@ -112,8 +112,8 @@ def dequantize_all(
     for name, stored in weights_among(name for name, _ in tensors):
         weight: Any = found[stored]
         scale = next((found[f"{name}{end}"] for end in SCALES if f"{name}{end}" in found), None)
-        if stored == f"{name}{_BLOCKS}":
-            weight = _expand_mxfp4(weight, found[f"{name}{_EXPONENTS}"])
+        if stored == f"{name}{BLOCKS}":
+            weight = expand_mxfp4(weight, found[f"{name}{EXPONENTS}"])
         elif scale is not None and weight.dtype == torch.float8_e4m3fn and keep_fp8(name):
             weight = Fp8Matrix(weight, scale)
         elif scale is not None:

@@ -40,7 +40,7 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
     With attention DP, `tp` is the size of one group, here and in the functions below.
     """
     from megatron_rollout.model.fp8_layout import fp8_parameters  # These are imported late, because they load torch.
-    from megatron_rollout.model.weights import _layer, _outside
+    from megatron_rollout.model.tensor_names import layer_mappings, outer_mappings
 
     a = architecture.over(tp)
 
@@ -53,10 +53,10 @@ def weight_bytes(architecture: Architecture, tp: int, pp: int) -> float:
         in_fp8 = fp8_parameters(a, tp, number)
         is_head = isinstance(a.experts, _ExpertsWithHead) and number == a.num_layers - 1
         groups = 1 if is_head else a.attention_dp
-        sizes = {name: elements(one) / (groups if one.whole else 1) for name, one in _layer(a, number).items()}
+        sizes = {name: elements(one) / (groups if one.whole else 1) for name, one in layer_mappings(a, number).items()}
         return sum(size * (_FP8_BYTES if name in in_fp8 else _BFLOAT16_BYTES) for name, size in sizes.items())
 
-    embedding, norm, head = (_BFLOAT16_BYTES * elements(mapping) for mapping in _outside(a, False).values())
+    embedding, norm, head = (_BFLOAT16_BYTES * elements(mapping) for mapping in outer_mappings(a, False).values())
     stages = [sum(map(layer_bytes, stage)) for stage in a.stages(pp)]
     stages[0] += embedding
     stages[-1] += norm + (0 if a.tied_embeddings and pp == 1 else head)

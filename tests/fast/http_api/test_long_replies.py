@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from frontend_support import FakeEngine, byte_level_tokenizer, served
 
-from megatron_rollout.engine.routed_experts import RoutedExperts, _Int32Bytes, _Page
+from megatron_rollout.engine.routed_experts import Int32Bytes, RoutedExperts, _Page
 from megatron_rollout.http import encoding
 from megatron_rollout.http.encoding import Base64, Pacer, Rows, json_pieces
 from megatron_rollout.types import GenerationOutput
@@ -88,7 +88,7 @@ class LongAnswers(FakeEngine):
         pages = np.split(EXPERTS.ravel(), range(2048, EXPERTS.size, 2048))
         future = Future()
         future.set_result(
-            GenerationOutput(**vars(output) | {"routed_experts": _Int32Bytes(list(map(_Page, pages)), EXPERTS.size)})
+            GenerationOutput(**vars(output) | {"routed_experts": Int32Bytes(list(map(_Page, pages)), EXPERTS.size)})
         )
         return future
 

@@ -24,7 +24,7 @@ from megatron_rollout.engine.attention_dp.reports import Report, exchange
 from megatron_rollout.engine.batch import Batch
 from megatron_rollout.engine.engine import Engine, StepResult
 from megatron_rollout.engine.launched import Launched
-from megatron_rollout.engine.runner import _StepShape
+from megatron_rollout.engine.runner import StepShape
 from megatron_rollout.engine.sample import Sample
 from megatron_rollout.model.architecture import Architecture
 from megatron_rollout.model.layers.moe import SparseMLP
@@ -151,8 +151,8 @@ class GroupedEngine(Engine):
         if (shape := self._agree(0, False)).tokens:
             self.runner.launch_dummy(shape)
 
-    def _agree(self, tokens: int, prefill: bool) -> _StepShape:
+    def _agree(self, tokens: int, prefill: bool) -> StepShape:
         """Return the shape of this step's pass."""
         most, any_prefill = self._largest(tokens, prefill)
         self._real_tokens.fill_(tokens)
-        return _StepShape(most, bool(any_prefill))
+        return StepShape(most, bool(any_prefill))

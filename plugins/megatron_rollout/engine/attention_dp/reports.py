@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from megatron_rollout.engine.engine import StepResult
-from megatron_rollout.engine.routed_experts import _Int32Bytes
+from megatron_rollout.engine.routed_experts import Int32Bytes
 from megatron_rollout.types import PrefillCounts
 
 
@@ -64,14 +64,14 @@ def exchange(
     return reports, results
 
 
-def _narrow(experts: _Int32Bytes) -> tuple[Callable[..., Any], tuple[type], dict[str, Any]]:
+def _narrow(experts: Int32Bytes) -> tuple[Callable[..., Any], tuple[type], dict[str, Any]]:
     """Pickle routed experts as they are stored. Their own method would widen them to four times the size."""
-    return object.__new__, (_Int32Bytes,), vars(experts)
+    return object.__new__, (Int32Bytes,), vars(experts)
 
 
 def _pickled(result: StepResult) -> bytearray:
     file = io.BytesIO()
     pickler = pickle.Pickler(file, pickle.HIGHEST_PROTOCOL)
-    pickler.dispatch_table = copyreg.dispatch_table | {_Int32Bytes: _narrow}
+    pickler.dispatch_table = copyreg.dispatch_table | {Int32Bytes: _narrow}
     pickler.dump(result)
     return bytearray(file.getbuffer())

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from megatron_rollout.device import device, on_gpu, synchronize
 from megatron_rollout.engine.cache.fp8 import FP8
-from megatron_rollout.engine.cache.memory import StaticMemory, _free_pinned_memory
+from megatron_rollout.engine.cache.memory import StaticMemory, free_pinned_memory
 from megatron_rollout.model.architecture import Architecture
 
 _ALIGNMENT = 1024
@@ -141,7 +141,7 @@ class KVCache:
         self._copy_back()
         self._offloaded, self.resident = [], True
         if had_copy:
-            _free_pinned_memory()
+            free_pinned_memory()
 
     def _copy_back(self) -> None:
         for tensor, index, saved in self._offloaded:

@@ -158,7 +158,7 @@ class WeightMemory:
             self._static.restore()
         self._copy_back()
         self._host = []
-        _free_pinned_memory()
+        free_pinned_memory()
 
     def _copy_back(self) -> None:
         for storage, host in zip(self._storages, self._host, strict=False):
@@ -201,7 +201,7 @@ def _on_host(piece: torch.Tensor) -> torch.Tensor:
     return torch.empty(len(piece), dtype=torch.uint8, pin_memory=on_gpu()).copy_(piece)
 
 
-def _free_pinned_memory() -> None:
+def free_pinned_memory() -> None:
     """Return unused pinned memory to the system. torch would keep it, and a colocated trainer offloads next."""
     if on_gpu():
         torch._C._host_emptyCache()

@@ -247,7 +247,7 @@ class PairedAttention(SelfAttention):
         return torch.cat([deinterleave(x[..., : self.rotated]), x[..., self.rotated :]], -1)
 
 
-def _with_head_sizes(module: Any, attention: AttentionConfig) -> Any:
+def with_head_sizes(module: Any, attention: AttentionConfig) -> Any:
     """Subclass an attention `module` for a layer whose KV heads or head size are not those of the model's config."""
 
     class ResizedAttention(module):

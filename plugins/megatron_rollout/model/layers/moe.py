@@ -51,8 +51,8 @@ class Router(torch.nn.Module):
     def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
         super().__init__()
         self.experts = experts
-        self.weight = _replicated(config, experts.num_experts, config.hidden_size)
-        self.logit_bias = _replicated(config, experts.num_experts) if experts.names.biased else None
+        self.weight = replicated(config, experts.num_experts, config.hidden_size)
+        self.logit_bias = replicated(config, experts.num_experts) if experts.names.biased else None
         # A frozen parameter instead of a buffer, so that loading, saving and refits include it.
         self.bias = (
             _parameter(experts.num_experts, dtype=torch.float32).requires_grad_(False) if experts.sigmoid else None
@@ -151,7 +151,7 @@ class SparseMLP(MegatronModule):
             config.ffn_hidden_size = experts.shared_size
             self.shared = dense(config=config, pg_collection=pg_collection, is_mtp_layer=False)
         if experts.names.shared_gate:
-            self.shared_gate = _replicated(config, 1, hidden)
+            self.shared_gate = replicated(config, 1, hidden)
 
     def set_layer_number(self, number: int) -> None:
         """Record the 1-based layer number. megatron-core calls this."""
@@ -260,7 +260,7 @@ def _parameter(*shape: int, dtype: torch.dtype) -> torch.nn.Parameter:
     return torch.nn.Parameter(torch.empty(shape, dtype=dtype, device=device()))
 
 
-def _replicated(config: TransformerConfig, *shape: int) -> torch.nn.Parameter:
+def replicated(config: TransformerConfig, *shape: int) -> torch.nn.Parameter:
     """Return a parameter that every TP rank holds. Under sequence parallelism, each applies it to other tokens."""
     parameter = _parameter(*shape, dtype=config.params_dtype)
     parameter.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]

@@ -44,7 +44,7 @@ class RMSNorm(torch.nn.Module):
         return F.rms_norm(x, (x.shape[-1],), weight, self.eps)
 
 
-class _WeightlessNorm(RMSNorm):
+class WeightlessNorm(RMSNorm):
     """RMSNorm without a weight."""
 
     def __init__(self, config: Any, hidden_size: int, eps: float) -> None:

@@ -14,7 +14,7 @@ from megatron.core.tensor_parallel import (
 from megatron.core.transformer.attention import SelfAttention
 from torch import Tensor
 
-from megatron_rollout.model.layers.norm import RMSNorm, _WeightlessNorm
+from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 
 
 class WideNormAttention(SelfAttention):
@@ -59,7 +59,7 @@ class ValueNormAttention(SelfAttention):
 
     def __init__(self, *args: Any, **rest: Any) -> None:
         super().__init__(*args, **rest)
-        self.v_norm = _WeightlessNorm(self.config, self.hidden_size_per_attention_head, self.config.layernorm_epsilon)
+        self.v_norm = WeightlessNorm(self.config, self.hidden_size_per_attention_head, self.config.layernorm_epsilon)
 
     def get_query_key_value_tensors(self, hidden_states: Tensor, *_: Any, **__: Any) -> tuple[Tensor, Tensor, Tensor]:
         groups, size = self.num_query_groups_per_partition, self.hidden_size_per_attention_head

@@ -11,8 +11,8 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
 
 from megatron_rollout.model.architecture import MoEConfig
-from megatron_rollout.model.layers.moe import Router, SparseMLP, _replicated
-from megatron_rollout.model.layers.norm import RMSNorm, _WeightlessNorm
+from megatron_rollout.model.layers.moe import Router, SparseMLP, replicated
+from megatron_rollout.model.layers.norm import RMSNorm, WeightlessNorm
 
 
 class _ScaledRouter(Router):
@@ -20,9 +20,9 @@ class _ScaledRouter(Router):
 
     def __init__(self, experts: MoEConfig, config: TransformerConfig) -> None:
         super().__init__(experts, config)
-        self.norm = _WeightlessNorm(config, config.hidden_size, config.layernorm_epsilon)
-        self.scale = _replicated(config, config.hidden_size)
-        self.expert_scale = _replicated(config, experts.num_experts)
+        self.norm = WeightlessNorm(config, config.hidden_size, config.layernorm_epsilon)
+        self.scale = replicated(config, config.hidden_size)
+        self.expert_scale = replicated(config, experts.num_experts)
 
     def forward(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         scores, chosen = super().forward(self.norm(tokens) * self.scale * len(self.scale) ** -0.5)
