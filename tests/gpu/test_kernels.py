@@ -94,17 +94,17 @@ def test_the_sampling_kernel_follows_the_distribution() -> None:
 
 
 def test_logprobs_are_invariant_to_batch_and_dtype() -> None:
-    from megatron_rollout.kernels import logprobs as logprobs_kernels
+    from megatron_rollout.kernels.exact.logprobs import exact_logprobs
 
     torch.manual_seed(4)
     n, vocab = sized((2000, 151_936), (200, 18_992))
     logits = torch.randn(n, vocab, device="cuda").mul_(2).bfloat16()
     tokens, temperature = torch.randint(0, vocab, (n,), device="cuda"), torch.full((n,), 0.7, device="cuda")
-    found = logprobs_kernels.logprobs(logits, tokens, temperature, vocab)
-    assert torch.equal(logprobs_kernels.logprobs(logits.float(), tokens, temperature, vocab), found)
+    found = exact_logprobs(logits, tokens, temperature, vocab)
+    assert torch.equal(exact_logprobs(logits.float(), tokens, temperature, vocab), found)
     for row in range(0, n, n // 20):
         at = slice(row, row + 1)
-        assert torch.equal(logprobs_kernels.logprobs(logits[at], tokens[at], temperature[at], vocab), found[at])
+        assert torch.equal(exact_logprobs(logits[at], tokens[at], temperature[at], vocab), found[at])
     exact = (logits[:50].double() / 0.7).log_softmax(-1).gather(1, tokens[:50, None])[:, 0]
     assert (found[:50] - exact).abs().max() < 5e-6
 
