@@ -122,10 +122,6 @@ NAMES = moved_names(
     http.sglang -> compat._plain_replies: meta_info
     http.sglang -> http.sglang: Experts=RoutingReplayFields Asked=PromptFields
     http.chat.tools -> http.chat.tools: held_back=partial_match_length
-    kernels.attention -> kernels.rope: RotaryTable
-    kernels.attention -> compat.frozen.decode_attention: decode invariant_kvcache kvcache split_count
-    kernels.sampling -> kernels.logprobs: logprobs score_gradient_ score_sums
-    http.tools -> http.tools: held_back=partial_match_length
     kernels.logprobs -> kernels.exact.logprobs: logprobs=exact_logprobs
     kernels.sampling -> kernels.exact.logprobs: logprobs=exact_logprobs
     kernels.sampling -> kernels.logprobs: score_gradient_ score_sums
